@@ -22,7 +22,7 @@ from checkpointd.daemon.config import CHECKPOINT_BUFFERS, PrimaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.status import ColoStatus, PrimaryStatus, unsafe_settings
+from checkpointd.daemon.status import ColoStatus, LinkStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.handovers import HandoverFile, StoredHandover
@@ -328,6 +328,7 @@ class PrimaryService:
             standby_ready=ack is not None and ack.ready,
             fitness=self._fitness.read(),
             peer_fitness=self._peer_fitness(),
+            links=self._links(),
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,
             secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
@@ -339,6 +340,13 @@ class PrimaryService:
         ack, options = self._peer.heartbeat_ack, self._options
         max_age_ns = options.peer_timeout + options.heartbeat + 2 * self._control.round_trip_ns
         return ack.fitness if ack and self._clock() - ack.sent_ns <= max_age_ns else NO_EVIDENCE
+
+    def _links(self) -> tuple[LinkStatus, ...]:
+        control, secondary, peer_up = self._control, self._options.secondary, self._snapshot.peer_connected
+        return tuple(
+            LinkStatus(address=each, up=peer_up and not control.has_failed(each), active=control.is_active(each))
+            for each in (secondary.addresses if secondary.fallbacks else ())
+        )
 
     def unpublished_problem(self) -> Problem | None:
         """See StatusSource."""

@@ -55,6 +55,7 @@ class Status:
     health: Health  # `healthy`, `degraded` or `critical`
     protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
     problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
+    link_problems: tuple[Problem, ...] = ()  # the redundant links that have failed
     etcd: EtcdSummary | None  # null unless this host is a member of a cluster
     hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
     guests: tuple[GuestSummary, ...]  # by name
@@ -98,6 +99,7 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
     members = cluster.hosts if cluster else (_pair_host(local.name, guests, up=True),)
     hosts = (*members, *_peers(guests, members))
     problems = tuple(_problems(local, cluster))
+    link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
@@ -105,9 +107,10 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
     healthy = protected and all(host.up for host in hosts) and not (etcd and etcd.unhealthy)
     healthy = healthy and not any(each.recent_crashes for each in guests)
     return Status(
-        health=Health.HEALTHY if healthy else Health.CRITICAL if critical else Health.DEGRADED,
+        health=Health.HEALTHY if healthy and not link_problems else Health.CRITICAL if critical else Health.DEGRADED,
         protected=protected,
         problems=problems,
+        link_problems=link_problems,
         etcd=etcd,
         hosts=hosts,
         guests=tuple(sorted(guests, key=lambda guest: (guest.name, guest.uuid))),
@@ -142,6 +145,19 @@ def _problems(local: LocalFacts, cluster: ClusterSummary | None) -> Iterator[Pro
     elif not local.daemons:
         hint = "Start `checkpointd secondary` or `checkpointd primary GUEST`, or pass their --run-dir."
         yield Problem("no-daemon", "No daemon is running on this host.", hint)
+
+
+def _link_problems(hosts: Sequence[HostSummary], guests: Sequence[GuestSummary]) -> Iterator[Problem]:
+    """Yield the failed links between hosts that still have a working one."""
+    failed = [(host.name, address) for host in hosts for address in host.failed_links]
+    for guest in guests:
+        if guest.primary and any(link.up for link in guest.primary.links):
+            failed += ((guest.host, link.address) for link in guest.primary.links if not link.up)
+        elif guest.replica and guest.replica.link_down:
+            failed.append((guest.host, f"one address of {guest.standby}"))
+    for source, target in failed:
+        message = f"The link from {source} to {target} is down. Another link is in use."
+        yield Problem("link-down", message, "See `checkpointd runbook link-down`.")
 
 
 def _peers(guests: Sequence[GuestSummary], members: Sequence[HostSummary]) -> Iterator[HostSummary]:

@@ -80,7 +80,7 @@ def _request_from_primary(run_dir: Path, guest: str, to: str | None, output: Out
         )
     primary, status = found
     peer, state_dir = status.peer or "", Path(primary.state_dir)
-    if to is not None and not _is_same_host(to, peer):
+    if to is not None and not any(_is_same_host(to, each) for each in (peer, *(link.address for link in status.links))):
         raise UsageError(
             f"The secondary of {status.name} is {peer}, not {to}. Nothing was changed. Omit --to, or protect the guest "
             f"to {to} first."

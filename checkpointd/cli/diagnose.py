@@ -201,7 +201,8 @@ def configuration(host: HostPaths) -> str:
         except BadValueError as error:  # its values are omitted, because one may be a misplaced password
             lines.append(f"# invalid: {error}")
         else:
-            lines += (f"{key} = {json.dumps(getattr(device, key), default=str)}" for key in fence_tables.KEYS)
+            values = {"host": ",".join(device.addresses), "agent": device.agent, "options": device.options}
+            lines += (f"{key} = {json.dumps(value, default=str)}" for key, value in values.items())
     for role, table in document.items():
         lines.append(f"\n[{role}]")
         for name, value in table.items() if isinstance(table, dict) else ():

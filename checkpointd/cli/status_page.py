@@ -123,6 +123,8 @@ def _role(label: str, role: GuestStatus, guest: GuestSummary, now: float) -> Ite
 
 
 def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
+    links = (f"{each.address} {'up' if each.up else 'down'}{' (active)' * each.active}" for each in primary.links)
+    yield "  Links", ", ".join(links)
     if primary.pause_p50_ns is not None:
         yield "  Pause", f"median {duration(primary.pause_p50_ns)}, 99th percentile {duration(primary.pause_p99_ns)}"
     size = "" if primary.output_buffered_bytes is None else f", {primary.output_buffered_bytes:,} bytes buffered"
@@ -160,6 +162,7 @@ def compared(colo: ColoStatus) -> str:
 
 
 def _general_notes(status: Status) -> Iterator[str]:
+    yield from map(str, status.link_problems)
     for daemon in status.daemons:  # a primary's are among the notes on its guest
         yield from (
             f"UNSAFE secondary on port {daemon.id}: {each}" for each in daemon.unsafe if daemon.role == "secondary"

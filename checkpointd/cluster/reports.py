@@ -47,6 +47,7 @@ class EngineReport:
     state: EngineState
     unfit: bool = False  # a resource of this host has failed
     awaits_storage: bool = False  # as in PrimaryStatus
+    outdated: bool = False  # the guest's options or the standby's addresses have changed since its start
     term: int = 0  # 0: not known
 
 
@@ -114,5 +115,6 @@ class HostReport:
 
     version: str = ""  # of checkpointd
     secondary_ready: bool = False  # its secondary accepts sessions
+    failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
     free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID

@@ -67,7 +67,7 @@ class _ClusterKeys:
 
 
 class RpcServer(Closing):
-    """Serves `handlers` to this host and to the hosts given to set_hosts(), until close().
+    """Serves `handlers` to this host and to the hosts given to set_hosts(), from listen() until close().
 
     The handlers of the requests in `fast` must not block, and run in the server's thread. Each other call runs in a
     separate thread. `on_fatal` is called if the server cannot continue.
@@ -77,43 +77,56 @@ class RpcServer(Closing):
         self,
         handlers: Handlers,
         keys: KeyPair,
-        addresses: Sequence[str],
-        port: int,
         *,
         fast: Collection[type[Request[Any]]] = (),
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """Raises WireError if the port is not available. An absent IP address is served once it appears."""
         self._dispatcher = Dispatcher(handlers, ClusterError)
         self._fast = fast
         self._on_fatal = on_fatal
-        self._own = keys.public
+        self._keys = keys
         self._callers = _ClusterKeys(frozenset([keys.public]))
         self._slots = threading.Semaphore(CALLS_MAX)
         self._replies: queue.SimpleQueue[tuple[bytes, bytes]] = queue.SimpleQueue()
         self._stopping = False
+        self._bound: tuple[Sequence[str], int] | None = None  # the arguments of listen()
         with ExitStack() as stack:
-            context = sockets.new_context()
+            self._context = context = sockets.new_context()
             stack.callback(context.term)
             stack.callback(Authenticator(context, self._callers, on_fatal=on_fatal).close)
-            self._socket = sockets.router(context, addresses, port, keys, _TRAFFIC, absent_ok=True)
-            stack.callback(self._socket.close)
-            self.port = sockets.bound_port(self._socket)
             self._wake = Wake()
             stack.callback(self._wake.close)
-            self._thread = threading.Thread(target=self._run, name="rpc", daemon=True)
-            self._thread.start()
             self._stack = stack.pop_all()
+
+    def listen(self, addresses: Sequence[str], port: int) -> None:
+        """Listen there instead of at any earlier addresses, whose connections are closed. An absent IP address is
+        served once it appears. Idempotent. Raises WireError, and then listens nowhere. Not thread-safe.
+        """
+        if self._bound == (addresses, port):
+            return
+        self._stop_listening()
+        self._socket = sockets.router(self._context, addresses, port, self._keys, _TRAFFIC, absent_ok=True)
+        self.port = sockets.bound_port(self._socket)
+        self._bound, self._stopping = (addresses, port), False
+        self._thread = threading.Thread(target=self._run, name="rpc", daemon=True)
+        self._thread.start()
+        log.info("The agent listens on %s, port %d.", ", ".join(addresses), self.port)
+
+    def _stop_listening(self) -> None:
+        if self._bound is None:
+            return
+        self._bound, self._stopping = None, True
+        self._wake.set()
+        self._thread.join()
+        sockets.close_router(self._socket)
 
     def set_hosts(self, hosts: Iterable[Host]) -> None:
         """Serve these hosts from now on. Requests of others are refused, also on established connections."""
-        self._callers.keys = frozenset([self._own, *(host.key.encode() for host in hosts)])
+        self._callers.keys = frozenset([self._keys.public, *(host.key.encode() for host in hosts)])
 
     def close(self) -> None:
         """Stop serving, without waiting for running handlers. Idempotent."""
-        self._stopping = True
-        self._wake.set()
-        self._thread.join()
+        self._stop_listening()
         self._stack.close()
 
     def _run(self) -> None:

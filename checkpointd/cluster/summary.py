@@ -50,6 +50,7 @@ class HostSummary:
     drain: Drain | None = None  # why it is drained: `operator` or `shutdown`; null if it is not
     version: str = ""  # of checkpointd; empty unless its agent responds
     free_memory: int | None = None  # bytes available for a further replica
+    failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach a host that replies at another one
     guests: int = 0  # the number of guests that it owns
     replicas: int = 0  # the number of guests of which it is the standby
 
@@ -147,6 +148,7 @@ def summarize(
             drain=host.drain,
             version=reports[id_].version if id_ in reports else "",
             free_memory=reports[id_].free_memory if id_ in reports else None,
+            failed_links=reports[id_].failed_links if id_ in reports else (),
             guests=sum(view.record.owner == id_ for view in views),
             replicas=sum(view.record.standby == id_ for view in views),
         )

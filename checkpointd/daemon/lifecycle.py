@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon import requests, signals
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.http import HealthServer, ListenError
+from checkpointd.daemon.options import in_effect
 from checkpointd.daemon.registry import Registration
 from checkpointd.daemon.requests import Handlers
 
@@ -77,6 +78,13 @@ def serve(
     state_dir = str(options.state_dir.absolute())
     stack.enter_context(
         Registration(
-            options.run_dir, role, ident, domid=domid, http=url, control_socket=str(socket), state_dir=state_dir
+            options.run_dir,
+            role,
+            ident,
+            domid=domid,
+            http=url,
+            control_socket=str(socket),
+            state_dir=state_dir,
+            settings=in_effect(options),
         )
     )

@@ -350,6 +350,9 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             "Age of the last acknowledged epoch; absent before the first.",
             NEVER if status is None or status.epoch_age_ns is None else status.epoch_age_ns / NS,
         )
+        links = {link.address: link.up for link in status.links} if status else {}
+        text = "1 if both ports of the secondary reply at this address; absent if it has only one."
+        yield _family_of(GaugeMetricFamily, "link_up", text, "address", links)
         yield from self._collect_colo(status.colo if status else None)
 
     def _collect_colo(self, status: ColoStatus | None) -> Iterator[Metric]:

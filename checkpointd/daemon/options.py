@@ -349,6 +349,12 @@ def rows(cls: type[Options]) -> dict[str, Setting]:
     return {name: field.metadata["setting"] for name, field in fields.items() if field.metadata}
 
 
+def in_effect(options: Options) -> dict[str, str]:
+    """Return the parsed value of each option as text, by its name. Commands are omitted: they may contain passwords."""
+    names = (name for name, row in rows(type(options)).items() if row.kind.metavar != "COMMAND")
+    return {name_of(name): str(getattr(options, name)) for name in names}
+
+
 def add_arguments(
     parser: argparse.ArgumentParser,
     cls: type[Options],

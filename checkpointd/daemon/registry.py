@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import pwd
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -35,6 +36,7 @@ class DaemonEntry:
     http: str | None  # the base URL of its metrics, unless HTTP is disabled
     control_socket: str  # the path of the Unix socket that accepts commands
     state_dir: str = field(default="", kw_only=True)  # the absolute path of its state directory
+    settings: Mapping[str, str] = field(default_factory=dict, kw_only=True, hash=False)  # its options, as parsed
 
 
 class Registration(Closing):
@@ -50,11 +52,14 @@ class Registration(Closing):
         http: str | None,
         control_socket: str,
         state_dir: str = "",
+        settings: Mapping[str, str] | None = None,
     ) -> None:
         pid = os.getpid()
         started = start_time(pid)
         assert started is not None
-        self.entry = DaemonEntry(role, ident, pid, started, domid, http, control_socket, state_dir=state_dir)
+        self.entry = DaemonEntry(
+            role, ident, pid, started, domid, http, control_socket, state_dir=state_dir, settings=settings or {}
+        )
         directory = paths.private(paths.private(run_dir) / "daemons")
         self.path = directory / f"{role}-{ident}.json"
         temporary = directory / f".{role}-{ident}.{pid}"

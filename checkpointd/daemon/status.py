@@ -133,6 +133,16 @@ class ColoStatus:
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LinkStatus:
+    """One of several links from a primary to its secondary."""
+
+    address: str  # of the secondary
+    up: bool  # whether both ports reply there
+    active: bool  # whether replication uses it
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryStatus(GuestStatus):
     """A guest on its primary."""
 
@@ -141,6 +151,7 @@ class PrimaryStatus(GuestStatus):
     hypervisor: str = ""  # `xen` or `embedded`
     unsafe: tuple[Problem, ...] = ()  # as in the daemon's object
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
+    links: tuple[LinkStatus, ...] = ()  # in order of preference; empty if the secondary has one address
     in_flight: int = 0  # parts of epochs that are not acknowledged yet
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
     pause_p50_ns: int | None = None  # median time from a checkpoint's suspend request to the resume
@@ -225,6 +236,7 @@ class ReplicaStatus(GuestStatus):
     uncommitted: int = 0  # acknowledged epochs that are not in the replica yet
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
     stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout
+    link_down: bool = False  # whether the primary reports that one of several links has failed
     replica_bytes: int = 0  # size of the memory replica
     reserved_bytes: int = 0  # the size to which it can grow; 0 without a session or replica
     unverified: tuple[str, ...] = ()  # requirements of a failover that cannot be tested in advance

@@ -202,6 +202,7 @@ class ControlLink:
         if self._probe_at is not None and self._clock() >= self._probe_at:
             for group in self._groups:
                 group.next_round()
+            self._session.link_down = any(group.failed for group in self._groups)
             self._probe_at = self._clock() + self._probe_ns
             self._follow_connection()
         self._send_due()

@@ -162,7 +162,7 @@ def _json(uses: str = "") -> _Shape:
 
 _SHAPES: Final = {
     Kind.HELLO: _json(),
-    Kind.HEARTBEAT: _shape("epoch", low=32, high=CONTROL_PAYLOAD_MAX),
+    Kind.HEARTBEAT: _shape("epoch flags", low=32, high=CONTROL_PAYLOAD_MAX),
     Kind.QUERY: _shape("epoch part"),
     Kind.INVALIDATE: _json("flags"),
     Kind.END: _json("flags"),

@@ -211,6 +211,7 @@ class Heartbeat:
     phase: int  # the state of the epoch loop, for display
     round_trip_us: int = 0  # the shortest round trip measured on this connection; 0: not known yet
     fitness: Fitness = NO_EVIDENCE  # of the primary's host
+    link_down: bool = False  # one of several links to the secondary has failed
 
 
 @dataclass(frozen=True, slots=True)
@@ -648,7 +649,7 @@ _HEADER_FIELDS: Final = {
     kind: [each.name for each in fields(cls) if each.name in ("session", "term", "epoch", "part")]
     for kind, cls in _CLASSES.items()
 }
-_FLAG_FIELDS: Final = {Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
+_FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
 _HEARTBEAT: Final = struct.Struct("<QQQII")
 _HEARTBEAT_ACK: Final = struct.Struct("<QQQHHI")
@@ -711,7 +712,7 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
         case Kind.HEARTBEAT:
             count, sent_ns, progress, phase, round_trip_us = _HEARTBEAT.unpack_from(payload)
             fitness = _decode_fitness(bytes(payload[_HEARTBEAT.size :]))
-            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness)
+            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness, bool(header.flags))
         case Kind.HEARTBEAT_ACK:
             count, sent_ns, synced_epoch, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(payload)
             end = _HEARTBEAT_ACK.size + disks * _NUMBER.size

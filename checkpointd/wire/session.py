@@ -60,6 +60,7 @@ class ControlSession:
         self._connected = False  # the handshake is complete, and the connection was not lost or abandoned
         self._accepted = False  # HELLO has `resume` set from now on
         self._refused = False  # nothing is sent until the next session
+        self.link_down = False  # for the next heartbeats; the link's thread sets it
         self.dropped = 0  # messages of another session or term
         self.rtt_ns: int | None = None  # of the last answered heartbeat; the link's thread clears it
         self._replies = 0  # heartbeats answered on this connection
@@ -124,7 +125,14 @@ class ControlSession:
         if now >= self._heartbeat_at:
             round_trip_us = min(self.round_trip_ns // 1000, U32_MAX)
             return Heartbeat(
-                self._count + 1, now, progress.epoch, progress.count, progress.phase, round_trip_us, self._fitness()
+                self._count + 1,
+                now,
+                progress.epoch,
+                progress.count,
+                progress.phase,
+                round_trip_us,
+                self._fitness(),
+                self.link_down,
             )
         return None
 

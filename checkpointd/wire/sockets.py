@@ -245,6 +245,13 @@ def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
     return WireError(f"Cannot listen on {_bracketed(address)}:{port}: {why}.")
 
 
+def close_router(socket: Socket) -> None:
+    """Close a router, and wait until its ports are free. libzmq closes the listeners in the background."""
+    with socket.get_monitor_socket(zmq.EVENT_MONITOR_STOPPED, f"inproc://monitor-{next(_monitors)}") as monitor:
+        socket.close()
+        monitor.poll(HANDSHAKE_MS)
+
+
 def bound_port(socket: Socket) -> int:
     """Return the port that a router listens on. If it was created with port 0, the kernel has chosen the port."""
     return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])

@@ -348,6 +348,19 @@ groups:
             Clients have received replies that the last checkpoint does not include, and no later checkpoint has been
             acknowledged. A failover would have to boot the guest. Run `checkpointd status` on both hosts.
 
+      - alert: CheckpointdLinkDown
+        # Only while another link works. The loss of all is that of a host.
+        expr: >-
+          count by (instance) ((checkpointd_link_up == 0 and on (uuid, instance) checkpointd_link_up == 1)
+          or checkpointd_cluster_host_failed_links > 0)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#link-is-down"
+          summary: "{{ $labels.instance }} reports a failed replication link"
+          description: >-
+            Another link is in use, and guests stay protected. Run `checkpointd status` for the address.
+
       - alert: CheckpointdColoInactive
         # An average, because each retry is in effect for a few seconds. Time without protection does not count.
         expr: >-

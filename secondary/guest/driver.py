@@ -277,6 +277,7 @@ class GuestDriver:
             unverified=tuple(self._worker.unverified(hello.info)) if hello and status.state in REPLICATING else (),
             fitness=self._fitness.read(),
             peer_fitness=self._liveness.peer_fitness,
+            link_down=self._liveness.link_down and status.state in REPLICATING,
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
             warm=self._worker.warm(),

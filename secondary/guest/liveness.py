@@ -35,6 +35,7 @@ class PeerLiveness:
         neighbours: Callable[[HostIdentity], list[PeerLiveness]],
     ) -> None:
         self.detector: FailureDetector | None = None  # None before the first session
+        self.link_down = False  # in the last heartbeat
         self._machine = machine
         self._timeouts = timeouts
         self._clock = clock
@@ -59,6 +60,7 @@ class PeerLiveness:
         if detector is None:
             return
         self._fitness = heartbeat.fitness, self._clock()
+        self.link_down = heartbeat.link_down
         detector.on_heartbeat(heartbeat.count, heartbeat.sent_ns)
         if detector.extend_for_round_trip(heartbeat.round_trip_us * 1000):
             log.warning(

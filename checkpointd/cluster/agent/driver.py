@@ -38,7 +38,7 @@ from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, problem_of
+from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, WireError, problem_of
 from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
 from checkpointd.wire.keys import KeyStore
@@ -147,15 +147,16 @@ class Agent(Closing):
             self._signal = Wake()
             stack.callback(self._signal.close)
             self._client = stack.enter_context(RpcClient(keys, options.timeout_factor))
-            self._server = stack.enter_context(
-                RpcServer({**fast, **slow}, keys, host.addresses, host.agent_port, fast=fast, on_fatal=self._fail)
-            )
+            self._server = stack.enter_context(RpcServer({**fast, **slow}, keys, fast=fast, on_fatal=self._fail))
+            self._listen(host)
             self._stack = stack.pop_all()
 
     def close(self) -> None:
         """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
-        for poller in (self._etcd, self._observer, *(peer.poller for peer in self._peers.values())):
+        for poller in (self._etcd, self._observer):
             poller.stop()
+        for peer in self._peers.values():
+            peer.close()
         self._stack.close()
 
     # ------------------------------------------------------------ for any thread
@@ -301,7 +302,8 @@ class Agent(Closing):
             self._events.crashes(self._cache.state, uuid, crashes)
             if crashes or problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes)
-        old, new = self._snapshot.own, replace(observed, guests=guests)
+        failed_links = tuple(sorted(each for host in self._reports for each in self._peers[host].failed_links))
+        old, new = self._snapshot.own, replace(observed, failed_links=failed_links, guests=guests)
         if old and old.report == new:
             return old
         encoded = codec.encode(new)
@@ -352,6 +354,17 @@ class Agent(Closing):
         self._post(self._on_read, began, state, None)
         return POLL_INTERVAL
 
+    def _listen(self, host: Host) -> None:
+        """Serve at the addresses in this host's entry. A failure is not fatal: the entry may be from an old copy of
+        etcd, and a failover needs no requests from other hosts.
+        """
+        try:
+            self._server.listen(host.addresses, host.agent_port)
+        except WireError as error:
+            self._log_once("listen", f"Other hosts cannot reach this agent. It keeps trying. {error}")
+        else:
+            self._log_once("listen", None)
+
     def _trust(self, hosts: Mapping[HostId, Host]) -> None:
         """Have this agent and the secondary accept these hosts."""
         if hosts == self._trusted:
@@ -383,6 +396,7 @@ class Agent(Closing):
 
     def _on_read(self, began: int, state: ClusterState | None, error: str | None) -> None:
         self._events.etcd_read(error)
+        self._listen((state or self._cache.state).hosts.get(self._host.id, self._host))
         self._quorum, self._read_began = state is not None, began
         if state is None:
             return
@@ -391,7 +405,7 @@ class Agent(Closing):
         self._events.state_changed(old, state)
         if state.hosts != old.hosts:
             self._update_peers()
-        if state.guests.keys() != old.guests.keys():
+        if state.hosts != old.hosts or _options_of(state) != _options_of(old):
             self._observer.wake()
 
     # ------------------------------------------------------------ peers
@@ -416,7 +430,7 @@ class Agent(Closing):
                 on_fatal=self._fail,
             )
             peers[id_].notify()  # its last poll may have failed, because this host did not have its key yet
-            peers[id_].poller.start()
+            peers[id_].start()
         self._peers = peers
 
     def _on_peer(self, peer: Peer, result: HostReport | str) -> None:
@@ -465,7 +479,7 @@ class Agent(Closing):
     def _ensure_secondary(self) -> None:
         if Membership.load(self._options.state_dir) is None:
             return  # `cluster leave` has stopped it
-        problem = self._local.ensure_secondary()
+        problem = self._local.ensure_secondary(may_restart=self._quorum)
         self._log_once("secondary", str(problem) if problem else None)
 
     # ------------------------------------------------------------ actions
@@ -534,6 +548,10 @@ class Agent(Closing):
             self._etcd.wake()  # a write that has failed may have been applied
             if not problem:
                 self._notify(self._peers if isinstance(action, a.Freeze) else self._concerned(action.uuid))
+
+
+def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:
+    return {uuid: guest.spec.options for uuid, guest in state.guests.items()}
 
 
 def removed_message(name: str) -> str:

@@ -124,7 +124,7 @@ class _Process:
         self._agent = stack.enter_context(agent)
         self.metrics.follow_cluster(agent.summary, lambda: {each.url: each.healthy for each in store.health()})
         self._stop.serving(agent.stop)
-        log.info("This host is %s. Its agent listens on %s, port %d.", host.name, host.address, host.agent_port)
+        log.info("This host is %s.", host.name)
         systemd.notify(systemd.READY)
         agent.run(self._wakeups)
 

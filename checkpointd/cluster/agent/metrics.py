@@ -116,6 +116,12 @@ class AgentMetrics(Metrics):
     def _collect_cluster(self, summary: ClusterSummary | None) -> Iterator[Metric]:
         hosts, guests = (summary.hosts, summary.guests) if summary else ((), ())
         yield _gauges(
+            "cluster_host_failed_links",
+            "Addresses at which the host cannot reach an agent that replies at another one.",
+            ["host"],
+            (([host.name], len(host.failed_links)) for host in hosts),
+        )
+        yield _gauges(
             "cluster_host_up",
             "1 if the host's agent replies to this one.",
             ["host"],

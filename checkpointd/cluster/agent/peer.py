@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable
+from dataclasses import replace
+from typing import Final
 
 from checkpointd.cluster import requests
 from checkpointd.cluster.agent.poller import Poller
@@ -14,6 +16,8 @@ from checkpointd.cluster.schema import Host
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
+
+LINK_CHECK_INTERVAL: Final = 5.0  # s; the result is only displayed, because each request selects its own link
 
 
 def digest(encoded: object) -> str:
@@ -44,6 +48,13 @@ class Peer:
         self._digest: str | None = None  # of the last report; "": the last poll has failed; None: there was none
         self._notify = False
         self.poller = Poller(f"peer-{host.name}", self._poll, on_fatal)
+        self.failed_links: tuple[str, ...] = ()  # the addresses without a reply, if another one has brought one
+        self._link_checker = Poller(f"links-{host.name}", self._check_links, on_fatal)
+
+    def start(self) -> None:
+        self.poller.start()
+        if self.host.fallbacks:
+            self._link_checker.start()
 
     def notify(self) -> None:
         """Have the peer read etcd and this host's report now. If that fails, its next poll has the same effect."""
@@ -52,6 +63,7 @@ class Peer:
 
     def close(self) -> None:
         self.poller.stop()
+        self._link_checker.stop()
         self._client.disconnect(self.host)
 
     def _poll(self) -> float:
@@ -69,6 +81,22 @@ class Peer:
         except codec.CodecError as error:
             self._fail(f"Its report is invalid: {error}. Upgrade the hosts to the same release.")
         return self._interval
+
+    def _check_links(self) -> float:
+        """Call each address. This has its own thread, because a failed link takes the entire timeout."""
+        failed = [address for address in self.host.addresses if not self._replies_at(address)]
+        is_up = len(failed) < len(self.host.addresses)
+        # Once more, because the agent may have started between two calls.
+        self.failed_links = tuple(address for address in failed if is_up and not self._replies_at(address))
+        return LINK_CHECK_INTERVAL
+
+    def _replies_at(self, address: str) -> bool:
+        link = replace(self.host, address=address, fallbacks=())
+        try:
+            self._client.call(link, requests.Report(self._digest or ""), self._timeout)
+        except CheckpointdError:
+            return False
+        return True
 
     def _fail(self, reason: str) -> None:
         if self._digest != "":

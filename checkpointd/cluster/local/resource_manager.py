@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import argparse
+import json
 import logging
 import os
+import signal
 import threading
 import time
 from collections.abc import Hashable, Iterable, Mapping
@@ -18,6 +20,7 @@ import checkpointd
 from checkpointd.cluster.local import volumes
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
+from checkpointd.cluster.local.settings import Drift, drift
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
@@ -32,7 +35,7 @@ from checkpointd.cluster.reports import (
 from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.daemon import options, paths, registry, requests
 from checkpointd.daemon.agent_wake import wake_agent
-from checkpointd.daemon.config import SecondaryOptions
+from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
@@ -61,7 +64,7 @@ from checkpointd.util.errors import (
     problem_of,
 )
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import boot_id, is_stopped
+from checkpointd.util.proc import boot_id, is_alive, is_stopped, kill
 
 log = logging.getLogger(__name__)
 
@@ -98,6 +101,7 @@ class _Daemons:
     primaries: dict[str, PrimaryStatus | None]  # by UUID; None: it exists, and does not respond
     is_secondary_unresponsive: bool
     secondary_ready: bool = False
+    entries: dict[str, DaemonEntry] = field(default_factory=dict)  # of the primaries, by UUID
     replicas: dict[str, ReplicaStatus] = field(default_factory=dict)  # by UUID
 
     def engine(self, uuid: str) -> EngineReport | None:
@@ -153,6 +157,12 @@ class LocalHost:
             **({"config": str(config)} if config else {}),
         }
         self._config, self._factor, self._clock = config, timeout_factor, clock
+        if "secondary" in paths.configured("peer-timeout", config) or any(
+            os.environ.get(name) for name in variables({"peer-timeout": ""})
+        ):
+            self._secondary_defaults = {}
+        else:
+            self._secondary_defaults = {"peer-timeout": PEER_TIMEOUT}
         secondary = self._secondary_configuration()
         allow = UnsafeOptions(False, False, secondary.unsafe_untested_xen, secondary.allow_guest_settings or ())
         self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, allow)
@@ -166,7 +176,10 @@ class LocalHost:
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
-        self._starting = threading.Lock()  # protects the next one
+        self._drifts: dict[Service, tuple[DaemonEntry, Mapping[str, str], Drift]] = {}  # the last results of _drift()
+        self._restartable: DaemonEntry | None = None  # the secondary, unless a failover may need it; as last observed
+        self._starting = threading.Lock()  # protects the next two
+        self._secondary_stopped: DaemonEntry | None = None  # the last one that was sent SIGTERM
         self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
@@ -187,6 +200,7 @@ class LocalHost:
         exits. So the daemons are queried first, then the domains, then the records.
         """
         with self._observing:
+            self._host = state.hosts.get(self._host.id, self._host)
             uuids = sorted({*state.guests, *self.records.uuids()})
             daemons = self._query_daemons(uuids)
             self._replicas = daemons.replicas
@@ -201,6 +215,8 @@ class LocalHost:
                 owns = known and known.record.owner == self._host.id and known.spec.desired is not Desired.UNMANAGED
                 if not (report.stored or owns or (known and report != GuestReport())):
                     continue
+                if report.engine and self._is_engine_outdated(uuid, daemons, state):
+                    report = replace(report, engine=replace(report.engine, outdated=True))
                 if daemons.is_secondary_unresponsive:
                     report = replace(report, replica=ReplicaReport(state=ReplicaState.UNRESPONSIVE))
                 if report.stored and report.stored.is_owner and domain.info and domain.state is DomainState.RUNNING:
@@ -225,16 +241,18 @@ class LocalHost:
             primaries=dict.fromkeys(uuid for uuid in uuids if self._services.exists(Service(uuid))),
             is_secondary_unresponsive=self._services.exists(SECONDARY),
         )
+        self._restartable = None
         queries = {entry: partial(_status_of, entry) for entry in registry.running(self._run_dir)}
         for entry, status in self._statuses.run(queries).items():
             if isinstance(status, SecondaryStatus):
                 found.is_secondary_unresponsive = False
-                found.secondary_ready = self._is_own(entry) and not status.stopping
+                found.secondary_ready = not (self._secondary_drift(entry).names or status.stopping)
+                self._restartable = entry if _is_restartable(status) else None
                 found.replicas = {each.uuid: each for each in status.domains}
             elif entry.role == "secondary":
                 found.is_secondary_unresponsive = True
             elif entry.role == "primary":
-                found.primaries[entry.id] = status
+                found.primaries[entry.id], found.entries[entry.id] = status, entry
         return found
 
     def _query_hypervisor(self) -> tuple[dict[str, LocalGuest] | None, int]:
@@ -292,31 +310,73 @@ class LocalHost:
         """Return the description of a domain for its spec. Raises HypervisorError."""
         return self.hypervisor.with_requirements(self.hypervisor.find(domid=domain.domid, uuid=domain.uuid))
 
+    # ------------------------------------------------------------ actual and desired settings
+
+    def _start(self, service: Service, settings: Mapping[str, str]) -> None:
+        """Start a daemon, and store its options for _drift(). Raises DaemonError and OSError."""
+        file = self._options_file(service)
+        put(paths.private(file.parent), file.name, json.dumps(settings).encode())
+        self._services.start(service, settings)
+
+    def _options_file(self, service: Service) -> Path:
+        return self._run_dir / "services" / f"{service.name}.json"
+
+    def _given_options(self, service: Service) -> dict[str, str] | None:
+        """Return the options of the last _start() since this host booted, if any."""
+        with suppress(OSError, ValueError):
+            return dict(json.loads(self._options_file(service).read_bytes()))
+        return None
+
+    def _drift(self, service: Service, entry: DaemonEntry, desired: Mapping[str, str]) -> Drift:
+        """Compare a daemon's settings with the desired ones, and log a new difference."""
+        if (last := self._drifts.get(service)) and last[:2] == (entry, desired):
+            return last[2]
+        given = self._given_options(service) if self._services.exists(service) else None
+        found = drift(PrimaryOptions if service.uuid else SecondaryOptions, desired, entry.settings, given)
+        if found.names:
+            log.info("The %s differs from the cluster's settings in: %s.", service.name, ", ".join(found.names))
+        self._drifts[service] = entry, desired, found
+        return found
+
+    def _secondary_drift(self, entry: DaemonEntry) -> Drift:
+        return self._drift(SECONDARY, entry, self._secondary_options())
+
+    def _is_engine_outdated(self, uuid: str, daemons: _Daemons, state: ClusterState) -> bool:
+        guest, status = state.guests.get(uuid), daemons.primaries.get(uuid)
+        if guest is None or status is None or status.term != guest.record.term:
+            return False
+        if host := state.hosts.get(guest.record.standby or ""):
+            address = options.SecondaryAddress(host.address, host.control_port, host.bulk_port, host.fallbacks)
+            if status.secondary != str(address):
+                return True
+        return self._drift(Service(uuid), daemons.entries[uuid], self._engine_options(guest.spec)).needs_restart
+
     # ------------------------------------------------------------ the secondary
 
-    def ensure_secondary(self) -> Problem | None:
-        """Start the secondary unless it exists, without waiting for it. Returns why it is not running, if it has
-        failed. Starts no process while the secondary runs.
+    def ensure_secondary(self, *, may_restart: bool = False) -> Problem | None:
+        """Start the secondary unless it exists, without waiting for it. Returns why it is not running as desired.
+        Starts no process while the secondary runs. `may_restart`: the state that was last observed is current, so a
+        secondary with other settings is stopped.
         """
         with self._starting:
             try:
-                return self._ensure_secondary()
+                return self._ensure_secondary(may_restart=may_restart)
             except CheckpointdError as error:
                 return problem_of(error)
+            except OSError as error:
+                return Problem("local-io-error", f"{error}.", "Check the free space of the run directory.")
 
-    def _ensure_secondary(self) -> Problem | None:
+    def _ensure_secondary(self, *, may_restart: bool) -> Problem | None:
         if entry := self._daemon(SECONDARY):
             self._secondary_started = None
-            if self._is_own(entry):
-                return None
-            return Problem(
-                "foreign-secondary",
-                f"A secondary (pid {entry.pid}) listens on port {entry.id}, and the cluster needs port "
-                f"{self._host.control_port}. This host cannot be a standby.",
-                "Stop that secondary. The agent then starts its own.",
-            )
+            return self._correct_secondary(entry, may_restart=may_restart)
         if self._services.exists(SECONDARY):
-            return None
+            is_exiting = self._secondary_stopped is not None and is_alive(_process_of(self._secondary_stopped))
+            if is_exiting or not may_restart or self._given_options(SECONDARY) in (None, self._secondary_options()):
+                return None
+            # It serves no guest. If it cannot listen on an old address, systemd would restart it forever.
+            self._services.kill(SECONDARY)
+            self._secondary_started = None
         last, now = self._secondary_started, self._now()
         problem = None
         if last is not None:
@@ -324,23 +384,35 @@ class LocalHost:
             problem = Problem("secondary-failed", message, self._services.last_error(SECONDARY))
         if last is None or now - last >= RESTART_DELAY:
             self._secondary_started = now
-            self._services.start(SECONDARY, self._secondary_options())
+            self._start(SECONDARY, self._secondary_options())
         return problem
 
-    def _is_own(self, secondary: DaemonEntry) -> bool:
-        return secondary.id == str(self._host.control_port)
+    def _correct_secondary(self, entry: DaemonEntry, *, may_restart: bool) -> Problem | None:
+        """Stop a secondary that has outdated settings. It exits only when no guest depends on its replicas."""
+        found = self._secondary_drift(entry)
+        if not found.names:
+            return None
+        if not (found.needs_restart and self._services.exists(SECONDARY)):
+            return Problem(
+                "foreign-secondary",
+                f"A secondary (pid {entry.pid}) differs from the cluster's settings in: {', '.join(found.names)}. This "
+                "host cannot be a standby.",
+                "Stop that secondary, and remove such flags from its unit. The agent then starts its own.",
+            )
+        if may_restart and entry == self._restartable and entry != self._secondary_stopped:
+            log.info("Restarting the secondary with the new settings. Its guests are resynced.")
+            self._secondary_stopped = entry
+            kill(_process_of(entry), signal.SIGTERM)
+        return None
 
     def _secondary_options(self) -> dict[str, str]:
         host = self._host
-        configured = "secondary" in paths.configured("peer-timeout", self._config) or any(
-            os.environ.get(name) for name in variables({"peer-timeout": ""})
-        )
         return {
             **self._common,
             "listen": ",".join(host.addresses),
             "control-port": str(host.control_port),
             "bulk-port": str(host.bulk_port),
-            **({} if configured else {"peer-timeout": PEER_TIMEOUT}),
+            **self._secondary_defaults,
         }
 
     def _secondary_configuration(self) -> SecondaryOptions:
@@ -454,6 +526,9 @@ class LocalHost:
 
     # ------------------------------------------------------------ engines
 
+    def _engine_options(self, spec: GuestSpec) -> dict[str, str]:
+        return {**spec.options, **self._common, "on-peer-loss": "block"}
+
     def _start_engine(self, uuid: str, spec: GuestSpec) -> None:
         """Start the primary, and wait for its control socket, so that a failure is reported with its message."""
         service = Service(uuid)
@@ -461,7 +536,7 @@ class LocalHost:
             return
         if self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.RUNNING:
             self._release_hold(uuid)  # left by a switchover that was interrupted
-        self._services.start(service, {**spec.options, **self._common, "on-peer-loss": "block"})
+        self._start(service, self._engine_options(spec))
         deadline, seen = time.monotonic() + START_TIMEOUT * self._factor, not self._services.queues_starts
         while not self._daemon(service):
             exists, late = self._services.exists(service), time.monotonic() >= deadline
@@ -480,7 +555,7 @@ class LocalHost:
                 with suppress(CheckpointdError):  # it hangs, or is exiting
                     send_command(entry, requests.Detach())
                     grace = DETACH_GRACE * self._factor
-            kill_process(HostIdentity(boot_id(), entry.pid, entry.start_time), grace)
+            kill_process(_process_of(entry), grace)
         self._services.kill(service)
 
     def _start_switchover(self, uuid: str) -> None:
@@ -630,6 +705,19 @@ class LocalHost:
             self._command(requests.Evict(uuid, reason="The operator has purged the replica.", replica=False))
         with self._preparing:
             return volumes.purge(self.records, uuid)
+
+
+def _process_of(entry: DaemonEntry) -> HostIdentity:
+    return HostIdentity(boot_id(), entry.pid, entry.start_time)
+
+
+def _is_restartable(secondary: SecondaryStatus) -> bool:
+    """Return whether every replica belongs to an owner that is connected, and reports no failure."""
+    replicas = (each for each in secondary.domains if each.state in _REPLICA_STATES)
+    return not secondary.stopping and all(
+        each.state is SecondaryState.SYNCING or (each.state is SecondaryState.STANDBY and not each.peer_fitness.failure)
+        for each in replicas
+    )
 
 
 def _status_of(entry: DaemonEntry) -> PrimaryStatus | SecondaryStatus | None:

@@ -79,7 +79,6 @@ class _TermMemory:
     standby_failed: bool = False  # the standby has failed, and that has been counted
     unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest
     engine_starts: int = 0
-    engine_spec: GuestSpec | None = None  # with which the engine was started
     promotion_cancelled: bool = False
 
 
@@ -146,9 +145,8 @@ class Reconciler:
                 return
             case a.StartSwitchover():
                 memory.switching, memory.move_failure = True, problem
-            case a.StartEngine(spec=spec):
+            case a.StartEngine():
                 in_term.engine_starts += 1
-                in_term.engine_spec = spec
             case a.CompleteShutdown() if problem is None:
                 memory.restarts.domain_removed()
             case a.CancelPromotion():
@@ -579,9 +577,8 @@ class _GuestStep:
                     return self._standby_failed(standby, problems.standby_lost(name))
             case EngineState.PROTECTED:
                 in_term.engine_starts = 0
-                in_term.engine_spec = in_term.engine_spec or self.spec
-                if in_term.engine_spec.options != self.spec.options and not self.obstacle:
-                    return self._remove_standby()  # one engine serves one term
+        if engine.outdated and engine.state in (EngineState.SYNCING, EngineState.PROTECTED) and not self.obstacle:
+            return self._remove_standby()  # one engine serves one term
         in_term.standby_failed = False
         return None
 

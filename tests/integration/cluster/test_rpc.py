@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from socket import create_server
 from typing import Any, cast
 
 import pytest
@@ -91,10 +92,9 @@ class Rig:
             Bug: lambda: 1 // 0,
             Huge: lambda: "x" * rpc.MESSAGE_MAX,
         }
-        server = RpcServer(
-            handlers, self.beta_keys, ["127.0.0.1"], port, fast={requests.Report}, on_fatal=self.fatal.append
-        )
+        server = RpcServer(handlers, self.beta_keys, fast={requests.Report}, on_fatal=self.fatal.append)
         self.server = self.stack.enter_context(server)
+        server.listen(["127.0.0.1"], port)
         server.set_hosts([host_of("alpha", self.alpha_keys)])
         self.beta = host_of("beta", self.beta_keys, server.port)
 
@@ -190,3 +190,15 @@ def test_server_malformed_request_gets_usage_error(rig: Rig) -> None:
         for message in (b"", b"\xff", b"[]", b"7", b"{}", b'{"request":"Echo","arguments":3}', b"[" * 10000):
             dealer.send(message)
             assert codec.parse(dealer.recv())["exit_code"] == UsageError.exit_code
+
+
+def test_call_with_several_addresses_runs_once_over_a_working_link(rig: Rig) -> None:
+    port = rig.server.port
+    rig.beta = replace(rig.beta, address="127.0.0.4", fallbacks=("127.0.0.1", "127.0.0.2", "127.0.0.3"))
+    rig.release.set()
+    with create_server(("127.0.0.4", port)):  # accepts connections, and never replies
+        for addresses in (["127.0.0.1", "127.0.0.2"], ["203.0.113.77", "127.0.0.3"]):
+            rig.server.listen(addresses, port)
+            for number in range(5):
+                assert (rig.call(Slow()), rig.call(Echo(number))) == ("slow", number)
+                assert [rig.entered.acquire(blocking=False) for _ in range(2)] == [True, False]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -237,3 +238,12 @@ def test_link_with_one_second_round_trip_connects(rig: Rig) -> None:
     until(connected, "both")
     assert {problem.code for problem in problems if problem} <= {"connecting"}
     until(lambda: max(rig.rtts, default=0) > 10**9, "a heartbeat that came back")
+
+
+def test_supervisor_reaches_the_secondary_at_its_second_address(rig: Rig) -> None:
+    endpoint = replace(rig.endpoint, host="127.0.0.2", fallbacks=("127.0.0.1",))
+    supervisor = SupervisorLink(rig.peers, endpoint, rig.primary_keys.own(), session=SESSION, term=TERM)
+    rig.stack.callback(supervisor.close)
+    lost = EngineLost(INFO.uuid, GuestCondition.RUNNING, "engine 4711 died")
+    until(lambda: supervisor.send(lost) and rig.secondary.control, "the message")
+    assert rig.secondary.control[0][2] == lost

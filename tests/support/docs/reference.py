@@ -85,6 +85,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Entry of `daemons`": (registry.DaemonEntry, daemons.DaemonStatus),
     "Guest, in both roles": (status.GuestStatus,),
     "Guest on its primary": (status.PrimaryStatus,),
+    "Entry of `links` on the primary": (status.LinkStatus,),
     "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),

@@ -38,7 +38,7 @@ class FakeLocalHost:
             guests = {uuid: _detect_loss(guest, lost) for uuid, guest in self.guests.items()}
         return HostReport(secondary_ready=True, free_memory=(1 << 40) - (len(guests) << 30), guests=guests)
 
-    def ensure_secondary(self) -> Problem | None:
+    def ensure_secondary(self, *, may_restart: bool = False) -> Problem | None:
         return None
 
     def prepare_standby(self, spec: GuestSpec, owner: Host, overwrite: bool = False) -> Problem | None:

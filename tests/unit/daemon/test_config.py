@@ -304,6 +304,7 @@ def test_switch_flag_can_override_environment_with_no() -> None:
     ("text", "endpoint"),
     [
         ("standby.lan", SecondaryAddress("standby.lan", 10946, 10947)),
+        ("::1,10.0.0.2,[::2]:1:2", SecondaryAddress("::1", 1, 2, ("10.0.0.2", "::2"))),
         ("h:1:2", SecondaryAddress("h", 1, 2)),
         ("[fe80::1]", SecondaryAddress("fe80::1", 10946, 10947)),
         ("[::1]:3:65535", SecondaryAddress("::1", 3, 65535)),
@@ -370,3 +371,9 @@ def test_default_ports_do_not_overlap() -> None:
     assert len(fixed) == 3
     assert max(fixed) < config.PRIMARY_METRICS_BASE
     assert config.PRIMARY_METRICS_BASE + config.LAST_DOMID <= options.PORT_LIMIT
+
+
+@pytest.mark.parametrize("text", ["beta,10.0.0.2", "::1,0::1", "10.0.0.2,", "0.0.0.0,10.0.0.2", "::1,::2,::3,::4,::5"])
+def test_several_addresses_must_be_distinct_ip_addresses(text: str) -> None:
+    with pytest.raises(UsageError, match="--listen"):
+        secondary("--listen", text)

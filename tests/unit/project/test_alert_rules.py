@@ -313,6 +313,12 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         colo((20, 1), (1, 0), (19, 1), *[(4.5, 0), (0.5, 1)] * 4, (15, 1)),
         {22: set(), 45: set(), 50: {"ColoInactive"}, 54.5: {"ColoInactive"}, 59.5: {"ColoInactive"}, 70: set()},
     ),
+    "one link fails, then both, then one between agents": (
+        series("link_up", {**PRIMARY, "address": "1"}, (2, 1), (6, 0), (4, 1))
+        | series("link_up", {**PRIMARY, "address": "2"}, (5, 1), (3, 0), (4, 1))
+        | series("cluster_host_failed_links", {"instance": "a", "host": "a"}, (9, 0), (3, 1)),
+        {1: set(), 4: {"LinkDown"}, 7: set(), 11: {"LinkDown"}},
+    ),
     "colo: starts after a long sync": (
         colo((14, 0), (6, 1)) | states(PRIMARY, (14, "syncing"), (6, "protected")),
         {13: {"Unprotected"}, 16: set(), 19: set()},

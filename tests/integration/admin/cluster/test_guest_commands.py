@@ -79,7 +79,8 @@ class FakeAgent:
             requests.ReadPairState: lambda uuid: pair_state(self.record),
             requests.PurgeVolumes: self.purge_volumes,
         }
-        self.server = RpcServer(handlers, keys, ["127.0.0.1"], 0, on_fatal=pytest.fail)  # type: ignore[arg-type]
+        self.server = RpcServer(handlers, keys, on_fatal=pytest.fail)  # type: ignore[arg-type]
+        self.server.listen(["127.0.0.1"], 0)
         self.host = Host(
             name=name,
             key=keys.public.decode(),

@@ -46,7 +46,8 @@ class Member:
             requests.CachedState: self._copy,
             requests.Wake: lambda caller: None,
         }
-        self.agent = stack.enter_context(RpcServer(handlers, keys, ["127.0.0.1"], 0, on_fatal=pytest.fail))  # type: ignore[arg-type]
+        self.agent = stack.enter_context(RpcServer(handlers, keys, on_fatal=pytest.fail))  # type: ignore[arg-type]
+        self.agent.listen(["127.0.0.1"], 0)
         self.host = replace(
             example_host(directory.name, 1), key=keys.public.decode(), address="127.0.0.1", agent_port=self.agent.port
         )

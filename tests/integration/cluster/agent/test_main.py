@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import tempfile
 import urllib.request
 from collections.abc import Iterator
@@ -94,3 +95,35 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         transport.close()
         assert (result.violations, result.unanswered) == ((), 0)
         until(lambda: "Failover from beta to alpha" in alpha.run("history", "web"), "the agent's event")
+
+
+@pytest.mark.slow
+def test_daemons_follow_changed_addresses_and_ports(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_skipping_clocks(directory, monkeypatch)
+    with (
+        etcd_cluster(directory / "etcd") as etcd,
+        ClusterHost(directory / "a", "alpha") as alpha,
+        ClusterHost(directory / "b", "beta") as beta,
+    ):
+
+        def rejoin(option: str) -> None:
+            beta.run("cluster", "join", "--etcd", ",".join(etcd.urls), "--no-start", option)
+
+        def wait_for_replication(text: str) -> None:
+            until(lambda: text in alpha.rig.status("primary").get("secondary", ""), f"a primary for {text}")
+            alpha.wait_for(lambda status: status["protected"], "protection")
+
+        for host in (alpha, beta):
+            host.join(",".join(etcd.urls))
+        rejoin(f"--agent-port={(taken := free_port())}")
+        with socket.create_server(("127.0.0.1", taken)):
+            for host in (alpha, beta):
+                host.power_on()
+            rejoin("--address=127.0.0.2")
+            alpha.wait_for(lambda status: all(host["version"] for host in status["hosts"]), "both agents")
+        alpha.create_guest("web", "--memory", "4MiB")
+        alpha.run("protect", "web")
+        rejoin("--address=127.0.0.3,127.0.0.2")
+        wait_for_replication("127.0.0.3,127.0.0.2:")
+        rejoin(f"--bulk-port={(port := free_port())}")
+        wait_for_replication(f":{port}")

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -293,6 +294,40 @@ def test_engine_that_exits_at_once_is_reported_with_its_message(site: Site) -> N
     problem = site.a.local.execute(a.StartEngine(UUID, replace(site.spec, options={"interval": "1h"})))
     assert "1h is not between" in str(problem)
     assert site.a.guest.engine is None
+
+
+@pytest.mark.slow
+def test_changed_address_restarts_the_secondary_only_after_its_failover(site: Site) -> None:
+    site.manage()
+    site.protect(site.a, site.b)
+    site.write("kept")
+    site.a.do(a.StartSwitchover(UUID))
+    site.b.wait(lambda guest: guest.replica and guest.replica.state is ReplicaState.CLAIMED)
+    pid, site.b.host = site.b.pid("secondary"), replace(site.b.host, address="127.0.0.2")
+    site.b.restart_agent()
+
+    def is_ready() -> bool:
+        ready = site.b.observe().secondary_ready
+        site.b.local.ensure_secondary(may_restart=True)
+        return ready
+
+    assert not is_ready()
+    assert site.b.local._secondary_stopped is None
+    site.promote(site.a, site.b, Cause.SWITCHOVER)
+    until(is_ready, "the new secondary")
+    assert site.b.pid("secondary") != pid
+    assert site.request(lambda client: client.get("key").value) == "kept"
+
+
+def test_unit_that_keeps_failing_at_an_old_address_gets_the_new_one(tmp_path: Path) -> None:
+    services = Mock()
+    for address, exists in (("192.0.2.1", False), ("192.0.2.1", True), ("192.0.2.2", True)):
+        host = Host(name="a", key="", address=address, agent_port=1, control_port=2, bulk_port=3)
+        local = LocalHost(run_dir=tmp_path, state_dir=tmp_path, host=host)
+        local._services, services.exists.return_value = services, exists
+        assert local.ensure_secondary(may_restart=True) is None
+    assert [call.args[1]["listen"] for call in services.start.call_args_list] == ["192.0.2.1", "192.0.2.2"]
+    services.kill.assert_called_once()
 
 
 def test_secondary_is_found_by_next_agent_and_its_failure_is_reported(site: Site) -> None:

@@ -184,11 +184,12 @@ def test_standby_removed_from_the_cluster_is_replaced() -> None:
     assert first_action(current) == (a.CompareAndSwap(UUID, PAIRED, PAIRED.next(A.id, None, Cause.STANDBY)), 0)
 
 
-def test_changed_options_end_the_term() -> None:
-    reconciler, protected = Reconciler(), engine(EngineState.PROTECTED)
-    assert reconciler.step(view(PAIRED, engine=protected), 0) == []
-    changed = replace(SPEC, options={"interval": "50ms"})
-    assert reconciler.step(view(PAIRED, changed, engine=protected), 0) == [a.StoreIntent(UUID, 6)]
+@pytest.mark.parametrize("state", [EngineState.SYNCING, EngineState.PROTECTED, EngineState.HANDED_OVER])
+def test_outdated_engine_ends_the_term_unless_handed_over(state: EngineState) -> None:
+    assert Reconciler().step(view(PAIRED, engine=engine(state)), 0) == []
+    outdated = view(PAIRED, engine=replace(engine(state), outdated=True))
+    assert Reconciler().step(outdated, 0) == ([] if state is EngineState.HANDED_OVER else [a.StoreIntent(UUID, 6)])
+    assert Reconciler().step(replace(outdated, quorum=False), 0) == []
 
 
 def test_domain_paused_by_operator_is_not_resumed() -> None:
