@@ -42,6 +42,7 @@ from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.late_acks import LateAcks
 from checkpointd.primary.machine.policy import primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
@@ -243,6 +244,8 @@ class PrimaryService:
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._stall: Stall | None = None  # of a volume on this host, at the last check
+        self._capture_problem: Problem | None = None  # of the last checkpoint
+        self._late_acks = LateAcks(options.peer_timeout, clock())
         self._send_started_ns = 0  # of the part on the wire
         self._stats_read_at = 0.0
         self._maintained_at = 0.0
@@ -314,7 +317,7 @@ class PrimaryService:
 
     def not_ready(self) -> list[str]:
         """Return why the guest is not protected, or why its output is blocked. Empty if there is no problem."""
-        return [str(problem)] if (problem := self.status().not_ready) else []
+        return [str(problem)] if (problem := self.status().fault) else []
 
     def _read_snapshot(self) -> StatusSnapshot[PrimaryStatus]:
         return self._snapshot.read(self._clock(), self._metrics.alarms)
@@ -401,6 +404,7 @@ class PrimaryService:
             yield_obstacle=obstacle.for_guest(info.name) if (obstacle := machine.yield_obstacle) else None,
             awaits_storage=machine.awaits_storage,
             peer_lost=machine.peer_lost,
+            standby_slow=self._late_acks.is_slow,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
             colo=colo,
@@ -411,6 +415,7 @@ class PrimaryService:
             peer_connected=machine.peer_up,
             protection_since=protection_since(previous, status),
             published_ns=self._clock(),
+            peer_timeout_ns=self._options.peer_timeout,
             source=self,
         )
 
@@ -434,7 +439,7 @@ class PrimaryService:
         storage = problems.combined(storage, self._paths.problem if self._paths else None)
         if colo and colo.vm_lost_ns is not None:
             problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
-        return problems.combined(storage, problem) or self._fencer.problem
+        return problems.combined(storage, problem) or self._capture_problem or self._fencer.problem
 
     # ------------------------------------------------------------ the loop
 
@@ -549,6 +554,9 @@ class PrimaryService:
         match step:
             case e.Checkpoint():
                 result = self._checkpointer.checkpoint(step)
+                self._capture_problem = (
+                    problems.capture_failed(step.epoch, result.error) if isinstance(result, e.StageFailed) else None
+                )
                 if self._colo and isinstance(result, e.Staged):
                     self._colo.staged(step.epoch, result)
                 return result
@@ -707,10 +715,13 @@ class PrimaryService:
 
     def _observe(self) -> None:
         machine = self._machine
-        self._control.progress(machine.epoch, _PHASES[machine.state], self._progress)
+        ready_until_ns = 0 if self._snapshot.status.not_ready else self._snapshot.expires_ns
+        self._control.progress(machine.epoch, _PHASES[machine.state], self._progress, ready_until_ns)
         if self._colo and self._exit_status is None:
             self._colo.update()
         now = self._clock() / 1e9
+        is_awaited = machine.in_flight > 0 and machine.output.buffering
+        self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
         if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
             if event := self._checkpointer.maintain():

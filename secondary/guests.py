@@ -250,6 +250,7 @@ class GuestTable:
             peer_connected=peer_connected,
             protection_since=protection_since(previous, status),
             published_ns=self._clock(),
+            peer_timeout_ns=self._options.peer_timeout,
             source=source,
         )
 

@@ -60,7 +60,11 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            commands={requests.Status: service.status, **service.commands.handlers()},
+            commands={
+                requests.Status: service.status,
+                requests.AgentPoll: service.agent_poll,
+                **service.commands.handlers(),
+            },
         )
         stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
         history = stack.enter_context(HistoryWriter(options.state_dir))

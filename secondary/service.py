@@ -34,6 +34,7 @@ from checkpointd.secondary import preflight
 from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.admission import AdmissionError, LocalDomains, refusal_code, refuse_clone
+from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.fencer import create_fence
@@ -125,6 +126,7 @@ class SecondaryService:
         self._budget = Budget(options.receive_buffer)
         self._domains = LocalDomains(hypervisor, clock)
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses)
+        self._agent = AgentContact(clock)
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
         self._start_checks: list[tuple[str, BackgroundCall]] = []  # each with its guest's UUID
         self._preflight = BackgroundCall("preflight")
@@ -159,6 +161,7 @@ class SecondaryService:
             hypervisor=hypervisor,
             domains=self._domains,
             readiness=self._readiness,
+            agent=self._agent,
             records=self._records,
             state_directory=self._state_probe.evidence,
             server=self._server,
@@ -214,7 +217,13 @@ class SecondaryService:
             receive_buffer_used=self._budget.used,
             dropped=dict(self._dropped),
             stopping=self._stopping,
+            state_problem=self._state_probe.evidence().problem,
         )
+
+    def agent_poll(self, obstacle: Problem | None, valid_ns: int) -> SecondaryStatus:
+        """Handle an AgentPoll."""
+        self._agent.polled(obstacle, valid_ns)
+        return self.status()
 
     def _guest_statuses(self) -> list[ReplicaStatus]:
         return self._guests.statuses()
@@ -222,9 +231,9 @@ class SecondaryService:
     def not_ready(self) -> list[str]:
         """List the guests that should be protected but could not fail over now, with the reasons."""
         return [
-            f"{f'{each.domain} ({each.uuid})' if each.domain else each.uuid}: {each.state}: {each.not_ready}"
+            f"{f'{each.domain} ({each.uuid})' if each.domain else each.uuid}: {each.state}: {each.fault}"
             for each in self._guests.statuses()
-            if each.not_ready
+            if each.fault
         ]
 
     def _traces(self) -> dict[str, EventTrace]:

@@ -8,17 +8,19 @@ from __future__ import annotations
 import shlex
 from collections.abc import Container, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 
 from checkpointd.daemon import registry, requests
+from checkpointd.daemon.config import timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable
-from checkpointd.util.errors import CheckpointdError, DaemonError
+from checkpointd.util.errors import CheckpointdError, DaemonError, UsageError
 from checkpointd.util.problem import Problem
 
 PARALLEL_QUERIES: Final = 8  # so that a daemon that hangs does not delay the others
@@ -71,8 +73,11 @@ def query_all(run_dir: Path) -> tuple[DaemonStatus, ...]:
 def query(entry: registry.DaemonEntry) -> DaemonStatus:
     """Query one daemon. A failure is returned in `error`."""
     daemon = DaemonStatus(**asdict(entry))
+    factor = 1
+    with suppress(UsageError):  # `status` must work with an invalid configuration file
+        factor = timeout_factor()
     try:
-        reply = send_command(entry, requests.Status())
+        reply = send_command(entry, requests.Status(), factor)
         if entry.role == "primary":
             primary = codec.decode(PrimaryStatus, reply, lenient=True)
             return replace(daemon, unsafe=primary.unsafe, domains=(primary,))

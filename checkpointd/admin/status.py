@@ -8,8 +8,9 @@ The comment on each field of Status is its description in the reference manual.
 
 from __future__ import annotations
 
+import shlex
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -18,20 +19,22 @@ from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import BlockedGuest, DaemonStatus
-from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, lag_ns
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, lag_ns, on_host
 from checkpointd.daemon import runbook
+from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, SecondaryState
-from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.ha import start_rules
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util import selector
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import StateError, problem_of
+from checkpointd.util.domain_info import ArbiterKind, DomainState
+from checkpointd.util.errors import HypervisorError, StateError, problem_of
 from checkpointd.util.problem import Problem, ProblemCode
 
-SCHEMA: Final = 4  # of `status --json`; increases when a field is removed or changes its meaning
+SCHEMA: Final = 5  # of `status --json`; increases when a field is removed or changes its meaning
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
 _ENDED_BY_REQUEST: Final[tuple[ProblemCode, ...]] = ("guest-ended", "protection-stopped", "evicted")
@@ -42,7 +45,7 @@ class Health(StrEnum):
     """The state of all listed guests and their hosts."""
 
     HEALTHY = "healthy"
-    DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is not known to be up
+    DEGRADED = "degraded"  # a guest is not protected, or a host or an etcd member is not known to work
     CRITICAL = "critical"  # a guest is blocked or has a split brain, or a fault affects all guests
 
 
@@ -73,6 +76,7 @@ class LocalFacts:
     blocked: Sequence[BlockedGuest] = ()
     records: Sequence[Ownership] = ()  # one for each guest and namespace
     unreadable: Mapping[str, Problem] = field(default_factory=dict)  # why a guest's record is not among them, by UUID
+    without_primary: Collection[str] = ()  # the UUIDs of a pair's guests that may run here, and have no primary
 
     @classmethod
     def read(cls, name: str, run_dir: Path, state_dir: Path) -> LocalFacts:
@@ -80,14 +84,34 @@ class LocalFacts:
         running = daemons.query_all(run_dir)
         records: list[Ownership] = []
         unreadable: dict[str, Problem] = {}
+        without_primary: set[str] = set()
         with suppress(OSError):  # the state directory belongs to another user
             for store in OwnershipStore.all_in(state_dir):
+                loaded = []
                 for uuid in store.uuids():
                     try:
-                        records.append(store.load(uuid))
+                        loaded.append(store.load(uuid))
                     except StateError as error:
                         unreadable[uuid] = problem_of(error)
-        return cls(name, time.time(), running, daemons.blocked_guests(run_dir, running), records, unreadable)
+                records += loaded
+                owned = {
+                    each.uuid for each in loaded if each.arbiter is ArbiterKind.PAIR and each.term and each.is_owner
+                }
+                if unserved := owned - {daemon.id for daemon in running}:
+                    without_primary |= _with_domain(unserved, store.namespace, run_dir)
+        blocked = daemons.blocked_guests(run_dir, running)
+        return cls(name, time.time(), running, blocked, records, unreadable, without_primary)
+
+
+def _with_domain(uuids: set[str], namespace: str | None, run_dir: Path) -> set[str]:
+    """Return those guests of an OwnershipStore that are not known to have ended."""
+    try:
+        guests = choose_hypervisor(
+            "auto" if namespace is None else "embedded", run_dir, namespace or "default"
+        ).guests()
+    except HypervisorError:
+        return uuids
+    return {uuid for uuid in uuids & guests.keys() if guests[uuid].state is not DomainState.ABSENT}
 
 
 def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequence[str] = ()) -> Status:
@@ -103,8 +127,8 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
-    protected = not critical and all(each.state in (GuestState.PROTECTED, GuestState.STOPPED) for each in guests)
-    healthy = protected and all(host.up for host in hosts) and not (etcd and etcd.unhealthy)
+    protected = not critical and all(each.is_safe for each in guests)
+    healthy = protected and all(host.up and not host.problem for host in hosts) and not (etcd and etcd.unhealthy)
     healthy = healthy and not any(each.recent_crashes for each in guests)
     return Status(
         health=Health.HEALTHY if healthy and not link_problems else Health.CRITICAL if critical else Health.DEGRADED,
@@ -195,6 +219,7 @@ class _LocalGuest:
         self._term = max([0, *(each.term for each in statuses), *(record.term for record in self._records)])
         self._is_served = any(not each.inactive for each in statuses)
         self.split_brain = next((record.conflict for record in self._records if record.conflict), None)
+        self._lacks_primary = uuid in local.without_primary and not (self._has_primary or self._is_served)
 
     def summary(self) -> GuestSummary | None:
         """Summarize the guest as one of a pair. None: it has only a record, which needs no attention."""
@@ -227,7 +252,7 @@ class _LocalGuest:
         if self._unreadable and self._local.name in (guest.host, guest.standby):
             state, detail = worst([(GuestState.UNKNOWN, self._unreadable), (guest.state, guest.detail)])
             guest = replace(guest, state=state, detail=detail, lag_ns=None)
-        return replace(guest, split_brain=self.split_brain)
+        return replace(guest, split_brain=on_host("this host", self.split_brain)) if self.split_brain else guest
 
     def is_former(self, left_in_term: int | None) -> bool:
         """Return whether its protection was ended by request. `left_in_term`: when it has left the cluster, if ever."""
@@ -236,7 +261,7 @@ class _LocalGuest:
         if left_in_term is not None and self._term <= left_in_term:
             return True
         last = self._secondary
-        if last and last.verdict[0] is GuestState.BLOCKED:
+        if self._lacks_primary or (last and last.verdict[0] is GuestState.BLOCKED):
             return False
         if last is None or self._start_refusal() or self._local.now - last.since <= ENDED_LISTED_FOR:
             return False
@@ -267,22 +292,23 @@ class _LocalGuest:
             yield GuestState.BLOCKED, self._blocked.problem
         if self._has_crashed:
             yield GuestState.BLOCKED, _CRASHED
-        if primary := self._primary:
-            yield _with_advice(primary)
-            if primary.verdict[0] is GuestState.PROTECTED and not (primary.standby_ready or self._replica):
-                message = f"Replication continues, but {primary.peer} has not confirmed that it could fail over."
-                yield GuestState.UNPROTECTED, Problem("standby-not-ready", message, "Run `checkpointd status` there.")
-        if secondary := self._replica if self._has_primary else self._secondary:
-            yield _with_advice(secondary)
+        secondary = self._replica if self._has_primary else self._secondary
+        if self._primary and secondary:
+            yield combined_verdict(_with_advice(self._primary), _with_advice(secondary))
+        elif role := self._primary or secondary:
+            yield _with_advice(role)
         elif not self._has_primary and (problem := self.split_brain or self._start_refusal()):
             yield GuestState.UNKNOWN, problem
+        if self._lacks_primary:
+            hint = f"Run `checkpointd primary {shlex.quote(self._records[0].display_name)}`, or start its unit."
+            yield GuestState.UNPROTECTED, Problem("not-protected", "The guest runs here without a primary.", hint)
 
     def _hosts(self) -> tuple[str, str | None]:
         """Return the names of the owner and the standby."""
         here, secondary = self._local.name, self._secondary
         standby = here if self._replica else self._primary.peer if self._primary else None
         promoted = secondary and secondary.state in (SecondaryState.ACTIVE, SecondaryState.ENDED)
-        if self._has_primary or self._has_crashed or promoted:
+        if self._has_primary or self._has_crashed or self._lacks_primary or promoted:
             return here, standby
         return secondary.peer if secondary and secondary.peer else "unknown", standby
 

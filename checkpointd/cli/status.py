@@ -35,13 +35,13 @@ show the details. The command also works while etcd or the agent is down.
 The exit code is 0 if every guest shown is protected or stopped, and nothing
 prevents a failover. Otherwise it is 1, and the notes give the cause.
 
-  protected    the standby has a current replica, and could take over
+  protected    the guest serves, and would survive the loss of either host
   syncing      the guest is being copied to its standby
-  unprotected  the guest would not survive the loss of its host
+  unprotected  the guest would not survive the loss of a host
   switching    a failover, a switchover or a boot is in progress
   blocked      the guest does not serve clients
   stopped      the guest was shut down
-  unknown      no daemon reports on the guest, or one does not respond
+  unknown      recent evidence from one of its hosts is missing
 
   MODE   the mode in effect: remus or colo
   LAG    the work that a failover would lose

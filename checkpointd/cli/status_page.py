@@ -10,6 +10,7 @@ from checkpointd.admin.status import Status
 from checkpointd.cli.tables import duration, table, wrapped
 from checkpointd.cluster.summary import EtcdSummary, GuestSummary, HostSummary
 from checkpointd.daemon.history import utc
+from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
     ColoStatus,
@@ -20,6 +21,7 @@ from checkpointd.daemon.status import (
     ReplicaStatus,
 )
 from checkpointd.daemon.units import MINUTE, SECOND, format_size
+from checkpointd.util.domain_info import ArbiterKind
 
 HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE")
 HEADING_INDENT: Final = 8  # columns of a label in the heading
@@ -66,6 +68,8 @@ def _heading(status: Status) -> Iterator[Field]:
 
 def _host(host: HostSummary) -> str:
     state = {True: "up", False: "down", None: "not connected"}[host.up]
+    if host.problem:
+        state = "unfit" if host.reachable else "unreachable"
     return f"{host.name} {state}{' (drained)' if host.drain else ''}"
 
 
@@ -171,6 +175,11 @@ def _general_notes(status: Status) -> Iterator[str]:
         yield f"Versions differ: {', '.join(f'{host.name} {host.version}' for host in status.hosts if host.version)}."
     if crashed := [guest.name for guest in status.guests if guest.recent_crashes]:
         yield f"Crashed recently: {', '.join(crashed)}. See `checkpointd history GUEST`."
+    for host in status.hosts:
+        if host.problem and not any(each.detail and each.detail.code == host.problem.code for each in status.guests):
+            yield str(host.problem)
+    if others := [f"{name} on {host.name}" for host in status.hosts for name in host.other_guests]:
+        yield f"Running without protection: {', '.join(others)}. See `checkpointd protect --help`."
     if status.former_guests:
         yield f"No longer protected: {', '.join(status.former_guests)}. See `checkpointd status GUEST`."
     if status.guests or status.problems:
@@ -186,10 +195,14 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
         yield str(guest.detail)
     for problem in (guest.split_brain, guest.start_refusal):
         if problem and problem.message not in str(guest.detail):
-            yield f"On this host: {problem}"
+            yield f"On this host: {problem}" if guest.arbiter is ArbiterKind.PAIR else str(problem)
     if primary := guest.primary:
         yield from (f"UNSAFE: {problem}" for problem in primary.unsafe)
         yield from output_notes(primary)
+        if primary.yield_obstacle:
+            yield str(primary.yield_obstacle)
+        if primary.standby_slow:
+            yield str(STANDBY_SLOW)
         yield from _primary_disk_notes(primary.disks) if primary.disks else ()
         yield from _colo_notes(primary, primary.colo) if primary.colo else ()
     if replica := guest.replica:

@@ -38,11 +38,13 @@ _OUT_OF_RANGE: Final = 11  # the gRPC status of a read at a compacted or future 
 UNREACHABLE: Final = "etcd-unreachable"
 NO_QUORUM: Final = "no-quorum"
 CERTIFICATE: Final = "etcd-certificate"
+NO_SPACE: Final = "etcd-no-space"
 REFUSED: Final = "etcd-refused"
 RESTORED: Final = "etcd-restored"
 
 # The summary and the hint of each code. If the members fail in different ways, the first code here is reported.
 _EXPLANATIONS: Final[dict[ProblemCode, tuple[str, str]]] = {
+    NO_SPACE: ("etcd has exceeded its quota, and refuses writes", "See `checkpointd runbook etcd-no-space`."),
     NO_QUORUM: ("etcd has no quorum", "Start the other members (`systemctl start etcd`), or repair their network."),
     CERTIFICATE: (
         "The TLS connection to etcd failed",
@@ -149,8 +151,9 @@ def get(key: str, **options: int) -> Clause:
     return {"request_range": {**_keys(key), **options}}
 
 
-def put(key: str, value: bytes) -> Clause:
-    return {"request_put": {**_keys(key), "value": _base64(value)}}
+def put(key: str, value: bytes, **options: str) -> Clause:
+    """`options` are fields of etcd's PutRequest."""
+    return {"request_put": {**_keys(key), "value": _base64(value), **options}}
 
 
 def delete(key: str) -> Clause:
@@ -255,6 +258,19 @@ class _Member:
         except (self._library_error, OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             raise self._classify(error) from error
 
+    def renew_lease(self, lease: str | None, seconds: int) -> str:
+        """See EtcdClient.renew_lease()."""
+
+        def post(path: str, **request: object) -> Any:
+            return self._client.post(self._client.get_url(path), json=request)
+
+        try:
+            if lease and int(post("/lease/keepalive", ID=lease)["result"].get("TTL", 0)) > 0:
+                return lease
+            return str(post("/lease/grant", TTL=seconds)["ID"])
+        except (self._library_error, OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            raise self._classify(error) from error
+
     def status(self) -> tuple[str, bool]:
         """Return the member's cluster ID, and whether it is the leader."""
         try:
@@ -285,6 +301,8 @@ class _Member:
             return _MemberError(REFUSED, "the reply is not from the JSON gateway of etcd 3.4 or later")
         if status == _OUT_OF_RANGE:
             return RevisionError(Problem(REFUSED, f"{self.url}: {message}."))
+        if "database space exceeded" in message:
+            return _MemberError(NO_SPACE, message)
         if any(text in message for text in ("no leader", "leader changed", "timed out", "deadline exceeded")):
             return _MemberError(NO_QUORUM, message)
         if self._tls and "connection" in message:
@@ -379,6 +397,16 @@ class EtcdClient(Closing):
             if time.monotonic() >= deadline or not any(f.slow or f.code == NO_QUORUM for f in failures.values()):
                 raise EtcdError(_problem(failures))
             time.sleep(_RETRY_DELAY)
+
+    def renew_lease(self, lease: str | None, seconds: int) -> str:
+        """Renew `lease` and return it. If it is None or has expired, return the ID of a new one that lasts `seconds`.
+        Only the member that has served the last transaction is used. Raises EtcdError.
+        """
+        member = self._members[self._first]
+        try:
+            return member.renew_lease(lease, seconds)
+        except _MemberError as failure:
+            raise EtcdError(_problem({member.url: failure})) from failure
 
     def _attempts(self, failures: Mapping[str, _MemberError]) -> Iterator[tuple[int, _Member]]:
         """Yield each member with its index, and then one that was too slow again, with a longer timeout."""

@@ -10,11 +10,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from checkpointd.daemon.protection import Verdict
+from checkpointd.daemon.states import GuestState
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.domain_info import DomainState as DomainState
+from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.util.problem import Problem
 
 
@@ -43,20 +46,37 @@ class ReplicaState(StrEnum):
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
-class EngineReport:
-    state: EngineState
-    unfit: bool = False  # a resource of this host has failed
-    awaits_storage: bool = False  # as in PrimaryStatus
-    outdated: bool = False  # the guest's options or the standby's addresses have changed since its start
-    term: int = 0  # 0: not known
+class RoleReport:
+    """What the reports of both daemons take from their GuestStatus."""
+
+    guest_state: GuestState = GuestState.PROTECTED  # with `problem`, the verdict; it can only worsen the role's state
+    problem: Problem | None = None
+    peer_connected: bool = False
+    fitness: Fitness = NO_EVIDENCE  # of this host
+
+    @property
+    def verdict(self) -> Verdict:
+        return self.guest_state, self.problem
 
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaReport:
+class EngineReport(RoleReport):
+    state: EngineState
+    term: int = 0  # 0: not known
+    unfit: bool = False  # a resource of this host has failed
+    awaits_storage: bool = False  # as in PrimaryStatus
+    outdated: bool = False  # the guest's options or the standby's addresses have changed since its start
+    standby_slow: bool = False  # as in PrimaryStatus
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReplicaReport(RoleReport):
     state: ReplicaState
     term: int = 0  # of the session that has written the replica; 0: not known
     handover: bool = False  # HANDOVER has arrived in that term
+    not_ready: Problem | None = None  # as in ReplicaStatus
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,6 +126,7 @@ class GuestReport:
     engine: EngineReport | None = None
     replica: ReplicaReport | None = None
     problem: Problem | None = None  # why the agent cannot run or protect it, for `status`
+    split_brain: Problem | None = None  # how this host's copy has diverged
 
 
 @serializable
@@ -118,3 +139,12 @@ class HostReport:
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
     free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID
+    other_guests: tuple[str, ...] = ()  # the names of the domains that run here outside the cluster, without a primary
+    peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
+    etcd_problem: Problem | None = None  # why its last write to etcd has failed
+    state_problem: Problem | None = None  # why its secondary cannot write to the state directory
+
+    @property
+    def problem(self) -> Problem | None:
+        """Why this host could not change a guest's record now."""
+        return self.state_problem or self.etcd_problem

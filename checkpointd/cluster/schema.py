@@ -1,6 +1,7 @@
 """What the cluster keeps in etcd.
 
     /checkpointd/hosts/ID            Host
+    /checkpointd/heartbeats/ID       empty; exists while that host's agent renews its lease (agent/heartbeat.py)
     /checkpointd/guests/UUID/spec    GuestSpec
     /checkpointd/guests/UUID/record  TermRecord (ha/term.py)
     /checkpointd/guests/UUID/frozen  Problem: why this record may not change
@@ -98,6 +99,7 @@ class ClusterState:
     frozen: Problem | None = None
     # Guests whose record may not change, by UUID. One whose spec or record cannot be decoded is missing from `guests`.
     frozen_guests: Mapping[str, Problem] = field(default_factory=dict)
+    heartbeats: tuple[HostId, ...] = ()  # the hosts whose agents have recently reached etcd; meaningless in an old copy
 
 
 @serializable

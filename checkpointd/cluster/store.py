@@ -38,6 +38,7 @@ COMMAND_PATIENCE: Final = 5.0  # s for which an operator's command waits for etc
 ROOT: Final = "/checkpointd/"
 HOSTS: Final = f"{ROOT}hosts/"
 GUESTS: Final = f"{ROOT}guests/"
+HEARTBEATS: Final = f"{ROOT}heartbeats/"
 FROZEN: Final = f"{ROOT}frozen"
 IDENTITY: Final = f"{ROOT}identity"
 LAST_WRITE: Final = f"{ROOT}last-write"
@@ -111,6 +112,7 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
         guests=guests,
         frozen=_frozen(FROZEN, values),
         frozen_guests=frozen_guests,
+        heartbeats=tuple(key.removeprefix(HEARTBEATS) for key in sorted(values) if key.startswith(HEARTBEATS)),
     )
 
 
@@ -139,21 +141,29 @@ class Snapshot:
         return decode(Identity, IDENTITY, self.values)
 
 
-def read_snapshot(client: EtcdClient, cluster_id: str | None, previous: Snapshot | None = None) -> Snapshot:
-    """Read all keys linearizably. Only changes since `previous` are transferred, if possible. Raises EtcdError."""
+def read_snapshot(
+    client: EtcdClient, cluster_id: str | None, previous: Snapshot | None = None, *, as_write: bool = False
+) -> Snapshot:
+    """Read all keys linearizably. Only changes since `previous` are transferred, if possible. Raises EtcdError.
+
+    `as_write`: fail unless etcd accepts writes. A put in the branch that is never taken makes the transaction a write:
+    etcd checks its quota, alarms and permissions, and a majority logs it. Yet it adds no revision, so it can be
+    repeated forever without compaction.
+    """
+    unused = [etcd.put(LAST_WRITE, b"")] if as_write else []
     if previous and previous.cluster_id == cluster_id:
         reads = [
             etcd.get(LAST_WRITE, revision=previous.revision),
             etcd.get(ROOT, min_mod_revision=previous.revision + 1),
         ]
         with suppress(etcd.RevisionError):
-            reply = client.transaction((), reads, cluster_id=cluster_id)
+            reply = client.transaction((), reads, unused, cluster_id=cluster_id)
             then, changes = reply.ranges
             values = {**previous.values, **changes.values} if changes.values else previous.values
             # The count differs if a key was deleted.
             if then.values.get(LAST_WRITE) == previous.values.get(LAST_WRITE) and changes.count == len(values):
                 return Snapshot(reply.cluster_id, reply.revision, values)
-    reply = client.transaction((), [etcd.get(ROOT)], cluster_id=cluster_id)
+    reply = client.transaction((), [etcd.get(ROOT)], unused, cluster_id=cluster_id)
     return Snapshot(reply.cluster_id, reply.revision, reply.ranges[0].values)
 
 
@@ -205,22 +215,22 @@ class ClusterStore(Closing):
         """Return the last state that was read, or else the copy on disk, or else None. Does not use etcd."""
         return self._state or read_copy(self.membership)
 
-    def read(self) -> ClusterState:
+    def read(self, *, as_write: bool = False) -> ClusterState:
         """Read the state linearizably, and update the copy on disk. While nothing changes, the same object is returned.
 
         If etcd was restored or rebuilt, its content is ignored: the result is cached() with `frozen` set. After
-        `cluster rebuild`, the new cluster ID is pinned.
+        `cluster rebuild`, the new cluster ID is pinned. `as_write`: see read_snapshot().
         """
         with self._reading:
             pinned = self.membership.cluster_id
             try:
-                snapshot = read_snapshot(self.client, pinned, self._snapshot)
+                snapshot = read_snapshot(self.client, pinned, self._snapshot, as_write=as_write)
             except ForeignClusterError as error:
                 snapshot = read_snapshot(self.client, error.cluster_id)
             self._restored = restore_problem(snapshot, pinned)
             if self._restored:
                 self._state = self.cached()
-                return replace(self._state or ClusterState(), frozen=self._restored)
+                return replace(self._state or ClusterState(), frozen=self._restored, heartbeats=())
             if snapshot.cluster_id != pinned:
                 self._pin(snapshot.cluster_id)
             if not self._state or not self._snapshot or snapshot.values != self._snapshot.values:
@@ -228,6 +238,21 @@ class ClusterStore(Closing):
                 self._save_copy(self._state)
             self._snapshot = snapshot
             return self._state
+
+    def probe(self) -> tuple[ClusterState | None, Problem | None]:
+        """Return the result of read(), or None if that fails, and why etcd accepts no write. Raises nothing."""
+        try:
+            return self.read(as_write=True), None
+        except EtcdError as error:
+            if error.problem.code in (etcd.NO_SPACE, etcd.REFUSED):
+                with suppress(EtcdError):
+                    return self.read(), error.problem
+            return None, error.problem
+
+    def put_heartbeat(self, lease: str) -> None:
+        """Create this host's heartbeat, unless the host was removed. etcd deletes it when `lease` expires."""
+        host = self.membership.host
+        self._write([etcd.exists(host_key(host))], [etcd.put(HEARTBEATS + host, b"", lease=lease)])
 
     def compare_and_swap(self, uuid: str, old: TermRecord, new: TermRecord, *, unfreeze: bool = False) -> TermRecord:
         """Replace the guest's record if it equals `old`. Return the record that is now in etcd, which is never `old`.

@@ -11,10 +11,20 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaReport, ReplicaState
+from checkpointd.cluster.liveness import evidence_of_life
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest
+from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
-from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
@@ -32,10 +42,10 @@ _UNRESPONSIVE: Final = GuestState.UNKNOWN, Problem("daemon-unresponsive", "Its p
 class EtcdSummary:
     """etcd, as seen from this host."""
 
-    quorum: bool  # whether a read has succeeded; otherwise the status is based on the hosts' own records
+    quorum: bool  # whether a write has succeeded; if etcd is unreadable too, the status is from the hosts' records
     members: int = 0  # the number of configured members
     unhealthy: tuple[str, ...] = ()  # the URLs of those that do not respond, or have no leader
-    error: str = ""  # why the read has failed
+    error: str = ""  # why the write has failed
 
 
 @serializable
@@ -46,13 +56,16 @@ class HostSummary:
     name: str  # as given to `cluster join`; in a pair, this host's name or the peer's address
     id: str | None = None  # derived from its key; null in a pair
     address: str | None = None  # at which the other hosts reach it
-    up: bool | None  # whether its agent responds; for a peer, true while it is connected and otherwise null
+    up: bool | None  # whether it is alive by any path; for a peer, true while it is connected and otherwise null
+    reachable: bool | None = None  # whether its agent reports to this host; null in a pair
+    problem: Problem | None = None  # why a host that is up sends no report, or could not take part in a failover
     drain: Drain | None = None  # why it is drained: `operator` or `shutdown`; null if it is not
     version: str = ""  # of checkpointd; empty unless its agent responds
     free_memory: int | None = None  # bytes available for a further replica
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach a host that replies at another one
     guests: int = 0  # the number of guests that it owns
     replicas: int = 0  # the number of guests of which it is the standby
+    other_guests: tuple[str, ...] = ()  # the names of the guests that run on a member without any protection
 
 
 @serializable
@@ -66,7 +79,7 @@ class GuestSummary:
     arbiter: ArbiterKind = ArbiterKind.CLUSTER  # what decides its failover: `pair` or `cluster`
     state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked`, `stopped` or `unknown`
     detail: Problem | None = None  # why it is in that state, and what to do; usually null if it is protected
-    split_brain: Problem | None = None  # how this host's copy has diverged; the guest may be protected elsewhere
+    split_brain: Problem | None = None  # how a host's copy has diverged; the guest may be protected elsewhere
     start_refusal: Problem | None = None  # why a guest of a pair that has no daemon here must not boot here
     host: str  # the name of its owner, or `unknown`
     standby: str | None = None  # the name of its standby
@@ -83,6 +96,11 @@ class GuestSummary:
         return [role for role in (self.primary, self.replica) if role]
 
     @property
+    def is_safe(self) -> bool:
+        """Whether the guest needs no attention."""
+        return self.state in (GuestState.PROTECTED, GuestState.STOPPED) and not self.split_brain
+
+    @property
     def is_progressing(self) -> bool:
         """Whether a sync or a change of host is in progress. A resync may block the output until it completes."""
         primary = self.primary
@@ -91,7 +109,9 @@ class GuestSummary:
 
     @property
     def can_move(self) -> bool:
-        """Whether a switchover may begin. A changed volume path leaves the replica current, and is resolved by one."""
+        """Whether a switchover may begin. One resolves a changed volume path or another fault of the owner's host."""
+        if (primary := self.primary) and primary.state is PrimaryState.PROTECTED and not primary.fitness.ok:
+            return primary.standby_ready and primary.peer_fitness.ok
         return self.state is GuestState.PROTECTED or bool(self.detail and self.detail.code == "volume-path-changed")
 
 
@@ -109,7 +129,7 @@ class ClusterSummary:
     def problems(self) -> Iterator[Problem]:
         """Why no guest of the cluster can fail over."""
         if not self.etcd.quorum:
-            message = "No guest of the cluster can fail over without etcd. This status is from the hosts' records."
+            message = "No guest of the cluster can fail over without etcd, and this host cannot write to it."
             yield Problem("no-quorum", f"{message} {self.etcd.error}")
         if frozen := self.frozen:
             message = f"The cluster is frozen, so none of its guests can fail over. {frozen.message}"
@@ -124,12 +144,13 @@ def summarize(
 ) -> ClusterSummary:
     """Summarize the cluster. Guests that were unprotected with `checkpointd unprotect` are omitted.
 
-    `state` may be out of date. `reports`: of the hosts whose agents respond, including this one. `statuses`: the guests
-    of each host's daemons, which add the lag, the progress of a sync, and the reasons why a failover would fail. None:
-    they were not queried.
+    `state` may be out of date, apart from its heartbeats. `reports`: of the hosts whose agents respond, including this
+    one. `statuses`: the guests of each such host's daemons. They are more recent than the reports, and add the lag and
+    the progress of a sync. None: they were not queried.
     """
+    alive = {id_: how for id_ in state.hosts if (how := evidence_of_life(id_, state, reports, statuses or ()))}
     views = [
-        _GuestView(uuid, guest, state, reports, etcd, statuses)
+        _GuestView(uuid, guest, state, reports, etcd, statuses, alive)
         for uuid, guest in state.guests.items()
         if guest.spec.desired is not Desired.UNMANAGED
     ]
@@ -144,7 +165,10 @@ def summarize(
             name=host.name,
             id=id_,
             address=host.address,
-            up=id_ in reports,
+            up=id_ in alive,
+            reachable=id_ in reports,
+            problem=_host_problem(host.name, reports.get(id_), alive.get(id_)),
+            other_guests=reports[id_].other_guests if id_ in reports else (),
             drain=host.drain,
             version=reports[id_].version if id_ in reports else "",
             free_memory=reports[id_].free_memory if id_ in reports else None,
@@ -156,6 +180,19 @@ def summarize(
     ]
     left = {uuid: guest.record.term for uuid, guest in state.guests.items() if guest.spec.desired is Desired.UNMANAGED}
     return ClusterSummary(etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests), left=left)
+
+
+def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Problem | None:
+    """Return HostSummary.problem. `alive`: the result of evidence_of_life()."""
+    if report:
+        return report.problem and on_host(name, report.problem)
+    message = f"The agent on {name} sends no report. The host counts as up, because {alive}."
+    return Problem("agent-unreachable", message, _agent_hint(name)) if alive else None
+
+
+def on_host(name: str, problem: Problem) -> Problem:
+    """Return a problem that one host has reported, for a reader on any host."""
+    return replace(problem, message=f"On {name}: {problem.message}")
 
 
 def lag_ns(state: GuestState, primary: PrimaryStatus | None, replica: ReplicaStatus | None) -> int | None:
@@ -202,9 +239,11 @@ class _GuestView:
         reports: Mapping[HostId, HostReport],
         etcd: EtcdSummary,
         statuses: Mapping[HostId, Sequence[GuestStatus]] | None,
+        alive: Mapping[HostId, str],
     ) -> None:
         self.record = record = newest_record(uuid, guest.record, reports)
         self._uuid, self._spec, self._state, self._quorum = uuid, guest.spec, state, etcd.quorum
+        self._reports, self._alive = reports, alive
         self._has_statuses = statuses is not None
         self._owner_name = host_name(state, record.owner)
         self._standby_name = host_name(state, record.standby) if record.standby else None
@@ -218,19 +257,24 @@ class _GuestView:
         self._owner, self._standby = report_of(record.owner), report_of(record.standby)  # None: the agent is down
         self._primary = next((each for each in statuses_of(record.owner) if isinstance(each, PrimaryStatus)), None)
         self._secondary = next((each for each in statuses_of(record.standby) if isinstance(each, ReplicaStatus)), None)
-        self._roles = self._primary, self._secondary
+        engine = self._owner.engine if self._owner else None
+        self._roles = self._primary or engine, self._secondary or self._replica
 
     def summary(self) -> GuestSummary:
         state, detail = self._verdict()
         if state in (GuestState.UNPROTECTED, GuestState.SYNCING) and (blocked := self._blocked(*self._roles)):
-            # The role's hint is for a pair, where the operator starts the daemons.
-            state, detail = GuestState.BLOCKED, replace(blocked, hint=detail.hint if detail else "")
+            # The role's hint is for a pair, where the operator starts the daemons, unless it is about a resource.
+            primary = self._roles[0]
+            cause = (primary and primary.fitness.failure) or detail
+            hint = cause.hint if cause else ""
+            state, detail = GuestState.BLOCKED, replace(blocked, hint=hint)
         return GuestSummary(
             name=self._spec.name,
             uuid=self._uuid,
             domid=self._primary.domid if self._primary else None,
             state=state,
             detail=detail,
+            split_brain=next(self._split_brains(), None),
             host=self._owner_name,
             standby=self._standby_name,
             term=self.record.term,
@@ -242,14 +286,19 @@ class _GuestView:
             replica=self._secondary,
         )
 
+    def _split_brains(self) -> Iterator[Problem]:
+        for host, report in self._reports.items():
+            if (guest := report.guests.get(self._uuid)) and guest.split_brain:
+                yield on_host(host_name(self._state, host), guest.split_brain)
+
     @property
     def _replica(self) -> ReplicaReport | None:
         """The standby's replica, if it is of the record's term."""
         replica = self._standby.replica if self._standby else None
         return replica if replica and replica.term == self.record.term else None
 
-    def _blocked(self, *roles: GuestStatus | None) -> Problem | None:
-        """Return why one of `roles` reports the guest as blocked in the record's term. Agents' reports omit that."""
+    def _blocked(self, *roles: GuestStatus | EngineReport | ReplicaReport | None) -> Problem | None:
+        """Return why one of `roles` reports the guest as blocked in the record's term."""
         verdicts = (role.verdict for role in roles if role and role.term == self.record.term)
         return next((problem for state, problem in verdicts if state is GuestState.BLOCKED), None)
 
@@ -261,7 +310,9 @@ class _GuestView:
         if owner is None:
             return self._without_owner()
         if owner.engine and owner.engine.state is EngineState.HANDED_OVER:
-            return self._pending("switching-over", f"Switching over to {self._standby_name or 'its standby'}.")
+            return self._pending(
+                "switching-over", f"Switching over to {self._standby_name or 'its standby'}.", self.record.standby
+            )
         if owner.domain is DomainState.RUNNING:
             return self._running(owner)
         return self._not_running(owner)
@@ -272,6 +323,9 @@ class _GuestView:
             return GuestState.UNPROTECTED, _agent_down(owner, f"The loss of {standby} would block the guest's output.")
         if replica and replica.state in _TAKING_OVER:
             return self._failing_over(f"{owner} is unreachable. Failing over to {standby}.")
+        if alive := self._alive.get(self.record.owner):
+            message = f"{owner} sends no report, but {alive}. The guest may be running there."
+            return GuestState.UNKNOWN, Problem("owner-partitioned", message, _agent_hint(owner))
         return GuestState.BLOCKED, Problem(
             "owner-unreachable",
             f"{owner} is unreachable, and no reachable host has a current replica.",
@@ -282,6 +336,8 @@ class _GuestView:
         name = self._owner_name
         if (replica := self._replica) and replica.state in _TAKING_OVER:
             return self._failing_over(f"Failing over to {self._standby_name}.")
+        if (primary := self._roles[0]) and primary.fitness.failure and not owner.held:
+            return GuestState.BLOCKED, on_host(name, primary.fitness.failure)
         if owner.problem:
             return GuestState.BLOCKED, owner.problem
         if self.record.cause is Cause.PROTECT and owner.stored is None:  # the owner does not report the guest yet
@@ -294,7 +350,10 @@ class _GuestView:
         if owner.domain is DomainState.PAUSED:
             message = f"The domain is paused on {name}."
             return GuestState.BLOCKED, Problem("guest-paused", message, "If you have paused it, unpause it there.")
-        return self._pending("booting", f"Booting on {name}.")
+        if owner.domain is DomainState.UNKNOWN and owner.output_blocked:  # a domain that boots has no output buffer yet
+            message = f"The domain on {name} does not respond."
+            return GuestState.UNKNOWN, Problem("no-evidence", message, "Check the storage and the load of that host.")
+        return self._pending("booting", f"Booting on {name}.", self.record.owner)
 
     def _running(self, owner: GuestReport) -> Verdict:
         engine, replica, standby = owner.engine, self._replica, self._standby_name
@@ -305,30 +364,40 @@ class _GuestView:
             return GuestState.UNPROTECTED, _agent_down(standby, "The guest would not fail over.")
         if current is EngineState.PEER_LOST or (engine is None and owner.output_blocked):
             message = f"Output is blocked: {standby or 'the standby'} does not acknowledge checkpoints."
-            return GuestState.BLOCKED, self._obstacle(message) or owner.problem or Problem("standby-lost", message)
+            return GuestState.BLOCKED, self._obstacle(message, self.record.owner) or owner.problem or Problem(
+                "standby-lost", message
+            )
         moved = {Cause.FAILOVER: "Failed over. ", Cause.SWITCHOVER: "Switched over. "}.get(self.record.cause, "")
         if owner.problem and current is not EngineState.SYNCING:
             return GuestState.UNPROTECTED, replace(owner.problem, message=moved + owner.problem.message)
         if standby is None:
             message = f"{moved}Waiting for a standby."
-            return GuestState.UNPROTECTED, self._obstacle(message) or Problem("awaiting-standby", message)
+            return GuestState.UNPROTECTED, self._obstacle(message, self.record.owner) or Problem(
+                "awaiting-standby", message
+            )
         if current is EngineState.UNRESPONSIVE or (replica and replica.state is ReplicaState.UNRESPONSIVE):
             return _UNRESPONSIVE
+        if (secondary := self._roles[1]) and secondary.fitness.failure:
+            return GuestState.UNPROTECTED, on_host(standby, secondary.fitness.failure)
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
         return GuestState.SYNCING, Problem("full-sync", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
 
     def _replicating(self, owner: GuestReport) -> Verdict:
         """Return the verdict for a guest whose engine and replica agree in the record's term."""
-        if frozen := self._state.frozen_guests.get(self._uuid):
-            return GuestState.UNPROTECTED, frozen
-        if self._has_statuses:
-            verdict = worst(role.verdict if role else _UNRESPONSIVE for role in self._roles)
-            if verdict[0] is not GuestState.PROTECTED:
-                return verdict
-        if self._spec.move_to == self.record.standby and self._obstacle("") is None:
+        primary, replica = self._roles
+        if not (primary and replica) or (self._has_statuses and not (self._primary and self._secondary)):
+            return _UNRESPONSIVE
+        obstacles = (
+            self._obstacle("The guest would not fail over.", self.record.standby),
+            self._obstacle(f"The loss of {self._standby_name} would block the guest's output.", self.record.owner),
+        )
+        roles = combined_verdict(primary.verdict, replica.verdict)
+        verdict = worst([*((GuestState.UNPROTECTED, each) for each in obstacles if each), roles])
+        if verdict[0] is not GuestState.PROTECTED:
+            return verdict
+        if self._spec.move_to == self.record.standby:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
-        # The owner's problem may be a failed switchover. A lost quorum is shown once, for the whole cluster.
-        return GuestState.PROTECTED, None if self._obstacle("") else owner.problem
+        return GuestState.PROTECTED, owner.problem  # such as a failed switchover
 
     def _failing_over(self, message: str) -> Verdict:
         """Return the verdict for a standby that has lost the owner. A defective replica waits for an operator."""
@@ -337,31 +406,34 @@ class _GuestView:
         if status and (defect := status.suspect or (vm and vm.lost)):
             hint = f"Run `checkpointd runbook {'failed' if status.suspect else defect.code}`."
             return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
-        if blocked := self._blocked(status):
+        if blocked := self._blocked(status or self._replica):
             return GuestState.BLOCKED, replace(blocked, message=f"{self._standby_name}: {blocked.message}")
-        return self._pending("failing-over", message)
+        return self._pending("failing-over", message, self.record.standby)
 
-    def _pending(self, code: ProblemCode, message: str) -> Verdict:
-        """Return the verdict for a guest that serves no client until a compare-and-swap has succeeded."""
-        if obstacle := self._obstacle(message):
+    def _pending(self, code: ProblemCode, message: str, host: HostId | None) -> Verdict:
+        """Return the verdict for a guest that serves no client until a compare-and-swap of `host` has succeeded."""
+        if obstacle := self._obstacle(message, host):
             return GuestState.BLOCKED, obstacle
         return GuestState.SWITCHING, Problem(code, message)
 
-    def _obstacle(self, situation: str) -> Problem | None:
-        """Return why no compare-and-swap can end the situation; None: one can."""
+    def _obstacle(self, situation: str, host: HostId | None) -> Problem | None:
+        """Return why no compare-and-swap of `host` can end the situation; None: one can."""
         if self._state.frozen:
             hint = "See `checkpointd runbook cluster-frozen`."
-            return Problem("cluster-frozen", f"{situation} The cluster is frozen, so this cannot proceed.", hint)
+            return Problem("cluster-frozen", f"{situation} The cluster is frozen.", hint)
         if frozen := self._state.frozen_guests.get(self._uuid):
             return Problem(frozen.code, f"{situation} {frozen.message}", frozen.hint)
         if not self._quorum:
-            return Problem("no-quorum", f"{situation} This cannot proceed without etcd.", "Restore etcd's quorum.")
+            return Problem("no-quorum", f"{situation} etcd is unavailable.", "Restore etcd's quorum.")
+        report = self._reports.get(host) if host else None
+        if host and report and (problem := report.problem):
+            return replace(problem, message=f"{situation} {on_host(host_name(self._state, host), problem).message}")
         return None
 
 
 def _agent_down(host: str, consequence: str) -> Problem:
-    return Problem(
-        "agent-unreachable",
-        f"Replication continues, but the agent on {host} does not respond. {consequence}",
-        f"Run `systemctl restart checkpointd` on {host}.",
-    )
+    return Problem("agent-unreachable", f"The agent on {host} does not respond. {consequence}", _agent_hint(host))
+
+
+def _agent_hint(host: str) -> str:
+    return f"Check the network to {host}. If it works, run `systemctl restart checkpointd` there."

@@ -113,16 +113,17 @@ class ControlServer(Closing):
         connection.sendall(reply)
 
 
-def send_command(entry: DaemonEntry, request: Request[Reply]) -> Reply:
-    """Send a request to a daemon and return the result.
+def send_command(entry: DaemonEntry, request: Request[Reply], timeout_factor: float = 1) -> Reply:
+    """Send a request to a daemon and return the result. `timeout_factor` multiplies the request's timeout.
 
     Raises the handler's CheckpointdError, or DaemonError if the daemon does not respond.
     """
     who = f"The {entry.role} (pid {entry.pid})"
-    deadline = time.monotonic() + request.timeout
+    timeout = request.timeout * timeout_factor
+    deadline = time.monotonic() + timeout
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-            connection.settimeout(request.timeout)
+            connection.settimeout(timeout)
             with short_socket_path(Path(entry.control_socket)) as short:
                 connection.connect(short)
             connection.sendall(encode(request))
@@ -130,8 +131,7 @@ def send_command(entry: DaemonEntry, request: Request[Reply]) -> Reply:
             return decode_reply(request, _receive(connection, MAX_REPLY, deadline))
     except (TimeoutError, BlockingIOError):  # BlockingIOError: the listen backlog is full
         raise DaemonError(
-            f"{who} did not respond within {request.timeout:g} s. Check whether it is stopped or the host is "
-            "overloaded."
+            f"{who} did not respond within {timeout:g} s. Check whether it is stopped or the host is overloaded."
         ) from None
     except PermissionError:
         raise DaemonError(f"{who} belongs to another user. Run this command as that user or as root.") from None

@@ -170,14 +170,16 @@ class GuestMetrics(Metrics, Generic[Status]):
         yield StateSetMetricFamily(
             "checkpointd_state", "Replication state of the guest.", {str(each): each == state for each in self._states}
         )
+        ready = snapshot is not None and not snapshot.status.fault
+        yield _gauge_of("ready", "0 if the guest should be protected, and is not. See `checkpointd status`.", ready)
         yield _gauge_of(
             "protected_timestamp_seconds",
-            "When the guest became protected; absent while it is not.",
-            since if is_protected(state) else NEVER,
+            "Since when the replica has been current; absent unless the guest is protected.",
+            since if is_protected(state) and ready else NEVER,
         )
         yield _gauge_of(
             "unprotected_timestamp_seconds",
-            "When the guest unexpectedly became unprotected; absent otherwise.",
+            "Since when the guest has unexpectedly had no current replica; absent otherwise.",
             since if is_protected(state) is False else NEVER,
         )
         yield _gauge_of("peer_connected", "1 if the peer is reachable.", bool(snapshot and snapshot.peer_connected))
@@ -565,11 +567,6 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
 
     def _collect_status(self, status: ReplicaStatus | None) -> Iterator[Metric]:
         vm = status.secondary_vm if status else None
-        yield _gauge_of(
-            "ready",
-            "0 if a failover to this secondary would fail now. See `checkpointd status`.",
-            status is not None and not status.not_ready,
-        )
         yield _gauge_of(
             "guest_crashed",
             "1 if the guest has crashed, and has not been protected by this secondary since.",

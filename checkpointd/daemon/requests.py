@@ -22,6 +22,7 @@ from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar, get_args
 from checkpointd import __version__
 from checkpointd.util import codec, errors
 from checkpointd.util.errors import CheckpointdError, UsageError
+from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +79,14 @@ class Detach(Request[None]):
 
 
 # -------------------------------------------------------------------- to the secondary
+
+
+@dataclass(frozen=True)
+class AgentPoll(Request[Any]):
+    """Record whether this host's agent could claim a guest, and return the reply to Status."""
+
+    obstacle: Problem | None  # why it could not
+    valid_ns: int  # without another poll in this time, the agent counts as down
 
 
 @dataclass(frozen=True)

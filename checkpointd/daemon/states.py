@@ -50,10 +50,10 @@ class GuestState(StrEnum):
 
     BLOCKED = "blocked"  # the guest should run, and does not serve clients
     SWITCHING = "switching"  # a failover, a switchover or a boot is in progress
-    UNKNOWN = "unknown"  # no daemon reports on the guest, or one does not respond
-    UNPROTECTED = "unprotected"  # the guest would not survive the loss of its host
+    UNKNOWN = "unknown"  # recent evidence from one of its hosts is missing
+    UNPROTECTED = "unprotected"  # the guest would not survive the loss of a host
     SYNCING = "syncing"  # the guest runs, and is being copied to its standby
-    PROTECTED = "protected"  # the standby has a current replica, and could take over
+    PROTECTED = "protected"  # the guest serves, and would survive the loss of either host
     STOPPED = "stopped"  # the guest was shut down
 
 

@@ -8,19 +8,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Final, Literal, TypeAlias, cast
+from typing import Final, Literal, cast
 
+from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
 from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 
-Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
-
 # The problems that determine the guest's state, in any state of the role that reports them.
 _STATE_BY_PROBLEM: Final[dict[ProblemCode, GuestState]] = {
     "output-blocked": GuestState.BLOCKED,
+    "daemon-unresponsive": GuestState.UNKNOWN,
     "primary-stuck": GuestState.UNKNOWN,
     "sync-interrupted": GuestState.UNKNOWN,
     "sync-abandoned": GuestState.UNKNOWN,
@@ -34,11 +34,6 @@ _FAILOVER_OBSTACLES: Final[frozenset[ProblemCode]] = frozenset(
 )
 
 
-def worst(verdicts: Iterable[Verdict]) -> Verdict:
-    """Return the first verdict with the worst state, and preferably one with a reason."""
-    return min(verdicts, key=lambda verdict: (list(GuestState).index(verdict[0]), verdict[1] is None))
-
-
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestStatus:
@@ -50,7 +45,7 @@ class GuestStatus:
     state: RoleState  # the replication state; see `checkpointd runbook STATE`
     since: float  # when the guest entered that state
     reason: Problem | None = None  # why it is in that state
-    not_ready: Problem | None = None  # why the guest is unprotected, or could not fail over; null if it is healthy
+    not_ready: Problem | None = None  # why this daemon does not protect the guest, apart from `fitness`; else null
     peer: str | None = None  # the other host
     peer_connected: bool = False  # whether its heartbeats arrive
     term: int = 0  # increases with each failover; the higher term owns the guest
@@ -74,6 +69,30 @@ class GuestStatus:
     @property
     def verdict(self) -> Verdict:
         """The state of the guest, as far as this role can determine it."""
+        own, (owner, standby) = self._replication_verdict(), self._owner_and_standby()
+        hosts = [*fitness_verdicts("owner", owner), *fitness_verdicts("standby", standby)]
+        if own[0] is GuestState.PROTECTED:
+            return worst(hosts) if hosts else self._peer_verdict() or own
+        if self.inactive or self.state is SecondaryState.ACTIVE or GUEST_STATES[self.state] is GuestState.SWITCHING:
+            return own
+        # A failed resource is the likely cause of the role's problem. Missing evidence explains nothing.
+        return worst([*(each for each in hosts if each[0] is not GuestState.UNKNOWN), own])
+
+    @property
+    def fault(self) -> Problem | None:
+        """Why the verdict is not `protected`, if this role expects it to be. `/ready` and the metrics use this."""
+        state, problem = self.verdict
+        is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
+        return problem if is_replicating and state is not GuestState.PROTECTED else self.not_ready
+
+    def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
+        raise NotImplementedError
+
+    def _peer_verdict(self) -> Verdict | None:
+        """Return the verdict if the other daemon has not confirmed its part."""
+        raise NotImplementedError
+
+    def _replication_verdict(self) -> Verdict:
         state, problem = GUEST_STATES[self.state], self.not_ready or self.reason  # not_ready includes the reason
         if problem is None:
             return state, None
@@ -172,6 +191,7 @@ class PrimaryStatus(GuestStatus):
     staged_bytes: int = 0  # the same before compression
     peer_lost: bool = False  # the secondary has timed out, or does not accept a session
     standby_ready: bool = False  # whether the secondary's last heartbeat has confirmed that it could fail over
+    standby_slow: bool = False  # whether the secondary keeps acknowledging epochs later than their size explains
     on_peer_loss: str = ""  # `--on-peer-loss`
     secondary: str = ""  # `--secondary`
     secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary
@@ -182,6 +202,12 @@ class PrimaryStatus(GuestStatus):
     yield_obstacle: Problem | None = None  # why the guest stays on this host although that is unfit
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
     colo: ColoStatus | None = None  # null with `--mode remus`
+
+    def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
+        return self.fitness, self.peer_fitness
+
+    def _peer_verdict(self) -> Verdict | None:
+        return None if self.standby_ready else (GuestState.UNPROTECTED, STANDBY_NOT_READY)
 
 
 @serializable
@@ -233,6 +259,7 @@ class ReplicaStatus(GuestStatus):
     state: SecondaryState  # one of the secondary's states
     session: str | None = None  # identifies the primary's session
     handover: bool = False  # whether the primary has handed the guest over at the replica's epoch
+    owner_ready: bool = False  # whether the primary's last heartbeat has confirmed that it protects the guest
     uncommitted: int = 0  # acknowledged epochs that are not in the replica yet
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary
     stalls: int = 0  # how often the secondary itself stalled, and so could not measure the peer timeout
@@ -251,6 +278,12 @@ class ReplicaStatus(GuestStatus):
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
 
+    def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
+        return self.peer_fitness, self.fitness
+
+    def _peer_verdict(self) -> Verdict | None:
+        return None if self.owner_ready else (GuestState.UNKNOWN, OWNER_NOT_READY)
+
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -264,6 +297,7 @@ class SecondaryStatus:
     receive_buffer_used: int = 0  # bytes
     dropped: Mapping[str, int] = field(default_factory=dict)  # messages of unknown sessions, by kind
     stopping: bool = False
+    state_problem: Problem | None = None  # why the state directory cannot be written
 
 
 def unsafe_settings(flags: Iterable[str]) -> tuple[Problem, ...]:

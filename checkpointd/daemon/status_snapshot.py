@@ -17,6 +17,12 @@ Status = TypeVar("Status", bound=GuestStatus)
 
 NOT_EXPECTED: Final = INACTIVE_STATES | {PrimaryState.STOPPING}  # the guest is not expected to be protected
 OVERDUE_NS: Final = 1_000_000_000  # the driver of an older snapshot hangs; it publishes at least four times a second
+HUNG_NS: Final = 3_000_000_000  # beyond --peer-timeout, which is longer on slow hosts; then a snapshot proves nothing
+HUNG: Final = Problem(
+    "daemon-unresponsive",
+    "The daemon's main loop hangs, or waits for a guest that does not suspend.",
+    "If this lasts, see its log.",
+)
 
 
 class StatusSource(Protocol[Status]):
@@ -38,7 +44,13 @@ class StatusSnapshot(Generic[Status]):
     peer_connected: bool
     protection_since: float  # see protection_since()
     published_ns: int  # by the driver's clock
+    peer_timeout_ns: int
     source: StatusSource[Status]
+
+    @property
+    def expires_ns(self) -> int:
+        """When a driver that has published nothing since cannot be protecting the guest."""
+        return self.published_ns + self.peer_timeout_ns + HUNG_NS
 
     def read(self, now_ns: int, alarms: int) -> Self:
         """Return this snapshot with current measurements. `alarms`: the current total.
@@ -49,7 +61,9 @@ class StatusSnapshot(Generic[Status]):
         status = replace(self.source.add_measurements(self.status, age_ns), peer_connected=self.peer_connected)
         if age_ns < OVERDUE_NS:
             return replace(self, status=status)
-        not_ready = self.source.unpublished_problem() or status.not_ready
+        not_ready = (
+            self.source.unpublished_problem() or status.not_ready or (HUNG if now_ns > self.expires_ns else None)
+        )
         return replace(self, status=replace(status, not_ready=not_ready), alarms=alarms)
 
 

@@ -13,9 +13,9 @@ ProblemCode: TypeAlias = (
     Annotated[Literal[
         "standby-lost", "promotion-failed", "guest-paused", "stale-state", "no-permit", "not-a-member",
     ], "Cluster guest is blocked"]
-    | Annotated[Literal["owner-unreachable"], "Owner is unreachable"]
+    | Annotated[Literal["owner-unreachable", "owner-partitioned"], "Owner is unreachable"]
     | Annotated[Literal["guest-crashed"], "Guest has crashed"]
-    | Annotated[Literal["no-daemon"], "State is unknown"]
+    | Annotated[Literal["no-daemon", "no-evidence", "owner-not-ready"], "State is unknown"]
     | Annotated[Literal[
         "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "full-sync", "daemon-unresponsive",
         "possible-replica", "foreign-secondary", "secondary-failed",
@@ -29,6 +29,8 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["agent-unreachable"], "Host is down"]
     | Annotated[Literal["no-quorum"], "etcd has no quorum"]
     | Annotated[Literal["etcd-unreachable", "etcd-certificate", "etcd-refused", "cluster-error"], "etcd cannot be used"]
+    | Annotated[Literal["etcd-no-space"], "etcd is full"]
+    | Annotated[Literal["standby-slow"], "Standby is slow"]
     | Annotated[Literal["rebuild-incomplete", "rebuild-conflict", "etcd-value-unreadable"], "Guest is frozen"]
     | Annotated[Literal["host-removed"], "Host was removed"]
     | Annotated[Literal["cluster-frozen", "etcd-restored", "peer-ahead", "forced"], "Cluster is frozen"]

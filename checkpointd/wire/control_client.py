@@ -120,9 +120,9 @@ class ControlLink:
         self._wake.set()
         return True
 
-    def progress(self, epoch: int, phase: int, count: int) -> None:
+    def progress(self, epoch: int, phase: int, count: int, ready_until_ns: int = 0) -> None:
         """Set the progress that the next heartbeats report. Thread-safe, and costs one assignment."""
-        self._progress = LoopProgress(epoch, phase, count)
+        self._progress = LoopProgress(epoch, phase, count, ready_until_ns)
 
     @property
     def connected(self) -> bool:

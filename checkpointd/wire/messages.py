@@ -212,6 +212,7 @@ class Heartbeat:
     round_trip_us: int = 0  # the shortest round trip measured on this connection; 0: not known yet
     fitness: Fitness = NO_EVIDENCE  # of the primary's host
     link_down: bool = False  # one of several links to the secondary has failed
+    ready: bool = False  # checkpoints complete and output is released; only for the secondary's status
 
 
 @dataclass(frozen=True, slots=True)
@@ -651,7 +652,7 @@ _HEADER_FIELDS: Final = {
 }
 _FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
-_HEARTBEAT: Final = struct.Struct("<QQQII")
+_HEARTBEAT: Final = struct.Struct("<QQQHHI")
 _HEARTBEAT_ACK: Final = struct.Struct("<QQQHHI")
 _COMMITTED: Final = struct.Struct("<QII")
 _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
@@ -683,7 +684,8 @@ def encode(message: Message, *, session: int, term: int, version: int | None = N
 def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
     match message:
         case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
-            return _HEARTBEAT.pack(count, sent_ns, progress, phase, round_trip_us) + _encode_fitness(message.fitness)
+            fixed = _HEARTBEAT.pack(count, sent_ns, progress, phase, message.ready, round_trip_us)
+            return fixed + _encode_fitness(message.fitness)
         case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready):
             fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled, ready, len(capacities))
             return fixed + b"".join(map(_NUMBER.pack, capacities)) + _encode_fitness(message.fitness)
@@ -710,9 +712,13 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
     kind = header.kind
     match kind:
         case Kind.HEARTBEAT:
-            count, sent_ns, progress, phase, round_trip_us = _HEARTBEAT.unpack_from(payload)
+            count, sent_ns, progress, phase, ready, round_trip_us = _HEARTBEAT.unpack_from(payload)
+            if ready > 1:
+                raise FrameError("ready", f"is {ready}, not 0 or 1")
             fitness = _decode_fitness(bytes(payload[_HEARTBEAT.size :]))
-            return Heartbeat(count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness, bool(header.flags))
+            return Heartbeat(
+                count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness, bool(header.flags), bool(ready)
+            )
         case Kind.HEARTBEAT_ACK:
             count, sent_ns, synced_epoch, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(payload)
             end = _HEARTBEAT_ACK.size + disks * _NUMBER.size

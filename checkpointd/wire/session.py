@@ -35,6 +35,7 @@ class LoopProgress:
     epoch: int = 0
     phase: int = 0
     count: int = 0  # increases with every step of the loop
+    ready_until_ns: int = 0  # see Heartbeat.ready; it expires, because a loop that hangs cannot withdraw it
 
 
 class ControlSession:
@@ -133,6 +134,7 @@ class ControlSession:
                 round_trip_us,
                 self._fitness(),
                 self.link_down,
+                now < progress.ready_until_ns,
             )
         return None
 

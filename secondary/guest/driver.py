@@ -138,6 +138,7 @@ class GuestDriver:
         self._failover_cause = "peer-timeout"  # for the metrics
         self.peer_connected = False  # at the last punctual tick
         self._ready = False  # to fail over, according to the last status
+        self._owner_ready = False  # according to its last heartbeat
         self._in_event = False  # see _publishing()
         self._status_changed = False  # possibly, since the last publication; most frames and job results leave it
         self._changes: list[StateChange] = []  # since the last publication
@@ -278,6 +279,7 @@ class GuestDriver:
             fitness=self._fitness.read(),
             peer_fitness=self._liveness.peer_fitness,
             link_down=self._liveness.link_down and status.state in REPLICATING,
+            owner_ready=self._owner_ready,
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
             warm=self._worker.warm(),
@@ -298,7 +300,12 @@ class GuestDriver:
             return stall
         if state not in READY_STATES or machine.session.resync_reason:
             return self._reporter.reason or machine.session.resync_reason
-        return machine.session.vm_lost or self._monitor.problem() if state is SecondaryState.STANDBY else None
+        if state is not SecondaryState.STANDBY:
+            return None
+        return machine.session.vm_lost or self._monitor.problem() or self._agent_problem()
+
+    def _agent_problem(self) -> Problem | None:
+        return self._host.agent.problem() if self.machine.arbiter.needs_agent else None
 
     # ------------------------------------------------------------ messages from the primary
 
@@ -388,6 +395,7 @@ class GuestDriver:
             self.handle(ev.ProtocolFault(self._session, text))
 
     def _on_heartbeat(self, heartbeat: messages.Heartbeat) -> None:
+        self._owner_ready = heartbeat.ready
         self._liveness.on_heartbeat(heartbeat, f"{self.label} at {self._reporter.address}")
         if not (self.machine.has_claimed or self.state in PROMOTED):
             disks = self._worker.disks
@@ -756,7 +764,7 @@ class GuestDriver:
             case SwitchoverChecked(problem):
                 if self.state is not SecondaryState.STANDBY or not self.machine.accepts_epochs:
                     problem = problem or self.machine.reason or HANDOVER_WITHOUT_REPLICA
-                self._send(messages.SwitchoverReply(problem))
+                self._send(messages.SwitchoverReply(problem or self._fitness.read().failure or self._agent_problem()))
 
     # ------------------------------------------------------------ commands
 

@@ -15,6 +15,7 @@ from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.base import Hypervisor
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.admission import LocalDomains
+from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.secondary.guest.record_writer import RecordWriter
@@ -34,6 +35,7 @@ class Host:
     hypervisor: Hypervisor
     domains: LocalDomains
     readiness: ReadinessCheck
+    agent: AgentContact
     records: RecordWriter
     state_directory: EvidenceSource
     server: ReplicationServer

@@ -8,6 +8,7 @@ only copy of the guest.
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
@@ -96,8 +97,9 @@ class Quarantine:
         )
 
     def add_measurements(self, status: ReplicaStatus, age_ns: int) -> ReplicaStatus:
-        """See StatusSource. A quarantine has no measurements."""
-        return status
+        """See StatusSource. Without its size, admission would count the replica as used and also as reserved."""
+        driver = self._driver
+        return replace(status, replica_bytes=driver.worker.nbytes) if driver and self.ram_pages else status
 
     def unpublished_problem(self) -> Problem | None:
         """See StatusSource."""

@@ -19,6 +19,7 @@ from checkpointd.primary.machine import events as e
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
+from tests.support.processes import until
 from tests.support.rigs.pair import MS, Pair
 
 FAULT = Problem("internal-error", "A planted fault.")
@@ -81,6 +82,7 @@ class Transition:
 def primary_ends_protection(pair: Pair) -> Transition:
     _, _, engine = pair.protected(interval=100 * MS)
     service = engine.service
+    until(lambda: not service.not_ready(), "readiness")
     transition = Transition(engine, service, engine.machine, lambda: observe(service.status(), engine.metrics))
     service._events.put(e.Unprotectable(FAULT))
     engine.thread.join()
@@ -90,6 +92,7 @@ def primary_ends_protection(pair: Pair) -> Transition:
 def on_secondary(pair: Pair, cause: Callable[[Any], None]) -> Transition:
     guest, secondary, engine = pair.protected(interval=100 * MS)
     service, driver = secondary.service, secondary.driver(guest)
+    until(lambda: not service.not_ready(), "readiness")
     with engine.at_rest():
         secondary.settle()
         transition = Transition(
@@ -145,3 +148,11 @@ def test_ages_grow_while_the_secondary_publishes_nothing(pair: Pair) -> None:
     snapshot = replace(snapshot, status=replace(snapshot.status, epoch_age_ns=1, last_heartbeat_age_ns=2))
     later = snapshot.read(snapshot.published_ns + 5 * MS, 0).status
     assert (later.epoch_age_ns, later.last_heartbeat_age_ns) == (5 * MS + 1, 5 * MS + 2)
+
+
+def test_daemon_that_publishes_nothing_is_not_protected(pair: Pair) -> None:
+    guest, secondary, _ = pair.protected()
+    secondary.wait(guest, "standby")
+    until(lambda: not secondary.service.not_ready(), "readiness")
+    snapshot = secondary.service._guests._snapshots[guest.info.uuid]
+    assert snapshot.read(snapshot.expires_ns + 1, 0).status.verdict == ("unknown", status_snapshot.HUNG)

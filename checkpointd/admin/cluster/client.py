@@ -138,13 +138,12 @@ class ClusterClient(Closing):
         known = self.store.cached() or ClusterState()
         with ThreadPoolExecutor() as pool:
             health = pool.submit(self.store.health) if members else None
-            early = pool.submit(self._query, known.hosts.values(), pool)
-            try:
-                state, error = self.store.read(), ""
-            except ClusterError as failure:
-                state, error = self._merge_copies(known, early.result()[0]), str(failure)
+            early = pool.submit(self.query, known.hosts.values())
+            state, problem = self.store.probe()
+            state = state or replace(self._merge_copies(known, early.result()[0]), heartbeats=())
+            error = str(problem or "")
             reports, statuses = early.result()
-            late = self._query([host for host in state.hosts.values() if host.id not in known.hosts], pool)
+            late = self.query([host for host in state.hosts.values() if host.id not in known.hosts])
             unhealthy = tuple(member.url for member in health.result() if not member.healthy) if health else ()
         reports = {host: report for host, report in (reports | late[0]).items() if host in state.hosts}
         health_of_etcd = EtcdSummary(quorum=not error, members=self._members, unhealthy=unhealthy, error=error)
@@ -169,12 +168,15 @@ class ClusterClient(Closing):
         """Have these agents read etcd now. Failures are ignored."""
         self.rpc.call_all(hosts, requests.Wake())
 
-    def _query(
-        self, hosts: Collection[Host], pool: ThreadPoolExecutor
-    ) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
-        statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), self._timeout)
-        reports = rpc.fetch_reports(self.rpc, hosts, self._timeout)
-        return reports, {host: _guest_statuses(reply) for host, reply in statuses.result().items()}
+    def query(self, hosts: Collection[Host]) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
+        """Return the reports of these hosts, and the guests of their daemons. Each omits those that fail to reply."""
+        with ThreadPoolExecutor(1) as pool:
+            statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), self._timeout)
+            reports = rpc.fetch_reports(self.rpc, hosts, self._timeout)
+        replies = statuses.result().items()
+        return reports, {
+            host: _guest_statuses(each) for host, each in replies if not isinstance(each, CheckpointdError)
+        }
 
     def _merge_copies(self, state: ClusterState, up: Iterable[HostId]) -> ClusterState:
         """Add what the agents have read from etcd since this host's copy was written."""
@@ -190,10 +192,10 @@ class ClusterClient(Closing):
         return state
 
 
-def _guest_statuses(reply: Any) -> list[GuestStatus]:
-    """Return the guests in an agent's reply to `status`. Errors and malformed parts are skipped."""
+def _guest_statuses(reply: Mapping[str, list[Any]]) -> list[GuestStatus]:
+    """Return the guests in an agent's reply to `status`. Malformed parts are skipped."""
     guests: list[GuestStatus] = []
-    for daemon in reply.get("daemons", ()) if isinstance(reply, dict) else ():
+    for daemon in reply.get("daemons", ()):
         with suppress(codec.CodecError):
             guests.append(codec.decode(PrimaryStatus, daemon, lenient=True))
             continue

@@ -174,7 +174,7 @@ class Operations:
             elif not isinstance(result, NoSuchDomainError):
                 raise type(result)(f"{survey.state.hosts[host].name}: {result}")
         if not found:
-            down = ", ".join(host.name for host in survey.summary.hosts if not host.up)
+            down = ", ".join(host.name for host in survey.summary.hosts if not host.reachable)
             advice = f"Start the guest, or the agent on {down}." if down else "Start the guest first."
             raise NoSuchDomainError(f"No reachable host runs a guest {guest}. {UNCHANGED} {advice}")
         if len(found) > 1:

@@ -15,12 +15,14 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.admin.cluster.client import ClusterClient
-from checkpointd.cluster import rpc
+from checkpointd.cluster.agent.heartbeat import LEASE_TTL
 from checkpointd.cluster.etcd import EtcdError
+from checkpointd.cluster.liveness import evidence_of_life
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired
 from checkpointd.cluster.store import ClusterStore, read_copy
+from checkpointd.cluster.summary import host_name, newest_record
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership
@@ -32,6 +34,8 @@ from checkpointd.util.errors import ClusterError, OwnershipError
 
 _STORE_LIMIT: Final = 120.0  # s for a daemon to store the override; a secondary syncs the guest's disks first
 _POLL: Final = 0.02  # s
+LIVENESS_TIMEOUT: Final = LEASE_TTL + 3.0  # s until a host that was just powered off counts as down on every path
+_LIVENESS_POLL: Final = 0.5  # s
 
 
 def replace_lost_record(membership: Membership, run_dir: Path, name: str) -> None:
@@ -93,14 +97,25 @@ class CheckedOverride:
 
 
 def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride:
-    """Raise OwnershipError if no override is needed, or if another host that replies has the guest. Raises ClusterError
-    if this host cannot become the owner. Changes nothing.
+    """Raise OwnershipError if no override is needed, or if another host that is alive may have the guest. That can take
+    LIVENESS_TIMEOUT. Raises ClusterError if this host cannot become the owner. Changes nothing.
     """
-    try:
-        state = client.store.read()
-        obstacle = state.frozen
-    except EtcdError as error:
-        state, obstacle = client.store.cached() or ClusterState(), error.problem
+    deadline = time.monotonic() + LIVENESS_TIMEOUT * client.factor
+    while time.monotonic() < deadline:
+        with suppress(_HostAliveError):
+            return _check(client, records, record)
+        time.sleep(_LIVENESS_POLL)
+    return _check(client, records, record)
+
+
+class _HostAliveError(OwnershipError):
+    """The guest's other host sends no report, and was alive within the last seconds."""
+
+
+def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride:
+    state, obstacle = client.store.probe()
+    state = state or replace(client.store.cached() or ClusterState(), heartbeats=())
+    obstacle = obstacle or state.frozen
     host, uuid, guest = client.store.membership.host, record.uuid, shlex.quote(record.display_name)
     if host not in state.hosts and not obstacle:
         raise ClusterError(
@@ -118,10 +133,20 @@ def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> 
             f"This host has no record of its role for {guest}, so an override needs etcd. Nothing was "
             f"changed. {obstacle or 'Run `checkpointd cluster rebuild`.'}"
         )
-    others = [each for each in state.hosts.values() if each.id != host]
-    reports = rpc.fetch_reports(client.rpc, others)
-    _require_no_other_copy(record, state, reports)
-    replied = ", ".join(sorted(state.hosts[each].name for each in reports))
+    reports, statuses = client.query(state.hosts.values())
+    others = {each: report for each, report in reports.items() if each != host}
+    _require_no_other_copy(record, state, others)
+    known = [record.term_record, *([state.guests[uuid].record] if uuid in state.guests else [])]
+    newest = newest_record(uuid, max(known, key=lambda each: each.term), reports)
+    for peer in (each for each in (newest.owner, newest.standby) if each and each not in (host, *reports)):
+        if alive := evidence_of_life(peer, state, reports, statuses):
+            name = host_name(state, peer)
+            raise _HostAliveError(
+                f"{name} is alive: {alive}. It may be running {guest}, and an override would lose the writes there. "
+                f"Nothing was changed. Repair the network to {name}, or run `systemctl restart checkpointd` there. To "
+                f"give up its copy, power {name} off and repeat this command."
+            )
+    replied = ", ".join(sorted(state.hosts[each].name for each in others))
     verified = [f"the guest has neither an owner nor a replica of its memory on {replied}"] if replied else []
     return CheckedOverride(client.store, records, record, in_etcd, verified)
 

@@ -22,9 +22,11 @@ from checkpointd.cluster import requests
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.agent.events import EventLog
 from checkpointd.cluster.agent.handlers import BlockingHandlers
+from checkpointd.cluster.agent.heartbeat import Heartbeat
 from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport
@@ -33,7 +35,7 @@ from checkpointd.cluster.schema import ClusterState, Drain, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.requests import Handlers
+from checkpointd.daemon.requests import AgentPoll, Handlers
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
@@ -55,6 +57,8 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL: Final = 2.0  # s; bounds the delay after a lost wake-up
 ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
 PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
+# An observation or a reply from etcd counts for this long. An agent whose snapshot has no later observation hangs.
+EVIDENCE_VALID_NS: Final = 10_000_000_000
 _STARTED: Final = "agent.started"  # in the run directory: an agent has read etcd since this host booted
 
 
@@ -87,6 +91,7 @@ class _Snapshot:
     own: _EncodedReport | None = None  # None: this host cannot be observed
     reports: Mapping[HostId, HostReport] = field(default_factory=dict)  # of the peers that are up
     running: Mapping[str, a.Action] = field(default_factory=dict)  # by UUID
+    expires_ns: int = 0  # by the agent's clock
 
 
 class Agent(Closing):
@@ -120,7 +125,9 @@ class Agent(Closing):
         self._stopping = False
 
         self._cache = EtcdCache(state)
-        self._quorum = False
+        self._heartbeat = Heartbeat(store, clock, options.timeout_factor)
+        self._etcd_problem: Problem | None = problems.ETCD_SILENT  # of the last write
+        self._etcd_expires_ns = self._observed_expires_ns = 0  # see EVIDENCE_VALID_NS
         self._read_began = 0  # the tick of the last read
         self._observed: HostReport | None = None  # None: this host cannot be observed, so nothing is decided
         self._snapshot = _Snapshot(state)
@@ -178,14 +185,24 @@ class Agent(Closing):
 
     def summary(self) -> ClusterSummary:
         """Summarize the cluster from the last polls."""
-        snapshot = self._snapshot
+        snapshot = self._current()
         own = {self._host.id: snapshot.own.report} if snapshot.own else {}
         return summarize(snapshot.state, {**snapshot.reports, **own}, EtcdSummary(quorum=snapshot.quorum))
 
+    def _current(self) -> _Snapshot:
+        """Return the snapshot. If the agent's thread or the observer hangs, it has no evidence about any host."""
+        snapshot = self._snapshot
+        return snapshot if self._clock() < snapshot.expires_ns else _Snapshot(snapshot.state)
+
+    def _obstacle(self) -> Problem | None:
+        """Return why this agent could not claim a guest now."""
+        snapshot = self._current()
+        return (snapshot.own.report.problem or snapshot.state.frozen) if snapshot.own else problems.AGENT_HUNG
+
     def _report(self, known: str = "") -> Any:
-        published = self._snapshot.own
+        published = self._current().own
         if published is None:
-            raise ClusterError(f"The agent of {self._host.name} has no report of its host. If this lasts, see its log.")
+            raise ClusterError(f"The agent of {self._host.name} is starting or hangs. If this lasts, see its log.")
         return None if known == published.digest else published.encoded
 
     def _wake(self, caller: str = "") -> None:
@@ -236,6 +253,8 @@ class Agent(Closing):
             self._signal.clear()
             for _ in range(self._inbox.qsize()):
                 self._inbox.get()()
+            if self._clock() >= self._etcd_expires_ns:
+                self._etcd_problem = self._etcd_problem or problems.ETCD_SILENT
             if self._observed and not self._stopping:
                 self._step(self._observed)
             self._publish()
@@ -243,6 +262,14 @@ class Agent(Closing):
     @property
     def _factor(self) -> int:
         return self._options.timeout_factor
+
+    @property
+    def _validity_ns(self) -> int:
+        return EVIDENCE_VALID_NS * self._factor
+
+    @property
+    def _quorum(self) -> bool:
+        return self._etcd_problem is None
 
     def _now(self) -> int:
         """Return the reconciler's time in ns. A slower clock lengthens all its timers."""
@@ -283,7 +310,12 @@ class Agent(Closing):
     def _publish(self) -> None:
         """Replace the snapshot. Then wake the hosts that a change concerns, and add the events to the history."""
         old, new = self._snapshot.own, self._own_report(self._observed) if self._observed else None
-        self._snapshot = _Snapshot(self._cache.state, self._quorum, new, self._reports, self._running)
+        obstacle = self._obstacle()
+        self._snapshot = _Snapshot(
+            self._cache.state, self._quorum, new, self._reports, self._running, self._observed_expires_ns
+        )
+        if (obstacle is None) != (self._obstacle() is None):
+            self._observer.wake()  # which passes it to the secondary
         if new and new is not old:
             self._notify_change(old.report if old else None, new.report)
         for change in self._changes:
@@ -291,7 +323,7 @@ class Agent(Closing):
         self._changes.clear()
 
     def _own_report(self, observed: HostReport) -> _EncodedReport:
-        """Add the reconciler's problems to this host's report. Return the published object if nothing has changed."""
+        """Add the agent's own evidence to this host's report. Return the published object if nothing has changed."""
         guests = dict(observed.guests)
         for uuid, guest in observed.guests.items():
             problem = guest.problem
@@ -303,14 +335,21 @@ class Agent(Closing):
             if crashes or problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes)
         failed_links = tuple(sorted(each for host in self._reports for each in self._peers[host].failed_links))
-        old, new = self._snapshot.own, replace(observed, failed_links=failed_links, guests=guests)
+        old = self._snapshot.own
+        new = replace(
+            observed,
+            failed_links=failed_links,
+            guests=guests,
+            peers=tuple(sorted(self._reports)),
+            etcd_problem=self._etcd_problem,
+        )
         if old and old.report == new:
             return old
         encoded = codec.encode(new)
         return _EncodedReport(new, encoded, digest(encoded))
 
     def _notify_change(self, old: HostReport | None, new: HostReport) -> None:
-        if old is None or old.secondary_ready != new.secondary_ready:
+        if old is None or (old.secondary_ready, bool(old.problem)) != (new.secondary_ready, bool(new.problem)):
             self._notify(self._peers)
             return
         for uuid in {*old.guests, *new.guests}:
@@ -336,22 +375,22 @@ class Agent(Closing):
     # ------------------------------------------------------------ etcd
 
     def _read(self) -> float:
-        """Read etcd, in its poller's thread."""
+        """Read etcd, test that it accepts writes, and renew the heartbeat, in its poller's thread."""
         if Membership.load(self._options.state_dir) is None:
             log.info("This host has left the cluster. The agent exits.")
             self.stop()
             return POLL_INTERVAL
         began = self._tick()
-        try:
-            with self._metrics.etcd_request():
-                state = self._store.read()
-        except ClusterError as error:
-            self._post(self._on_read, began, None, str(error))
+        with self._metrics.etcd_request():
+            state, problem = self._store.probe()
+        if state is None:
+            self._post(self._on_read, began, None, problem)
             return ETCD_RETRY
         self._trust(state.hosts)  # before the agent adopts a record that names a new host
         if self._end_shutdown_drain(state):
             return 0
-        self._post(self._on_read, began, state, None)
+        self._post(self._on_read, began, state, problem)
+        self._heartbeat.renew_if_due(state)
         return POLL_INTERVAL
 
     def _listen(self, host: Host) -> None:
@@ -394,11 +433,13 @@ class Agent(Closing):
         log.info("This host has booted, and is no longer drained.")
         return True
 
-    def _on_read(self, began: int, state: ClusterState | None, error: str | None) -> None:
-        self._events.etcd_read(error)
+    def _on_read(self, began: int, state: ClusterState | None, problem: Problem | None) -> None:
+        self._events.etcd_read(str(problem) if problem else None)
         self._listen((state or self._cache.state).hosts.get(self._host.id, self._host))
-        self._quorum, self._read_began = state is not None, began
+        self._etcd_problem, self._read_began = problem, began
+        self._etcd_expires_ns = self._clock() + self._validity_ns
         if state is None:
+            self._cache.read_failed()
             return
         old = self._cache.state
         self._cache.read(state, began)
@@ -455,7 +496,7 @@ class Agent(Closing):
         """Observe this host, in its poller's thread."""
         began = self._tick()
         try:
-            report = self._local.observe(self._cache.state)
+            report = self._local.observe(self._cache.state, AgentPoll(self._obstacle(), self._validity_ns))
         except (CheckpointdError, OSError) as error:
             self._log_once("observe", f"The agent does nothing until it can observe this host. {error}")
             self._post(self._on_observed, began, None)
@@ -466,6 +507,7 @@ class Agent(Closing):
 
     def _on_observed(self, began: int, report: HostReport | None) -> None:
         old, self._observed = self._observed, report
+        self._observed_expires_ns = self._clock() + self._validity_ns
         if report is None:
             return
         self._unobserved = {uuid: ended for uuid, ended in self._unobserved.items() if ended > began}

@@ -27,6 +27,10 @@ class EtcdCache:
         for _, write in self._writes:
             self._apply(write)
 
+    def read_failed(self) -> None:
+        """Drop the heartbeats, whose expiry would go unnoticed."""
+        self.state = replace(self.state, heartbeats=())
+
     def record_updated(self, cas: CompareAndSwap, found: TermRecord, ended: int) -> None:
         """Take the record that was in etcd after a compare-and-swap, whether that has won or lost."""
         self._add(replace(cas, new=found), ended)

@@ -44,8 +44,11 @@ class BlockingHandlers:
 
     def status(self) -> dict[str, list[Any]]:
         """Return under "daemons" the status of each daemon that responds."""
-        probes: Probes[registry.DaemonEntry, Any] = Probes(STATUS_TIMEOUT * self._options.timeout_factor, lambda: None)
-        statuses = probes.run({entry: partial(_status_of, entry) for entry in registry.running(self._options.run_dir)})
+        factor = self._options.timeout_factor
+        probes: Probes[registry.DaemonEntry, Any] = Probes(STATUS_TIMEOUT * factor, lambda: None)
+        statuses = probes.run(
+            {entry: partial(_status_of, entry, factor) for entry in registry.running(self._options.run_dir)}
+        )
         return {"daemons": [status for status in statuses.values() if status is not None]}
 
     def history(self, guest: str | None = None) -> list[history.StateChange]:
@@ -57,7 +60,7 @@ class BlockingHandlers:
         return [event for event in events if guest in (None, event.guest, event.uuid)]
 
 
-def _status_of(entry: registry.DaemonEntry) -> Any:
+def _status_of(entry: registry.DaemonEntry, timeout_factor: int) -> Any:
     with suppress(CheckpointdError):
-        return send_command(entry, Status())
+        return send_command(entry, Status(), timeout_factor)
     return None

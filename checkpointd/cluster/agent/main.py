@@ -51,6 +51,7 @@ class _Process:
     def __init__(self, options: AgentOptions, stack: ExitStack) -> None:
         self._options, self._stack = options, stack
         self._agent: Agent | None = None
+        self._is_member = False
         self._wakeups = stack.enter_context(WakeListener(options.run_dir))
         self._stop: StopRequest = stack.enter_context(stop_on_signal("no guest is affected"))
         self._stop.serving(partial(wake_agent, options.run_dir))
@@ -65,12 +66,24 @@ class _Process:
             role="agent",
             domid=None,
             metrics=partial(metrics_of_host, options.run_dir, self.metrics),
-            ready=list,
+            ready=self._not_ready,
             commands={requests.Status: self._status},
         )
 
     def _status(self) -> Any:
         return self._agent.status() if self._agent else None
+
+    def _not_ready(self) -> list[str]:
+        """Return why `checkpointd status` would not show the cluster's guests as protected."""
+        if self._agent is None:
+            return ["The agent waits for etcd."] if self._is_member else []
+        summary = self._agent.summary()
+        guests = (
+            f"{each.name}: {each.state}: {each.split_brain or each.detail}"
+            for each in summary.guests
+            if not each.is_safe
+        )
+        return [*map(str, summary.problems), *guests]
 
     def run(self) -> None:
         membership = Membership.load(self._options.state_dir)
@@ -81,6 +94,7 @@ class _Process:
                 return
             membership = Membership.load(self._options.state_dir)
         self.metrics.host, self.metrics.cluster = membership.name, membership.cluster_id
+        self._is_member = True
         self._run_member(membership)
 
     def _wait(self) -> bool:

@@ -123,9 +123,21 @@ class AgentMetrics(Metrics):
         )
         yield _gauges(
             "cluster_host_up",
-            "1 if the host's agent replies to this one.",
+            "1 if the host is alive by any path: its agent, its heartbeat in etcd, replication, or a third host.",
             ["host"],
             (([host.name], bool(host.up)) for host in hosts),
+        )
+        yield _gauges(
+            "cluster_host_reachable",
+            "1 if the host's agent reports to this one.",
+            ["host"],
+            (([host.name], bool(host.reachable)) for host in hosts),
+        )
+        yield _gauges(
+            "cluster_host_fit",
+            "1 if the host reports that it can write to etcd and to its state directory.",
+            ["host"],
+            (([host.name], bool(host.reachable and not host.problem)) for host in hosts),
         )
         yield _gauges(
             "cluster_host_drained",
@@ -135,7 +147,7 @@ class AgentMetrics(Metrics):
         )
         yield _gauges(
             "cluster_etcd_reachable",
-            "1 if this agent's last read of etcd has succeeded, which needs a quorum.",
+            "1 if this agent's last write to etcd has succeeded, which needs a quorum.",
             [],
             [([], summary.etcd.quorum)] if summary else [],
         )

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import checkpointd
 from checkpointd.cluster.local import volumes
@@ -39,7 +39,7 @@ from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
-from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import permits, start_gate
 from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Copy, PeerAddress
@@ -91,6 +91,7 @@ _REPLICA_STATES: Final = {
 }
 _NO_DOMAIN: Final = LocalGuest()
 _UNKNOWN: Final = LocalGuest(DomainState.UNKNOWN)
+_Report = TypeVar("_Report", EngineReport, ReplicaReport)
 _DescriptionKey: TypeAlias = tuple[str, Hashable]  # a guest's UUID, and a value that changes with its description
 
 
@@ -102,6 +103,7 @@ class _Daemons:
     is_secondary_unresponsive: bool
     secondary_ready: bool = False
     entries: dict[str, DaemonEntry] = field(default_factory=dict)  # of the primaries, by UUID
+    state_problem: Problem | None = None
     replicas: dict[str, ReplicaStatus] = field(default_factory=dict)  # by UUID
 
     def engine(self, uuid: str) -> EngineReport | None:
@@ -113,9 +115,14 @@ class _Daemons:
             state = EngineState.PEER_LOST
         else:
             state = EngineState.PROTECTED if status.state is PrimaryState.PROTECTED else EngineState.SYNCING
-        return EngineReport(
-            state=state, unfit=bool(status.fitness.fault), awaits_storage=status.awaits_storage, term=status.term
+        report = EngineReport(
+            state=state,
+            unfit=bool(status.fitness.fault),
+            awaits_storage=status.awaits_storage,
+            standby_slow=status.standby_slow,
+            term=status.term,
         )
+        return _with_evidence(report, status)
 
     def replica(self, uuid: str) -> ReplicaReport | None:
         status = self.replicas.get(uuid)
@@ -123,7 +130,10 @@ class _Daemons:
             return ReplicaReport(state=ReplicaState.UNRESPONSIVE)
         if status is None or status.state not in _REPLICA_STATES:
             return None
-        return ReplicaReport(state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover)
+        report = ReplicaReport(
+            state=_REPLICA_STATES[status.state], term=status.term, handover=status.handover, not_ready=status.not_ready
+        )
+        return _with_evidence(report, status)
 
     def disk_bytes(self, uuid: str) -> int | None:
         status = self.primaries.get(uuid)
@@ -191,9 +201,9 @@ class LocalHost:
 
     # ------------------------------------------------------------ observing
 
-    def observe(self, state: ClusterState) -> HostReport:
+    def observe(self, state: ClusterState, poll: requests.AgentPoll) -> HostReport:
         """Return the report of this host, within about STATUS_TIMEOUT. Raises DaemonError if the run directory is
-        unreadable.
+        unreadable. `poll` is sent to the secondary.
 
         The order of the queries is that in which a change takes effect. A promotion creates the domain before the
         replica ends, and clears `never_ran` before the guest runs; an engine records the end of its domain before it
@@ -202,7 +212,7 @@ class LocalHost:
         with self._observing:
             self._host = state.hosts.get(self._host.id, self._host)
             uuids = sorted({*state.guests, *self.records.uuids()})
-            daemons = self._query_daemons(uuids)
+            daemons = self._query_daemons(uuids, poll)
             self._replicas = daemons.replicas
             domains, free_memory = self._query_hypervisor()
             guests: dict[str, GuestReport] = {}
@@ -228,26 +238,31 @@ class LocalHost:
                 # The guest controls `nr_pfns`. With an invalid value, the other hosts would reject the entire report.
                 if info.nr_pfns and not info.p2m_problem:
                     guests[uuid] = replace(guests[uuid], info=info)
+        covered = {*daemons.primaries, *(uuid for uuid, report in guests.items() if report.stored)}
+        running = (each.info for each in (domains or {}).values() if each.info and each.state is DomainState.RUNNING)
         return HostReport(
             version=checkpointd.__version__,
             secondary_ready=daemons.secondary_ready,
             free_memory=free_memory // MEMORY_STEP * MEMORY_STEP,
             guests=guests,
+            state_problem=daemons.state_problem,
+            other_guests=tuple(sorted(info.name for info in running if info.uuid not in covered)),
         )
 
-    def _query_daemons(self, uuids: Iterable[str]) -> _Daemons:
+    def _query_daemons(self, uuids: Iterable[str], poll: requests.AgentPoll) -> _Daemons:
         # The services come before the registrations, which a starting daemon does not have yet.
         found = _Daemons(
             primaries=dict.fromkeys(uuid for uuid in uuids if self._services.exists(Service(uuid))),
             is_secondary_unresponsive=self._services.exists(SECONDARY),
         )
         self._restartable = None
-        queries = {entry: partial(_status_of, entry) for entry in registry.running(self._run_dir)}
+        queries = {entry: partial(_status_of, entry, poll, self._factor) for entry in registry.running(self._run_dir)}
         for entry, status in self._statuses.run(queries).items():
             if isinstance(status, SecondaryStatus):
                 found.is_secondary_unresponsive = False
                 found.secondary_ready = not (self._secondary_drift(entry).names or status.stopping)
                 self._restartable = entry if _is_restartable(status) else None
+                found.state_problem = status.state_problem
                 found.replicas = {each.uuid: each for each in status.domains}
             elif entry.role == "secondary":
                 found.is_secondary_unresponsive = True
@@ -288,6 +303,7 @@ class LocalHost:
             restored=record.copy is Copy.UNKNOWN,
             permitted=permits.is_permitted(self.records, self._run_dir, record),
             never_ran=record.never_ran,
+            split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
 
@@ -637,7 +653,7 @@ class LocalHost:
         if info.host.is_machine:  # the guest's last known domain may have been on this host
             info = replace(info, host=HostIdentity("", 0, 0))
         try:
-            if problem := self._check_vacant(info, owner):
+            if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
             readiness = ReadinessCheck(self._secondary_configuration(), self.hypervisor, self._replicas.values)
             if problem := readiness.problem_without_blocking(info):
@@ -659,6 +675,18 @@ class LocalHost:
         """Return a value that changes with the guest's volumes, and with their entries in its record."""
         record = self.records.load(info.uuid)
         return record.volumes, record.conflict, tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
+
+    def _check_uplinks(self, info: DomainInfo) -> Problem | None:
+        """Return why the guest would be cut off from its clients here."""
+        from checkpointd.daemon.client_network import ClientNetworkTest  # late, because an idle agent needs neither
+        from checkpointd.wire.messages import ClientNetwork
+
+        network = ClientNetwork(replication=self._host.addresses)
+        try:
+            evidence = ClientNetworkTest(self.hypervisor.attachments(info), network, self._run_dir).assess_links()
+        except OSError:  # the secondary's probe reports an error that lasts
+            return None
+        return evidence.problem if evidence.failed else None
 
     def _check_vacant(self, info: DomainInfo, owner: Host) -> Problem | None:
         if owner.id == self._host.id:
@@ -720,12 +748,20 @@ def _is_restartable(secondary: SecondaryStatus) -> bool:
     )
 
 
-def _status_of(entry: DaemonEntry) -> PrimaryStatus | SecondaryStatus | None:
+def _with_evidence(report: _Report, status: GuestStatus) -> _Report:
+    state, problem = status.verdict
+    return replace(
+        report, guest_state=state, problem=problem, peer_connected=status.peer_connected, fitness=status.fitness
+    )
+
+
+def _status_of(
+    entry: DaemonEntry, poll: requests.AgentPoll, timeout_factor: float
+) -> PrimaryStatus | SecondaryStatus | None:
     """Query a daemon. None: it does not respond."""
     with suppress(CheckpointdError, codec.CodecError):
         if not is_stopped(entry.pid):
-            reply = send_command(entry, requests.Status())
             if entry.role == "primary":
-                return codec.decode(PrimaryStatus, reply, lenient=True)
-            return codec.decode(SecondaryStatus, reply, lenient=True)
+                return codec.decode(PrimaryStatus, send_command(entry, requests.Status(), timeout_factor), lenient=True)
+            return codec.decode(SecondaryStatus, send_command(entry, poll, timeout_factor), lenient=True)
     return None

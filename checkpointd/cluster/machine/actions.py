@@ -25,7 +25,7 @@ class View:
     # The last content of etcd, with the results of this agent's own writes. It may be out of date. A record in it never
     # goes back to an earlier term, unless etcd itself has.
     cluster: ClusterState
-    # The last request to etcd has succeeded, so `cluster` was current within the last poll interval. If False, it may
+    # The last write to etcd has succeeded, so `cluster` was current within the last poll interval. If False, it may
     # be the copy on disk, which can be older than the records that this host has adopted.
     quorum: bool
     local: HostReport

@@ -10,9 +10,18 @@ from checkpointd.util.problem import Problem
 
 NO_QUORUM: Final = Problem(
     "no-quorum",
-    "etcd is unreachable or has no quorum, so the guest's owner and standby cannot change.",
+    "etcd is unreachable or accepts no writes, so the guest's owner and standby cannot change.",
     "Restore a majority of the etcd members. The agent then continues automatically.",
 )
+ETCD_SILENT: Final = Problem(
+    "no-quorum",
+    "The agent has no recent reply from etcd.",
+    "If this lasts, check etcd and the agent's state directory.",
+)
+AGENT_HUNG: Final = Problem(
+    "agent-unreachable", "The agent is starting or hangs.", "If this lasts, run `systemctl restart checkpointd` there."
+)
+STANDBY_SILENT: Final = Problem("agent-unreachable", "Its agent or its secondary does not respond.")
 NOT_A_MEMBER: Final = Problem(
     "not-a-member",
     "This host was removed from the cluster, so it changes no guest's owner or standby.",
@@ -93,6 +102,10 @@ def standby_lost(host: str) -> Problem:
     return Problem("standby-lost", f"The secondary on {host} is unreachable, or does not accept the guest.")
 
 
+def standby_replaced(host: str, fault: Problem) -> Problem:
+    return Problem(fault.code, f"{host} is being replaced as the standby. {fault.message}", fault.hint)
+
+
 def engine_failed(host: str) -> Problem:
     return Problem(
         "engine-failed", f"The primary has exited while it replicated to {host}.", "See its log on the guest's host."
@@ -104,7 +117,7 @@ def switchover_failed(cause: Problem) -> Problem:
 
 
 def target_unavailable(host: str) -> Problem:
-    return Problem("target-unavailable", f"{host} is down, drained or not in the cluster.")
+    return Problem("target-unavailable", f"{host} is down, unfit, drained or not in the cluster.")
 
 
 NOT_RUNNING: Final = Problem("not-running", "The guest is not running.")

@@ -19,9 +19,11 @@ from typing import Final
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
+from checkpointd.cluster.machine.replacement import Replacement, standby_fault
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
 from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.daemon.states import GuestState
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, DomainInfo, EndReason
 from checkpointd.util.problem import Problem
@@ -88,6 +90,7 @@ class _Memory:
 
     in_term: _TermMemory = field(default_factory=_TermMemory)
     standbys: dict[HostId, _Backoff] = field(default_factory=dict)
+    replacement: Replacement = field(default_factory=Replacement)
     chosen: HostId | None = None  # the next standby, until the record names it
     prepared: bool = False  # `chosen` has accepted
     switching: bool = False  # a handover has begun, and its result is not known
@@ -640,10 +643,11 @@ class _GuestStep:
     # ------------------------------------------------------------ placement and switchover
 
     def _place(self) -> a.Action | None:
-        """Choose a standby if there is none, or if it is drained or is not the target of a requested switchover."""
+        """Choose a standby if there is none, or if it is unfit, drained, or not the target of a switchover."""
         memory, standby, target = self.memory, self.record.standby, self.spec.move_to
         current = self.view.cluster.hosts.get(standby) if standby else None
-        if memory.switching or (current and not current.drain and target in (None, standby)):
+        fault = self._lasting_fault()
+        if memory.switching or (current and not (current.drain or fault) and target in (None, standby)):
             memory.chosen = None
             return None
         if self.local.domain is not DomainState.RUNNING:
@@ -651,7 +655,9 @@ class _GuestStep:
             return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else None)
         if self.obstacle:
             return self._blocked(self.obstacle)
-        hosts = self._candidates()
+        hosts = [host for host in self._candidates() if host.id != standby]
+        if current and fault and hosts:
+            memory.problem = problems.standby_replaced(current.name, fault)
         if memory.prepared and any(host.id == memory.chosen for host in hosts):
             return (
                 self._remove_standby()
@@ -671,8 +677,17 @@ class _GuestStep:
             return self._remove_standby()
         return self._blocked(problems.DRAIN_BLOCKED if current.drain else None)
 
+    def _lasting_fault(self) -> Problem | None:
+        """Return why the standby is to be replaced now, if another host accepts the guest."""
+        standby, engine, fault = self.record.standby, self.local.engine, None
+        if standby and not self.obstacle:  # an outage of etcd affects every host
+            fault = standby_fault(self.uuid, engine, self.view.peers.get(standby))
+        protected = engine is not None and engine.guest_state is GuestState.PROTECTED
+        due = self.memory.replacement.observe(self.record, fault, self.now, protected=protected)
+        return None if due is None or self._is_before(due) else fault
+
     def _candidates(self) -> list[Host]:
-        """Return the hosts that can be asked now. Those that have failed repeatedly come last, oldest failure first."""
+        """Return the hosts that can be asked now. Those that were unfit or have failed repeatedly come last."""
         hosts, failures = self.step.placement.candidates(self.uuid), self.memory.standbys
         if self.spec.move_to:
             target = [host for host in hosts if host.id == self.spec.move_to]
@@ -684,7 +699,7 @@ class _GuestStep:
             return backoff.until if backoff and backoff.repeated and backoff.is_recent(self.now) else 0
 
         ready = (host for host in hosts if host.id not in failures or not self._is_before(failures[host.id].until))
-        return sorted(ready, key=failed_until)
+        return sorted(ready, key=lambda host: (failed_until(host), self.memory.replacement.replaced.get(host.id, 0)))
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
         placement = self.step.placement
@@ -699,7 +714,9 @@ class _GuestStep:
 
     def _why_no_standby(self) -> Problem:
         failures = (self.memory.standbys.get(host.id) for host in self.step.placement.candidates(self.uuid))
-        refusal = next((backoff.problem for backoff in failures if backoff), None)
+        peers = self.view.peers.items()
+        unfit = (problems.standby_refused(self._name_of(host), peer.problem) for host, peer in peers if peer.problem)
+        refusal = next((backoff.problem for backoff in failures if backoff), None) or next(unfit, None)
         return problems.DRAIN_BLOCKED if self.drain and refusal is None else problems.no_standby(refusal)
 
     def _switch_over(self) -> a.Action | None:

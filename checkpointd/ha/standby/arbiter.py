@@ -256,6 +256,7 @@ class StandbyArbiter(Protocol):
     """Decides for one guest. The static methods need only the record, so they also serve a guest without a machine."""
 
     needs_fence: bool  # the driver creates a fence for each session, and tests it periodically
+    needs_agent: bool  # a failover needs this host's agent, so the replica is ready only while that polls
 
     def __init__(self, policy: FailoverPolicy) -> None: ...
 

@@ -51,6 +51,7 @@ class PairStandbyArbiter:
     """
 
     needs_fence = True
+    needs_agent = False
 
     def __init__(self, policy: FailoverPolicy) -> None:
         self.step = FenceStep.NONE

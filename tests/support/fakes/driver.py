@@ -14,6 +14,12 @@ def publish(metrics: GuestMetrics[Any], status: GuestStatus) -> None:
     """Make `status` the snapshot that later scrapes read."""
     since = protection_since(metrics._read_snapshot(), status)
     snapshot = StatusSnapshot(
-        status=status, alarms=metrics.alarms, peer_connected=True, protection_since=since, published_ns=0, source=Mock()
+        status=status,
+        alarms=metrics.alarms,
+        peer_connected=True,
+        protection_since=since,
+        published_ns=0,
+        peer_timeout_ns=0,
+        source=Mock(),
     )
     metrics.follow_snapshot(lambda: snapshot)

@@ -18,8 +18,11 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.daemon.requests import AgentPoll
 from checkpointd.ha.term import Cause, HostId
 from checkpointd.util.problem import Problem
+
+POLL = AgentPoll(None, 1 << 60)  # of an agent that works
 
 
 class FakeLocalHost:
@@ -30,9 +33,11 @@ class FakeLocalHost:
     def __init__(self, host: HostId, lost: Callable[[], Collection[HostId]] = tuple) -> None:
         self.host, self.lost = host, lost
         self.guests: dict[str, GuestReport] = {}
+        self.poll = POLL  # the last one
         self._lock = threading.Lock()
 
-    def observe(self, state: ClusterState) -> HostReport:
+    def observe(self, state: ClusterState, poll: AgentPoll) -> HostReport:
+        self.poll = poll
         lost = self.lost()
         with self._lock:
             guests = {uuid: _detect_loss(guest, lost) for uuid, guest in self.guests.items()}

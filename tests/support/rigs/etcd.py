@@ -85,3 +85,19 @@ def example_guest(number: int, owner: Host, standby: Host | None = None, term: i
         f"00000000-0000-0000-0000-{number:012}", number, f"web{number}", 16, 16, "embedded", HostIdentity("boot", 1, 1)
     )
     return Guest(GuestSpec(info=info), TermRecord(term, owner.id, standby.id if standby else None, Cause.STANDBY))
+
+
+def post(cluster: store.ClusterStore, path: str, **request: object) -> None:
+    """Send a request that the product never sends to the first member's gateway."""
+    client = cluster.client._members[0]._client
+    client.post(client.get_url(path), json=request)
+
+
+@contextmanager
+def no_space_alarm(cluster: store.ClusterStore) -> Iterator[None]:
+    """Make etcd refuse writes, as it does once it has exceeded its quota."""
+    post(cluster, "/maintenance/alarm", action="ACTIVATE", memberID=1, alarm="NOSPACE")
+    try:
+        yield
+    finally:
+        post(cluster, "/maintenance/alarm", action="DEACTIVATE", memberID=1, alarm="NOSPACE")

@@ -32,6 +32,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.bulk_client import BulkLink
@@ -285,7 +286,9 @@ class ScriptedEngine:
             deliver=self._deliver,
             on_error=self.fatal.append,
             on_fatal=self.fatal.append,
+            fitness=lambda: FIT,
         )
+        self.control.progress(0, 0, 0, ready_until_ns=1 << 62)
         self.bulk = BulkLink(context, endpoint, keys.own())
         self.control.start()
         self.control.hello(

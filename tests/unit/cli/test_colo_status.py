@@ -15,6 +15,7 @@ from checkpointd.daemon.status import ColoStatus, GuestStatus, PrimaryStatus, Re
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo_driver import history_events
 from checkpointd.secondary.machine.problems import secondary_vm_lost
+from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 MS = 1_000_000
 ACTIVE = ColoStatus(
@@ -28,10 +29,16 @@ ACTIVE = ColoStatus(
 DIVERGES = problems.too_many_checkpoints(110 * MS, 100 * MS, diverged=True)
 FALLEN_BACK = replace(ACTIVE, mode="remus", reason=DIVERGES, retry_in_ns=8_400 * MS, fallbacks=1)
 STARTING = ColoStatus(reason=problems.CREATING)
-PRIMARY = PrimaryStatus(uuid="1", domain="web", state=PrimaryState.PROTECTED, since=0, colo=ACTIVE)
+PRIMARY = PrimaryStatus(uuid="1", domain="web", state=PrimaryState.PROTECTED, since=0, colo=ACTIVE, **READY_PRIMARY)
 VM = SecondaryVmStatus(state="comparing", base=41, rollback_ns=11 * MS)
 REPLICA = ReplicaStatus(
-    uuid="1", domain="web", state=SecondaryState.STANDBY, since=0, copy_to_promote="secondary-vm", secondary_vm=VM
+    uuid="1",
+    domain="web",
+    state=SecondaryState.STANDBY,
+    since=0,
+    copy_to_promote="secondary-vm",
+    secondary_vm=VM,
+    **READY_REPLICA,
 )
 
 

@@ -35,13 +35,17 @@ from checkpointd.daemon.status import (
 )
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import LocalGuest
+from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.secondary.guest.status import primary_stuck
 from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
-from checkpointd.util.domain_info import EndReason
+from checkpointd.util.domain_info import DomainState, EndReason
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError
+from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem, ProblemCode
+from tests.support.status import READY_PRIMARY
 
 Run = Callable[..., tuple[int, str]]
 
@@ -57,6 +61,8 @@ PROTECTED = PrimaryStatus(
     peer="192.0.2.2",
     peer_connected=True,
     standby_ready=True,
+    fitness=FIT,
+    peer_fitness=FIT,
     acked_epoch=7,
     epoch_age_ns=120 * MS,
     interval_ns=100 * MS,
@@ -65,7 +71,15 @@ PROTECTED = PrimaryStatus(
     output_waiting_ns=90 * MS,
 )
 STANDBY = ReplicaStatus(
-    uuid=UUID, domain="kv", state=SecondaryState.STANDBY, since=0, peer="192.0.2.1", peer_connected=True
+    uuid=UUID,
+    domain="kv",
+    state=SecondaryState.STANDBY,
+    since=0,
+    peer="192.0.2.1",
+    peer_connected=True,
+    owner_ready=True,
+    fitness=FIT,
+    peer_fitness=FIT,
 )
 STOPPED = Problem("protection-stopped", "The primary was stopped.")
 NO_FENCE = Problem("no-fence", "No fence is configured.", "Set --fence-command.")
@@ -172,7 +186,7 @@ def test_unsafe_options_of_both_roles_are_noted_without_failing(fake: FakeDaemon
 def test_owner_without_confirmation_from_the_standby_is_unprotected(fake: FakeDaemons, run: Run) -> None:
     fake.primary(standby_ready=False)
     code, text = run()
-    assert (code, "192.0.2.2 has not confirmed" in text) == (1, True)
+    assert (code, "The standby has not confirmed" in text) == (1, True)
 
 
 def test_peer_without_a_connection_is_not_shown_as_down(fake: FakeDaemons, run: Run) -> None:
@@ -386,7 +400,7 @@ def test_json_has_every_field_and_typed_problems(fake: FakeDaemons, run: Run) ->
 
 
 def test_status_of_another_version_is_accepted(fake: FakeDaemons, run: Run) -> None:
-    fake.reply("primary", {"uuid": UUID, "state": "protected", "since": 0, "standby_ready": True, "future_field": 1})
+    fake.reply("primary", {"uuid": UUID, "state": "protected", "since": 0, "future_field": 1, **READY_PRIMARY})
     assert run()[0] == 0
 
 
@@ -560,3 +574,17 @@ def test_watch_draws_one_screen_of_the_page_with_problems_first(
 def test_watch_without_a_terminal_prints_the_page_once(fake: FakeDaemons, run: Run) -> None:
     fake.primary(not_ready=NO_FENCE)
     assert run("--watch") == run()
+
+
+@pytest.mark.parametrize(
+    ("domain", "code"), [(DomainState.RUNNING, 1), (DomainState.UNKNOWN, 1), (DomainState.ABSENT, 0)]
+)
+def test_owner_without_primary_lists_its_guest_as_unprotected(
+    fake: FakeDaemons, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, domain: DomainState, code: int
+) -> None:
+    fake.secondary()
+    OwnershipStore(tmp_path, "default").update(UUID, lambda record: replace(record, term=1, name="kv"))
+    monkeypatch.setattr(EmbeddedHypervisor, "guests", lambda _: {UUID: LocalGuest(domain)})
+    result, text = run("--json")
+    listed = [(guest["name"], guest["state"], guest["host"]) for guest in json.loads(text)["guests"]]
+    assert (result, listed) == (code, [("kv", "unprotected", "here")] * code)

@@ -40,6 +40,7 @@ from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem, ProblemCode
+from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 INFO = DomainInfo(UUID, 4, "web", 1000, 1000, "embedded", HostIdentity("", 1, 1))
@@ -91,7 +92,7 @@ def summary(
     reports = {each.id: HostReport(guests={UUID: guest}) for each, guest in ((ALPHA, alpha), (BETA, beta)) if guest}
     statuses += (
         primary(),
-        ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0),
+        ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA),
     )  # the first of each role is used
     replies = {each: statuses for each in reports if state.hosts[each] != without_status}
     return status_of(local, summarize(state, reports, etcd, replies))
@@ -102,7 +103,7 @@ def page(status: Status, *, detailed: bool = False) -> list[str]:
 
 
 def primary(**fields: Any) -> PrimaryStatus:
-    return PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=0, **fields)
+    return PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=0, **READY_PRIMARY | fields)
 
 
 VM_LOST = ReplicaStatus(
@@ -144,7 +145,13 @@ CASES: dict[str, tuple[Status, str]] = {
     "shut down": (summary(GuestReport(), desired=Desired.STOPPED), "stopped guest-stopped"),
     "shut down, host off": (summary(None, None, desired=Desired.STOPPED), "stopped guest-stopped"),
     "first readiness check": (
-        summary(statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, not_ready=CHECK_PENDING),)),
+        summary(
+            statuses=(
+                ReplicaStatus(
+                    uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA, not_ready=CHECK_PENDING
+                ),
+            )
+        ),
         "syncing readiness-check-pending",
     ),
     "secondary VM is lost": (
@@ -156,7 +163,9 @@ CASES: dict[str, tuple[Status, str]] = {
         "blocked secondary-vm-lost",
     ),
     "failover would fail": (
-        summary(statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, not_ready=FULL),)),
+        summary(
+            statuses=(ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA, not_ready=FULL),)
+        ),
         "unprotected out-of-space",
     ),
 }
@@ -192,7 +201,7 @@ def test_summary_with_outdated_state_uses_newest_adopted_record() -> None:
 @pytest.mark.parametrize("obstacle", [{"etcd": NO_QUORUM}, {"frozen": FULL}])
 def test_cluster_that_cannot_change_records_is_not_protected(obstacle: dict[str, Any]) -> None:
     cluster = summary(**obstacle)
-    assert (cluster.guests[0].state, cluster.protected, cluster.health) == ("protected", False, "critical")
+    assert (cluster.guests[0].state, cluster.protected, cluster.health) == ("unprotected", False, "critical")
     assert "can fail over" in " ".join(page(cluster))
 
 
@@ -307,7 +316,9 @@ def test_page_before_sync_has_started_shows_no_progress() -> None:
 
 def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_matching_vm() -> None:
     colo = ColoStatus(mode="colo", released_by_comparison=99, released_by_checkpoint=1)
-    matching = ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, copy_to_promote="secondary-vm")
+    matching = ReplicaStatus(
+        uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA, copy_to_promote="secondary-vm"
+    )
     assert page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), matching)))[-1:] == [
         "web    protected  alpha  beta     colo  -    -"
     ]

@@ -17,6 +17,7 @@ from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from tests.support import ROOT
 from tests.support.fakes.driver import publish
+from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 STATES = (PrimaryState.CONNECTING, PrimaryState.PROTECTED)
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
@@ -233,9 +234,12 @@ def test_state_timestamps_follow_protection(role: str) -> None:
 
     def state_of(state: str) -> None:
         if role == "primary":
-            publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState(state), since=now))
+            publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState(state), since=now, **READY_PRIMARY))
         else:
-            publish(secondary.domain(UUID), ReplicaStatus(uuid=UUID, state=SecondaryState(state), since=now))
+            publish(
+                secondary.domain(UUID),
+                ReplicaStatus(uuid=UUID, state=SecondaryState(state), since=now, **READY_REPLICA),
+            )
 
     def since() -> tuple[float | None, float | None]:
         found = values(metrics.registry)

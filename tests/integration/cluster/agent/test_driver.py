@@ -16,7 +16,7 @@ from typing import Any, cast
 import pytest
 
 from checkpointd.cluster import etcd, requests, store
-from checkpointd.cluster.agent import driver
+from checkpointd.cluster.agent import driver, heartbeat
 from checkpointd.cluster.agent.driver import Agent
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.cluster.agent.peer import digest
@@ -28,8 +28,9 @@ from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.config import AgentOptions
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.requests import Request
+from checkpointd.daemon.requests import AgentPoll, Request
 from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
@@ -37,7 +38,7 @@ from deploy.demos.ports import free_port
 from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.local_host import FakeLocalHost
 from tests.support.processes import TIMEOUT, until
-from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, store_of
+from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, no_space_alarm, post, store_of
 
 
 class RecordingHost(FakeLocalHost):
@@ -76,10 +77,8 @@ class Member:
     def __getattr__(self, name: str) -> Any:
         return getattr(self.store, name)
 
-    def read(self) -> ClusterState:
-        if self.isolated:
-            raise etcd.EtcdError(problems.NO_QUORUM)
-        return self.store.read()
+    def probe(self) -> tuple[ClusterState | None, Problem | None]:
+        return (None, problems.NO_QUORUM) if self.isolated else self.store.probe()
 
     def start(self) -> None:
         self.metrics = AgentMetrics()
@@ -179,7 +178,7 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     until(lambda: beta.has_event("host-down"), "the loss of alpha")
     text = beta.metrics.text()
     assert 'checkpointd_cluster_record_changes_total{cause="failover",result="won",role="agent"} 1.0' in text
-    assert 'checkpointd_cluster_host_up{host="alpha",role="agent"} 0.0' in text
+    assert 'checkpointd_cluster_host_reachable{host="alpha",role="agent"} 0.0' in text
 
     cluster.lost.clear()
     alpha.start()
@@ -196,7 +195,7 @@ def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypa
         reachable = 'checkpointd_cluster_etcd_reachable{role="agent"} 1.0' in alpha.metrics.text()
         return alpha.agent.status().quorum, reachable, not alpha.has_event("quorum-lost")
 
-    def observed(began: int, state: ClusterState | None, error: str | None) -> None:
+    def observed(began: int, state: ClusterState | None, error: Problem | None) -> None:
         on_read(began, state, error)
         if error:
             seen.append(observe())
@@ -271,8 +270,8 @@ def test_observation_older_than_completed_action_decides_nothing(
     alpha.settle()
     observe, returns, began = alpha.local.observe, threading.Semaphore(0), list[HostReport]()
 
-    def slow(state: ClusterState) -> HostReport:
-        report = replace(observe(state), version=str(len(began)))
+    def slow(state: ClusterState, poll: AgentPoll) -> HostReport:
+        report = replace(observe(state, poll), version=str(len(began)))
         began.append(report)
         returns.acquire(timeout=TIMEOUT)
         return report
@@ -351,3 +350,62 @@ def test_removed_host_exits_and_loses_trust(cluster: Cluster) -> None:
     if not beta.running.done():
         beta.call(requests.Wake())
     until(beta.running.done, "the agent's exit")
+
+
+def test_etcd_full_counts_as_no_quorum_and_standby_does_not_claim(cluster: Cluster) -> None:
+    alpha, beta, _ = cluster.start()
+    uuid = alpha.protect(1)
+    alpha.wait_protected(uuid)
+    with no_space_alarm(beta.store):
+        cluster.lose(alpha)
+        until(lambda: "quota" in str(beta.local.poll.obstacle), "the poll of the secondary")
+        beta.settle()
+        assert (beta.agent.status().quorum, [type(action) for action in beta.local.actions]) == (False, [a.Adopt])
+    for member in cluster.members[1:]:
+        member.call(requests.Wake())
+    beta.wait_protected(uuid)
+
+
+def test_standby_without_etcd_is_shown_on_the_owner(cluster: Cluster) -> None:
+    alpha, beta, _ = cluster.start()
+    alpha.protect(1)
+    until(lambda: [guest.state for guest in alpha.agent.summary().guests] == ["protected"], "protection")
+    beta.isolated = True
+    beta.call(requests.Wake())
+    until(lambda: "On beta: etcd" in str(alpha.agent.summary().guests[0].detail), "the cause")
+    assert alpha.agent.summary().guests[0].state == "unprotected"
+
+
+def test_agent_with_hung_loop_sends_no_report_and_informs_its_secondary(cluster: Cluster) -> None:
+    alpha, _, _ = cluster.start()
+    alpha.wait_protected(alpha.protect(1))
+    hung = threading.Event()
+
+    def hang() -> None:
+        hung.set()
+        alpha.local.release.wait()
+
+    alpha.stack.callback(alpha.local.release.set)
+    alpha.agent._post(hang)
+    assert hung.wait(TIMEOUT)
+    alpha.clock.jump(driver.EVIDENCE_VALID_NS)
+    with pytest.raises(ClusterError, match="hangs"):
+        alpha.call(requests.Report())
+    assert alpha.agent.summary().guests[0].state != "protected"
+    alpha.call(requests.Wake())
+    until(lambda: alpha.local.poll.obstacle == problems.AGENT_HUNG, "the poll of the secondary")
+
+
+def test_heartbeat_adds_no_revision_and_returns_after_its_expiry(cluster: Cluster) -> None:
+    alpha = cluster.members[0]
+    beat = heartbeat.Heartbeat(alpha.store, alpha.clock, timeout_factor=1000)
+
+    def poll() -> tuple[int, tuple[str, ...]]:
+        alpha.clock.jump(heartbeat.RENEW_AFTER_NS)
+        beat.renew_if_due(alpha.store.read(as_write=True))
+        return store.read_snapshot(alpha.store.client, None).revision, alpha.store.read().heartbeats
+
+    revision, alive = poll()
+    assert (alive, poll(), poll()) == ((alpha.host.id,), (revision, alive), (revision, alive))
+    post(alpha.store, "/kv/lease/revoke", ID=beat._lease)
+    assert (alpha.store.read().heartbeats, poll()[1]) == ((), alive)

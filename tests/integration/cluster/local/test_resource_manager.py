@@ -30,6 +30,7 @@ from checkpointd.util.errors import NoSuchDomainError, OwnershipError, Unsupport
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.ports import free_port
+from tests.support.fakes.local_host import POLL
 from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 
@@ -62,7 +63,9 @@ class Member:
         )
 
     def observe(self) -> HostReport:
-        return self.local.observe(ClusterState(guests={UUID: Guest(self.spec, TermRecord(1, "", None, Cause.PROTECT))}))
+        return self.local.observe(
+            ClusterState(guests={UUID: Guest(self.spec, TermRecord(1, "", None, Cause.PROTECT))}), POLL
+        )
 
     @property
     def guest(self) -> GuestReport:
@@ -404,5 +407,5 @@ def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(s
     """Otherwise `status` does not show why the owner does not boot the guest."""
     guest = Guest(replace(site.spec, desired=desired), TermRecord(5, site.b.id, None, Cause.BOOT))
     state = ClusterState(guests={UUID: guest})
-    assert (UUID in site.b.local.observe(state).guests) == (desired is not Desired.UNMANAGED)
-    assert UUID not in site.c.local.observe(state).guests
+    assert (UUID in site.b.local.observe(state, POLL).guests) == (desired is not Desired.UNMANAGED)
+    assert UUID not in site.c.local.observe(state, POLL).guests

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import placement
+from checkpointd.cluster.machine import placement, replacement
 from checkpointd.cluster.machine import reconciler as r
 from checkpointd.cluster.machine.reconciler import SECOND, Reconciler
 from checkpointd.cluster.reports import (
@@ -23,8 +23,10 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
 
 GIB = 1 << 30
@@ -439,3 +441,70 @@ def test_many_guests_are_spread_with_two_first_copies_per_host() -> None:
     assert asked[:15] == HOSTS[1:]
     assert Counter(asked) == dict.fromkeys(HOSTS[1:], 2)
     assert reconciler.step(current, 0, {action.uuid for action in actions}) == []
+
+
+# -------------------------------------------------------------------- an unfit standby
+
+FIT_ENGINE = replace(engine(EngineState.PROTECTED), fitness=FIT)
+FIT_REPLICA = ReplicaReport(state=ReplicaState.STANDBY, term=5, fitness=FIT)
+
+
+def replicating(primary: EngineReport = FIT_ENGINE, **replica: Any) -> a.View:
+    return with_peer(view(PAIRED, engine=primary), B, replica=replace(FIT_REPLICA, **replica))
+
+
+def without_etcd(old: a.View, host: Host) -> a.View:
+    return replace(old, peers={**old.peers, host.id: replace(old.peers[host.id], etcd_problem=REFUSAL)})
+
+
+UNFIT = {
+    "not ready": replicating(not_ready=REFUSAL),
+    "no carrier": replicating(fitness=replace(FIT, client_network=Evidence.of(REFUSAL))),
+    "no evidence": replicating(fitness=NO_EVIDENCE),
+    "secondary hangs": replicating(state=ReplicaState.UNRESPONSIVE),
+    "agent hangs": replace(replicating(), peers={C.id: IDLE}),
+    "no etcd": without_etcd(replicating(), B),
+    "slow": replicating(replace(FIT_ENGINE, standby_slow=True)),
+}
+KEPT = {
+    "fit": replicating(),
+    "no other host": drained(UNFIT["not ready"], C),
+    "no other fit host": without_etcd(UNFIT["not ready"], C),
+    "no quorum": replace(UNFIT["no etcd"], quorum=False),
+    "owner's storage": replicating(replace(FIT_ENGINE, fitness=replace(FIT, storage=UNKNOWN)), not_ready=REFUSAL),
+}
+
+
+@pytest.mark.parametrize("name", UNFIT)
+def test_unfit_standby_is_removed_only_once_another_host_has_accepted(name: str) -> None:
+    reconciler = Reconciler()
+    action, now = first_action(UNFIT[name], reconciler)
+    assert (action, now) == (a.PrepareStandby(UUID, SPEC, C), replacement.UNFIT_LIMIT)
+    reconciler.completed(action, REFUSAL, now)
+    retry, now = first_action(UNFIT[name], reconciler, now)
+    assert retry == action
+    reconciler.completed(action, None, now)
+    assert reconciler.step(UNFIT[name], now) == [a.StoreIntent(UUID, 6)]
+
+
+@pytest.mark.parametrize("name", KEPT)
+def test_standby_is_kept_if_replacing_it_would_not_help(name: str) -> None:
+    reconciler = Reconciler()
+    assert not any(reconciler.step(KEPT[name], n * replacement.UNFIT_LIMIT) for n in range(5))
+
+
+@pytest.mark.parametrize(("tenths", "replaced"), [(2, False), (7, True)])
+def test_flapping_standby_is_replaced_only_if_it_is_mostly_unfit(tenths: int, replaced: bool) -> None:
+    reconciler, step = Reconciler(), replacement.UNFIT_LIMIT // 30
+    views = (UNFIT["not ready"] if n % 10 < tenths else KEPT["fit"] for n in range(300))
+    assert any(reconciler.step(each, n * step) for n, each in enumerate(views)) is replaced
+
+
+@pytest.mark.parametrize(("fault", "most"), [(REFUSAL, 30), (STANDBY_SLOW, 5)])
+def test_fault_of_every_standby_causes_few_replacements_in_a_day(fault: Problem, most: int) -> None:
+    machine, record = replacement.Replacement(), PAIRED
+    for now in range(0, 86400 * SECOND, 10 * SECOND):
+        due = machine.observe(record, fault, now, protected=fault == STANDBY_SLOW)
+        if due is not None and due <= now:
+            record = record.next(A.id, C.id if record.standby == B.id else B.id, Cause.STANDBY)
+    assert 2 < record.term - PAIRED.term <= most

@@ -34,6 +34,7 @@ from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDoma
 from checkpointd.util.proc import HostIdentity, identify
 from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
+from tests.support.fakes.local_host import POLL
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
 from tests.support.processes import until
@@ -326,7 +327,7 @@ def own(local: LocalHost) -> None:
 
 
 def guest(local: LocalHost) -> GuestReport:
-    return local.observe(ClusterState()).guests[UUID]
+    return local.observe(ClusterState(), POLL).guests[UUID]
 
 
 def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
@@ -349,7 +350,7 @@ def test_hypervisor_error_makes_domain_unknown(
 
     own(local)
     monkeypatch.setattr(hypervisor, "guests", fail)
-    assert (guest(local).domain, local.observe(ClusterState()).free_memory) == (DomainState.UNKNOWN, 0)
+    assert (guest(local).domain, local.observe(ClusterState(), POLL).free_memory) == (DomainState.UNKNOWN, 0)
 
 
 @pytest.mark.parametrize("action", ["restart", "preserve"])
@@ -389,8 +390,8 @@ def described(local: LocalHost, info: DomainInfo, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: facts)
     monkeypatch.setattr(local.hypervisor, "find", lambda **_: info)
     own(local)
-    until(lambda: local.observe(ClusterState()) and local._descriptions, "the description")
-    return codec.loads(HostReport, codec.dumps(local.observe(ClusterState())))
+    until(lambda: local.observe(ClusterState(), POLL) and local._descriptions, "the description")
+    return codec.loads(HostReport, codec.dumps(local.observe(ClusterState(), POLL)))
 
 
 @pytest.mark.parametrize(("kind", "emulator"), [("hvm", "7.2.22"), ("pvh", None)])

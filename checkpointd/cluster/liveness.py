@@ -1,0 +1,43 @@
+"""Whether a host whose agent sends no report is alive. Pure.
+
+One failed link must not make a running host appear down, because an operator would then force an older copy of its
+guests. So a host is down only if every path is silent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from checkpointd.cluster.reports import GuestReport, HostReport
+from checkpointd.cluster.schema import ClusterState
+from checkpointd.ha.term import HostId
+
+
+def evidence_of_life(
+    host: HostId, state: ClusterState, reports: Mapping[HostId, HostReport], replying: Collection[HostId] = ()
+) -> str | None:
+    """Return how `host` is known to have been alive within the last seconds, as a clause. None: it is not.
+
+    `state.heartbeats` must be current, or empty. `replying`: the hosts whose agents have replied to any request.
+    """
+    if host in reports or host in replying:
+        return "its agent accepts requests"
+    for id_, report in reports.items():
+        name = state.hosts[id_].name if id_ in state.hosts else id_
+        if host in report.peers:
+            return f"{name} reaches its agent"
+        if any(_replication_peer(guest) == host for guest in report.guests.values()):
+            return f"its replication heartbeats to {name} have not timed out"
+    return "its heartbeat in etcd has not expired" if host in state.heartbeats else None
+
+
+def _replication_peer(guest: GuestReport) -> HostId | None:
+    """Return the host whose heartbeats arrive for this guest."""
+    if guest.stored is None:
+        return None
+    record, engine, replica = guest.stored.record, guest.engine, guest.replica
+    if engine and engine.term == record.term and engine.peer_connected:
+        return record.standby
+    if replica and replica.term == record.term and replica.peer_connected and guest.stored.is_standby:
+        return record.owner
+    return None

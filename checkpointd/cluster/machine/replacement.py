@@ -1,0 +1,93 @@
+"""When an owner replaces a standby that still acknowledges. Pure; times are nanoseconds.
+
+A replacement costs a full sync, during which the guest is unprotected. So the fault must last, and replacements that do
+not help become rare.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from checkpointd.cluster.machine import problems
+from checkpointd.cluster.reports import EngineReport, EngineState, HostReport, ReplicaState
+from checkpointd.daemon.protection import STANDBY_SLOW, fitness_verdicts
+from checkpointd.ha.term import HostId, TermRecord
+from checkpointd.util.problem import Problem
+
+_MINUTE: Final = 60_000_000_000
+UNFIT_LIMIT: Final = _MINUTE // 2  # longer than the restart of an agent, or an election in etcd
+# The first and the longest time between two replacements. A slow standby still protects the guest, and the cause may be
+# the owner's link.
+UNFIT_HOLD_DOWN: Final = _MINUTE, 60 * _MINUTE
+SLOW_HOLD_DOWN: Final = 60 * _MINUTE, 24 * 60 * _MINUTE
+
+
+def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | None) -> Problem | None:
+    """Return the standby's part of the evidence against `protected`, or else that it is slow.
+
+    None also while the owner's storage is not known to work. The replica may then be the better copy, and the guest's
+    load may be the cause on both hosts.
+    """
+    if engine is None or not engine.fitness.storage.ok:
+        return None
+    if standby is None:
+        return problems.STANDBY_SILENT
+    replica = standby.guests[uuid].replica if uuid in standby.guests else None
+    if problem := standby.problem or (replica and replica.fitness.failure):
+        return problem
+    if replica and replica.state is ReplicaState.UNRESPONSIVE:
+        return problems.STANDBY_SILENT
+    if replica and replica.state is ReplicaState.STANDBY and engine.state is EngineState.PROTECTED:
+        unknown = (problem for _, problem in fitness_verdicts("standby", replica.fitness))
+        if problem := replica.not_ready or next(unknown, None):
+            return problem
+    return STANDBY_SLOW if engine.standby_slow else None
+
+
+@dataclass(slots=True)
+class _HoldDown:
+    """Doubles with each replacement, and starts again after `longest` without one."""
+
+    first: int
+    longest: int
+    until: int = 0
+    length: int = 0
+
+    def start(self, now: int) -> None:
+        is_repeated = self.length and now < self.until + self.longest
+        self.length = min(2 * self.length, self.longest) if is_repeated else self.first
+        self.until = now + self.length
+
+
+class Replacement:
+    """The faults of one guest's standbys."""
+
+    def __init__(self) -> None:
+        self.replaced: dict[HostId, int] = {}  # when each host was last replaced, unless it has been fit since
+        self._unfit, self._slow = _HoldDown(*UNFIT_HOLD_DOWN), _HoldDown(*SLOW_HOLD_DOWN)
+        self._record: TermRecord | None = None
+        self._fault: Problem | None = None
+        self._observed = 0
+        # The time with a fault, less half of the time without, so that a fault that flaps adds up too.
+        self._unfit_for = 0
+
+    def observe(self, record: TermRecord, fault: Problem | None, now: int, *, protected: bool) -> int | None:
+        """Take the result of standby_fault(). Return from when the standby is to be replaced; None: it is fit."""
+        if record == self._record:
+            elapsed = now - self._observed
+            self._unfit_for = min(max(self._unfit_for + (elapsed if self._fault else -elapsed // 2), 0), UNFIT_LIMIT)
+        else:
+            if self._record and self._record.standby and self._unfit_for >= UNFIT_LIMIT:
+                self.replaced[self._record.standby] = now
+                self._hold_down.start(now)
+            self._unfit_for = 0
+        self._record, self._fault, self._observed = record, fault, now
+        if record.standby and protected and not fault and now >= self._unfit.until:  # the last replacement has helped
+            self.replaced.pop(record.standby, None)
+            self._unfit.length = 0
+        return max(now + UNFIT_LIMIT - self._unfit_for, self._hold_down.until) if fault else None
+
+    @property
+    def _hold_down(self) -> _HoldDown:
+        return self._slow if self._fault == STANDBY_SLOW else self._unfit

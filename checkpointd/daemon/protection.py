@@ -1,0 +1,65 @@
+"""The rules by which evidence about a guest becomes its state (docs/design/health.md). Pure.
+
+`protected` means that the guest serves now, and would survive the loss of either host now. Each piece of evidence
+yields a verdict, and the worst one is the result. GuestStatus.verdict applies this to one daemon, and
+cluster/summary.py adds the agents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Final, Literal, TypeAlias
+
+from checkpointd.daemon.states import GuestState
+from checkpointd.util.fitness import Fitness, Resource
+from checkpointd.util.problem import Problem
+
+Verdict: TypeAlias = tuple[GuestState, Problem | None]  # the state of a guest, and why it is in that state
+
+# What each daemon learns from the other's heartbeats. The other's own status has the cause.
+STANDBY_NOT_READY: Final = Problem(
+    "standby-not-ready", "The standby has not confirmed that it could fail over.", "Run `checkpointd status` there."
+)
+OWNER_NOT_READY: Final = Problem(
+    "owner-not-ready",
+    "The owner has not confirmed that the guest serves and is protected.",
+    "Run `checkpointd status` there.",
+)
+# The guest stays protected.
+STANDBY_SLOW: Final = Problem(
+    "standby-slow",
+    "The standby keeps acknowledging checkpoints late, which stalls the guest's clients.",
+    "Check the load of both hosts, the standby's storage, and the replication link.",
+)
+
+
+def worst(verdicts: Iterable[Verdict]) -> Verdict:
+    """Return the first verdict with the worst state, and preferably one with a reason."""
+    return min(verdicts, key=lambda verdict: (list(GuestState).index(verdict[0]), verdict[1] is None))
+
+
+def combined_verdict(primary: Verdict, replica: Verdict) -> Verdict:
+    """Return the verdict of both daemons. What each reports of itself replaces what the other has learned of it."""
+    indirect = STANDBY_NOT_READY.code, OWNER_NOT_READY.code
+    direct = [each for each in (primary, replica) if not (each[1] and each[1].code in indirect)]
+    return worst(direct or [(GuestState.PROTECTED, None)])
+
+
+def fitness_verdicts(role: Literal["owner", "standby"], fitness: Fitness) -> Iterator[Verdict]:
+    """Yield a verdict for each resource of the host in this role that is not known to work."""
+    for resource, evidence in fitness.by_resource().items():
+        if evidence.ok:
+            continue
+        problem = evidence.problem or Problem(
+            "no-evidence",
+            f"There is no recent evidence that the {resource.replace('-', ' ')} works.",
+            "If this lasts, run `checkpointd status` there.",
+        )
+        if not evidence.failed:
+            state = GuestState.UNKNOWN
+        elif role == "owner" and resource is not Resource.STATE_DIRECTORY:
+            state = GuestState.BLOCKED
+        else:
+            state = GuestState.UNPROTECTED
+        yield state, replace(problem, message=f"On the {role}: {problem.message}")

@@ -1,0 +1,138 @@
+"""`protected` needs positive evidence from both hosts, for every reader. A host that is alive is never down."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from checkpointd.admin.status import LocalFacts, status_of
+from checkpointd.cli.status_page import page
+from checkpointd.cluster.local.resource_manager import _Daemons
+from checkpointd.cluster.reports import DomainState, GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
+from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
+from checkpointd.daemon.states import PrimaryState, SecondaryState
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status_snapshot import HUNG
+from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.secondary.guest.agent_contact import AGENT_DOWN, AgentContact
+from checkpointd.util.clock import Clock
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.fitness import FIT, UNKNOWN, Evidence
+from checkpointd.util.problem import Problem
+
+UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
+A, B, C = (Host(name=name, key=name, address=name, agent_port=1, control_port=2, bulk_port=3) for name in "abc")
+RECORD = TermRecord(2, A.id, B.id, Cause.STANDBY)
+SPEC = GuestSpec(info=DomainInfo(UUID, 4, "web", 1000, 1000, "embedded", HostIdentity("", 1, 1)))
+STATE = ClusterState(hosts={each.id: each for each in (A, B, C)}, guests={UUID: Guest(SPEC, RECORD)})
+QUORUM = EtcdSummary(quorum=True)
+FAULT = Problem("local-io-error", "It has failed.")
+COMMON: dict[str, Any] = {"uuid": UUID, "since": 0, "term": 2, "fitness": FIT, "peer_fitness": FIT}
+PRIMARY = PrimaryStatus(state=PrimaryState.PROTECTED, standby_ready=True, **COMMON)
+REPLICA = ReplicaStatus(state=SecondaryState.STANDBY, owner_ready=True, **COMMON)
+
+
+def reports_of(primary: PrimaryStatus = PRIMARY, replica: ReplicaStatus = REPLICA) -> dict[str, HostReport]:
+    daemons = _Daemons(primaries={UUID: primary}, replicas={UUID: replica}, is_secondary_unresponsive=False)
+    return {
+        A.id: HostReport(guests={UUID: GuestReport(domain=DomainState.RUNNING, engine=daemons.engine(UUID))}),
+        B.id: HostReport(guests={UUID: GuestReport(replica=daemons.replica(UUID))}),
+        C.id: HostReport(),
+    }
+
+
+def cluster_states(primary: PrimaryStatus, replica: ReplicaStatus) -> set[str]:
+    """Return the states that `status` and the agents' metrics show."""
+    reports = reports_of(primary, replica)
+    summaries = summarize(STATE, reports, QUORUM, {A.id: [primary], B.id: [replica]}), summarize(STATE, reports, QUORUM)
+    return {each.guests[0].state for each in summaries}
+
+
+def text_of(summary: ClusterSummary) -> str:
+    return " ".join(" ".join(page(status_of(LocalFacts("c", 0), summary), 0)).split())
+
+
+def test_guest_with_all_evidence_is_protected_for_every_reader() -> None:
+    assert cluster_states(PRIMARY, REPLICA) | {PRIMARY.verdict[0], REPLICA.verdict[0]} == {"protected"}
+    assert (PRIMARY.fault, REPLICA.fault) == (None, None)
+
+
+@pytest.mark.parametrize("on_owner", [True, False])
+@pytest.mark.parametrize("resource", ["storage", "state_directory", "client_network"])
+@pytest.mark.parametrize("evidence", [UNKNOWN, Evidence.of(FAULT)], ids=["unknown", "failed"])
+def test_resource_that_is_not_ok_gives_one_state_for_every_reader(
+    on_owner: bool, resource: str, evidence: Evidence
+) -> None:
+    unfit = replace(FIT, **{resource: evidence})
+    owner, standby = (unfit, FIT) if on_owner else (FIT, unfit)
+    primary = replace(PRIMARY, fitness=owner, peer_fitness=standby)
+    replica = replace(REPLICA, fitness=standby, peer_fitness=owner)
+    failed = "blocked" if on_owner and resource != "state_directory" else "unprotected"
+    states = cluster_states(primary, replica) | {primary.verdict[0], replica.verdict[0]}
+    assert states == {failed if evidence.failed else "unknown"}
+    assert primary.fault == replica.fault is not None
+
+
+@pytest.mark.parametrize(
+    ("problem", "state"),
+    [(FAULT, "unprotected"), (HUNG, "unknown"), (Problem("output-blocked", "Blocked."), "blocked")],
+)
+def test_problem_of_one_daemon_shows_on_the_other_and_in_the_cluster(problem: Problem, state: str) -> None:
+    primary, replica = replace(PRIMARY, standby_ready=False), replace(REPLICA, owner_ready=False)
+    assert None not in (primary.fault, replica.fault)
+    assert cluster_states(replace(PRIMARY, not_ready=problem), replica) == {state}
+    assert cluster_states(primary, replace(REPLICA, not_ready=problem)) == {state}
+
+
+@pytest.mark.parametrize("fault", [{"etcd_problem": FAULT}, {"state_problem": FAULT}])
+@pytest.mark.parametrize(("host", "state"), [(A, "unprotected"), (B, "unprotected"), (C, "protected")])
+def test_host_that_cannot_change_a_record_is_named(host: Host, state: str, fault: dict[str, Any]) -> None:
+    reports = reports_of()
+    summary = summarize(STATE, reports | {host.id: replace(reports[host.id], **fault)}, QUORUM)
+    assert summary.guests[0].state == state
+    assert all(each in text_of(summary) for each in ("DEGRADED", f"{host.name} unfit", f"On {host.name}: {FAULT}"))
+
+
+SYNCING = GuestReport(
+    stored=StoredRecord(B.id, RECORD), replica=ReplicaReport(state=ReplicaState.SYNCING, term=2, peer_connected=True)
+)
+ALIVE = {
+    "etcd": summarize(replace(STATE, heartbeats=(A.id,)), {}, QUORUM),
+    "third host": summarize(STATE, {C.id: HostReport(peers=(A.id,))}, QUORUM),
+    "replication": summarize(STATE, {B.id: HostReport(guests={UUID: SYNCING})}, QUORUM),
+    "hung agent": summarize(STATE, {}, QUORUM, {A.id: []}),
+}
+
+
+@pytest.mark.parametrize("path", ALIVE)
+def test_owner_that_is_alive_by_one_path_is_not_down(path: str) -> None:
+    summary = ALIVE[path]
+    assert (summary.hosts[0].up, summary.hosts[0].reachable, summary.guests[0].state) == (True, False, "unknown")
+    assert "a unreachable" in text_of(summary)
+    assert "runbook owner-unreachable" not in text_of(summary)
+
+
+def test_split_brain_on_a_former_standby_is_critical_on_every_host() -> None:
+    former = HostReport(guests={UUID: GuestReport(split_brain=Problem("split-brain", "Split brain."))})
+    status = status_of(LocalFacts("a", 0), summarize(STATE, reports_of() | {C.id: former}, QUORUM))
+    assert (status.health, page(status, 0)[-1]) == ("critical", "web: On c: Split brain.")
+
+
+def test_guest_that_was_never_protected_is_mentioned() -> None:
+    summary = summarize(STATE, reports_of() | {C.id: HostReport(other_guests=("mail",))}, QUORUM)
+    assert "Running without protection: mail on c." in text_of(summary)
+
+
+def test_secondary_needs_a_recent_poll_of_a_working_agent() -> None:
+    now = 1
+    contact = AgentContact(Clock(lambda: now))
+    assert contact.problem() == AGENT_DOWN
+    contact.polled(FAULT, 10)
+    assert FAULT.message in str(contact.problem())
+    contact.polled(None, 10)
+    assert contact.problem() is None
+    now += 10
+    assert contact.problem() == AGENT_DOWN
