@@ -35,7 +35,6 @@ from checkpointd.hypervisor.xen.core import libraries, migration_detect, version
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
-from checkpointd.hypervisor.xen.last_domain import LastDomains
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
@@ -44,6 +43,7 @@ from checkpointd.hypervisor.xen.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
+from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util.check_result import CheckResult
 from checkpointd.util.domain_info import MAX_PAGES

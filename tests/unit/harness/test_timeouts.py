@@ -19,7 +19,7 @@ UNCHANGED = {
     "devices.block.capture.nbd_machine.STOPPED_TIMEOUT": "runs only while the server is stopped by a signal",
     "devices.block.capture.nbd_server.EXIT_TIMEOUT": "the server is then killed, with the same result",
     "hypervisor.embedded.host.DRAIN_TIMEOUT": "always expires if output is buffered; clients repeat their requests",
-    "hypervisor.xen.last_domain.RECREATE_TIMEOUT": "its tests pass a clock",
+    "hypervisor.xen.toolstack.last_domain.RECREATE_TIMEOUT": "its tests pass a clock",
     "hypervisor.xen.recovery.supervisor.EMULATOR_TIMEOUT": "the next attempt continues the request",
     "hypervisor.xen.toolstack.lifecycle.MONITOR_TIMEOUT": "its tests pass a clock",
     "hypervisor.xen.toolstack.requirements.OVS_TIMEOUT": "ovs-vsctl applies it, and the tests have a fake",

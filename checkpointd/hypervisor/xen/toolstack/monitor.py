@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs
-from checkpointd.hypervisor.xen.last_domain import LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
+from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, Toolstack, XlToolstack, decide
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import HypervisorError

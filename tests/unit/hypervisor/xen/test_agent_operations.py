@@ -24,10 +24,10 @@ from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl, xl_log
+from checkpointd.hypervisor.xen.toolstack.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
