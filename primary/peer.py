@@ -35,7 +35,7 @@ class SecondaryLinks:
             self.keys,
             lambda: control.bulk_address,
             lambda: control.version,
-            control.has_failed,
+            control.is_bulk_stable,
         )
 
     def mirror(self, control: ControlLink, session: SendSession) -> MirrorLink:

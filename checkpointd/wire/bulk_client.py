@@ -70,17 +70,17 @@ class BulkLink:
         keys: KeyPair,
         address: Callable[[], str] = lambda: "",
         version: Callable[[], int | None] = lambda: None,
-        has_failed: Callable[[str], bool] = lambda address: False,
+        is_stable: Callable[[str], bool] = lambda address: True,
     ) -> None:
-        """The functions are ControlLink's `bulk_address`, `version` and has_failed(). Its address also avoids another
-        DNS lookup.
+        """The functions are ControlLink's `bulk_address`, `version` and is_bulk_stable(). Its address also avoids
+        another DNS lookup.
         """
         self._context = context
         self._endpoint = endpoint  # with the address of the current socket, once there is one
         self._keys = keys
         self._address = address
         self._version = version
-        self._has_failed = has_failed
+        self._is_stable = is_stable
         self._sockets = ExitStack()  # closes the two that follow
         self._socket: Socket | None = None
         self._monitor: Socket | None = None
@@ -203,10 +203,11 @@ class BulkLink:
         """
         awaited |= self._unconfirmed > 0
         moved = self._address() not in ("", self._endpoint.host)
-        # A link that still works is left only while nothing is in flight, so that nothing has to be sent again.
+        # A stable link is left only while nothing is in flight, so that nothing has to be sent again. On one that has
+        # just recovered, TCP may not retransmit for seconds.
         if self._socket is None:
             self._open_socket()
-        elif moved and (not awaited or self._has_failed(self._endpoint.host)):
+        elif moved and not (awaited and self._is_stable(self._endpoint.host)):
             self._reconnect(awaited=awaited)
         assert self._monitor is not None, "it is created with the socket"
         while is_readable(self._monitor):

@@ -142,6 +142,10 @@ class ControlLink:
         """Return whether one of the secondary's ports replies at another address, but not at this one. Thread-safe."""
         return any(address in group.failed for group in self._groups)
 
+    def is_bulk_stable(self, address: str) -> bool:
+        """Return whether probes show that the bulk port has replied at this address for some time. Thread-safe."""
+        return self._bulk.is_stable(address)
+
     def is_active(self, address: str) -> bool:
         """Return whether this address is selected for one of the secondary's ports. Thread-safe."""
         return any(address == group.active.endpoint.host for group in self._groups)

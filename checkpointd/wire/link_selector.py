@@ -30,6 +30,9 @@ class LinkSelector:
     def has_failed(self, link: int) -> bool:
         return self._links[link].misses >= MISSES_MAX
 
+    def is_stable(self, link: int) -> bool:
+        return self._links[link].stable >= STABLE_ROUNDS
+
     def received(self, link: int) -> None:
         """Record a reply on this link."""
         self._links[link].replied = True
@@ -43,6 +46,6 @@ class LinkSelector:
             link.misses = 0 if link.replied else link.misses + 1
             link.stable = 0 if link.misses >= MISSES_MAX else link.stable + link.replied
             link.replied = False
-        stable = [number for number in working if self._links[number].stable >= STABLE_ROUNDS]
+        stable = [number for number in working if self.is_stable(number)]
         self.active = (stable or working)[0] if self.has_failed(self.active) else min([self.active, *stable])
         return [number for number, link in enumerate(self._links) if link.misses == MISSES_MAX]

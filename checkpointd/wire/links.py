@@ -138,6 +138,12 @@ class LinkGroup:
         self._name = name
         self._selector = LinkSelector(len(connections))
 
+    def is_stable(self, address: str) -> bool:
+        """Return whether the link to this address has worked for some time. Thread-safe."""
+        return any(
+            each.endpoint.host == address and self._selector.is_stable(n) for n, each in enumerate(self.connections)
+        )
+
     def receive(self) -> Iterator[list[zmq.Frame]]:
         """Read all connections, and yield the messages of the active one, except replies to probes."""
         for number, connection in enumerate(self.connections):

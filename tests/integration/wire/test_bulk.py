@@ -162,6 +162,21 @@ def test_bulk_link_uses_address_of_control_link(rig: Rig) -> None:
     assert link.connect(LIMIT_S), link.problem
 
 
+def test_frames_in_flight_are_abandoned_only_on_an_unstable_link(rig: Rig) -> None:
+    endpoint, _, proxy = rig.proxied()
+    address, stable = endpoint.host, True
+    link = BulkLink(rig.peers, endpoint, rig.primary_keys.own(), lambda: address, is_stable=lambda _: stable)
+    rig.stack.callback(link.close)
+    finish(rig, link, 0)
+    proxy.freeze()
+    assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
+    address = "127.0.0.2"
+    assert link.send(end(1, epoch=2), bytes(16), timeout_s=LIMIT_S)
+    stable = False
+    with pytest.raises(WireError, match="Lost the connection"):
+        link.flush(LIMIT_S)
+
+
 def test_receive_lost_connection_raises(rig: Rig) -> None:
     endpoint, _, proxy = rig.proxied()
     link = rig.bulk(endpoint)
