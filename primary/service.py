@@ -78,7 +78,7 @@ TICK_NS = 250_000_000  # tick period while idle; a quarter of the default peer t
 # The rate at which redundant links are probed. A failed one is replaced within four probes, so before either host
 # times out.
 HEARTBEATS_PER_PROBE = 2
-PROBES_PER_TIMEOUT = 10
+PROBES_MIN = 10  # per --peer-timeout
 FLUSH_TIMEOUT = 0.5  # s that an exit waits for the secondary's flush; that and a heartbeat take a third of it
 STATS_INTERVAL = 0.5  # s; between two readings of the output buffer, each of which costs a call to the guest's host
 # s; between two checks for ballooned-out memory. The guest may reclaim it immediately, and its balloon driver backs off
@@ -164,7 +164,7 @@ class PrimaryService:
             on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
             on_fatal=self._events.put,
             on_rtt=metrics.heartbeat_rtt,
-            probe_s=min(HEARTBEATS_PER_PROBE * options.heartbeat, options.peer_timeout / PROBES_PER_TIMEOUT) / 1e9,
+            probe_s=min(HEARTBEATS_PER_PROBE * options.heartbeat, options.peer_timeout / PROBES_MIN) / 1e9,
             fitness=self._fitness.read,
             clock=clock,
         )
