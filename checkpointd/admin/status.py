@@ -21,6 +21,7 @@ from checkpointd.admin import daemons
 from checkpointd.admin.daemons import BlockedGuest, DaemonStatus
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, lag_ns, on_host
 from checkpointd.daemon import runbook
+from checkpointd.daemon.history import utc
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
@@ -36,6 +37,7 @@ from checkpointd.util.problem import Problem, ProblemCode
 
 SCHEMA: Final = 5  # of `status --json`; increases when a field is removed or changes its meaning
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
+EXPIRY_WARNING: Final = 30 * 86400  # s before a certificate expires, as for CheckpointdCertificateExpiring
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
 _ENDED_BY_REQUEST: Final[tuple[ProblemCode, ...]] = ("guest-ended", "protection-stopped", "evicted")
 _CRASHED: Final = Problem("guest-crashed", "The guest has crashed.", "Boot it here, and start its primary.")
@@ -59,6 +61,7 @@ class Status:
     protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
     problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
     link_problems: tuple[Problem, ...] = ()  # the redundant links that have failed
+    warnings: tuple[Problem, ...] = ()  # what will become such a fault: `certificate-expiring`
     etcd: EtcdSummary | None  # null unless this host is a member of a cluster
     hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
     guests: tuple[GuestSummary, ...]  # by name
@@ -124,17 +127,19 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
     hosts = (*members, *_peers(guests, members))
     problems = tuple(_problems(local, cluster))
     link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
+    warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
     protected = not critical and all(each.is_safe for each in guests)
     healthy = protected and all(host.up and not host.problem for host in hosts) and not (etcd and etcd.unhealthy)
-    healthy = healthy and not any(each.recent_crashes for each in guests)
+    healthy = healthy and not (warnings or link_problems or any(each.recent_crashes for each in guests))
     return Status(
-        health=Health.HEALTHY if healthy and not link_problems else Health.CRITICAL if critical else Health.DEGRADED,
+        health=Health.HEALTHY if healthy else Health.CRITICAL if critical else Health.DEGRADED,
         protected=protected,
         problems=problems,
         link_problems=link_problems,
+        warnings=warnings,
         etcd=etcd,
         hosts=hosts,
         guests=tuple(sorted(guests, key=lambda guest: (guest.name, guest.uuid))),
@@ -182,6 +187,17 @@ def _link_problems(hosts: Sequence[HostSummary], guests: Sequence[GuestSummary])
     for source, target in failed:
         message = f"The link from {source} to {target} is down. Another link is in use."
         yield Problem("link-down", message, "See `checkpointd runbook link-down`.")
+
+
+def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:
+    """Yield one problem for each date, because the certificates of one authority normally expire together."""
+    for date in sorted({each for each in certificates.values() if each - now < EXPIRY_WARNING}):
+        names = ", ".join(name for name, each in certificates.items() if each == date)
+        yield Problem(
+            "certificate-expiring",
+            f"{'Expiring' if date > now else 'Expired'} at {utc(date)}: {names}. A failover needs valid certificates.",
+            "See `checkpointd runbook certificate-expiring`.",
+        )
 
 
 def _peers(guests: Sequence[GuestSummary], members: Sequence[HostSummary]) -> Iterator[HostSummary]:

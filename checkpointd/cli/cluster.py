@@ -8,6 +8,7 @@ from os import environ, geteuid
 from pathlib import Path
 from typing import Final
 
+from checkpointd.admin import daemons
 from checkpointd.admin.cluster import hosts, rebuild
 from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cli import arguments
@@ -20,7 +21,7 @@ from checkpointd.cluster.schema import Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import paths
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
-from checkpointd.util.errors import DaemonError
+from checkpointd.util.errors import ClusterError, DaemonError
 
 DESCRIPTION = """\
 Manage the hosts of a cluster, and its etcd. A new cluster takes three steps:
@@ -39,15 +40,24 @@ Create a certificate authority, and one bundle per machine in DIR/NAME. A member
 setup-etcd, which configures and starts Debian's etcd-server there. Every bundle gives full control of all hosts.
 
 Keep DIR/ca. With it, a later run adds the missing bundles, and changes no existing one. For a new member, list all
-members."""
+members.
+
+--renew extends the authority, and writes new certificates for the listed machines. The old ones stay valid until they
+expire, so the machines can be updated one at a time."""
 
 _JOIN: Final = """\
 Add this host to the cluster: publish its key and address in etcd, store the certificates, and enable and start
-checkpointd.service. Repeat the command to change the URLs, the certificates, the addresses or the ports."""
+checkpointd.service. Repeat the command to change the URLs, the certificates, the addresses or the ports.
+
+A membership belongs to one machine, so a clone or a copied key is refused. After a reinstallation or a change of
+hardware, add --replace. The old member must be off. No volume is changed, and no guest is booted."""
 
 _LEAVE: Final = """\
 Take this host out of the cluster, and disable checkpointd.service. Refused while it owns a guest or is a standby: run
-`checkpointd drain` first. Volumes are kept, and so is a local etcd member."""
+`checkpointd drain` first. Volumes are kept, and so is a local etcd member.
+
+With --force and without etcd, only this host is changed. Its guests keep running unprotected, and its replicas of
+memory are lost. On a clone, the command replaces the copied key, and does not affect the original."""
 
 _REMOVE: Final = """\
 Take another host out of the cluster, normally one that is lost for good. Refused while it owns a guest, or is a standby
@@ -76,6 +86,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="an etcd member with its IP address, or a host that runs no member",
     )
     certificates.add_argument("--out", type=Path, required=True, metavar="DIR", help="the directory of the bundles")
+    certificates.add_argument("--renew", action="store_true", help="renew the authority's and these certificates")
 
     join = commands.add_parser("join", help="add this host to a cluster", description=_JOIN)
     join.add_argument("--etcd", required=True, metavar="URLS", help="the URLs of all etcd members, separated by commas")
@@ -90,6 +101,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="the address for replication and for other agents; for redundant links, several IP addresses in order of "
         "preference (default: the one that reaches etcd)",
     )
+    join.add_argument("--replace", action="store_true", help="take the place of the member with this name")
     others = arguments.other_options(join)
     for name, default in (("agent", AGENT_PORT), ("control", CONTROL_PORT), ("bulk", BULK_PORT)):
         text = "TCP port of the agent" if name == "agent" else f"{name} port of the secondary"
@@ -97,6 +109,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     others.add_argument("--no-start", action="store_true", help=f"do not enable or start {AGENT_UNIT}")
 
     leave = commands.add_parser("leave", help="take this host out of its cluster", description=_LEAVE)
+    leave.add_argument("--force", action="store_true", help="leave even if etcd is gone")
+    arguments.add_yes(leave)
     arguments.add_run_dir(leave)
     remove = commands.add_parser("remove", help="take another host out of the cluster", description=_REMOVE)
     remove.add_argument("host", metavar="HOST", help="the host's name, as in `checkpointd status`")
@@ -117,26 +131,61 @@ def run(args: argparse.Namespace) -> int:
     if args.cluster_command == "join":
         return _join(args)
     membership = Membership.require(args.state_dir)
+    if args.cluster_command == "leave":
+        return _leave(args, membership)
     with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
         cluster = client.store
         if args.cluster_command == "rebuild":
             return _print_rebuild(rebuild.rebuild(cluster, client.rpc))
-        if args.cluster_command == "remove":
-            hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])))
-            print(f"{args.host} was removed from the cluster.")
-            return 0
-        hosts.leave(
-            cluster, args.run_dir, lambda: _systemctl("disable", "--now") if _has_unit(args.state_dir) else None
-        )
-        services.stop_secondary(args.run_dir)
-        print(f"{membership.name} has left the cluster. Its volumes were kept.")
+        hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])))
+        print(f"{args.host} was removed from the cluster.")
         return 0
+
+
+def _leave(args: argparse.Namespace, membership: Membership) -> int:
+    is_clone = membership.clone_problem() is not None
+    was_member = not is_clone and _withdraw(args, membership)
+    if _has_unit(args.state_dir):
+        _systemctl("disable", "--now")
+    services.stop_daemons(args.run_dir, [record.uuid for _, record in hosts.managed_records(args.state_dir)])
+    hosts.leave(membership, args.run_dir, was_member=was_member)
+    print(f"{'This copy of ' * is_clone}{membership.name} has left the cluster. Its volumes were kept.")
+    for guest in daemons.blocked_guests(args.run_dir):
+        print(printable(f"{guest.domain}: {guest.problem}"))
+    return 0
+
+
+def _withdraw(args: argparse.Namespace, membership: Membership) -> bool:
+    """Return the result of hosts.withdraw(). If etcd fails, have the operator confirm --force."""
+    try:
+        with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
+            return hosts.withdraw(client.store)
+    except etcd.EtcdError as error:
+        if not args.force:
+            raise ClusterError(f"{error} If its etcd is gone, run `checkpointd cluster leave --force`.") from error
+    losses = [
+        f"the protection of {record.display_name}"
+        if record.is_owner and not record.never_ran
+        else f"any replica of the memory of {record.display_name}"
+        for _, record in hosts.managed_records(args.state_dir)
+        if record.is_owner or record.is_standby
+    ]
+    print("Leaving without etcd loses:", *map(printable, losses or ["nothing"]), sep="\n  ")
+    print(f"If etcd returns, run `checkpointd cluster remove {membership.name}` on a member.", flush=True)
+    arguments.confirm(args, membership.name, "Nothing was changed")
+    return True
 
 
 def _certificates(args: argparse.Namespace) -> int:
     from checkpointd.admin.cluster import bundles  # imported late, because only this command needs cryptography
 
     machines = [bundles.Machine.parse(text) for text in args.machines]
+    if args.renew:
+        bundles.renew(args.out, machines)
+        print(f"Renewed. Back up {args.out / bundles.AUTHORITY}, and copy each bundle to its machine.")
+        print(f"On one etcd member at a time, run:\n  sh BUNDLE/{bundles.SCRIPT} --renew\nThen run on each Xen host:")
+        print(f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE")
+        return 0
     written = bundles.write(args.out, machines)
     for machine in machines:
         bundle, script = args.out / machine.name, f"{machine.name}/{bundles.SCRIPT}"
@@ -158,7 +207,7 @@ def _certificates(args: argparse.Namespace) -> int:
 
 def _join(args: argparse.Namespace) -> int:
     args.address = ",".join(args.address) if args.address else None
-    options = ("certificates", "name", "address", "agent_port", "control_port", "bulk_port")
+    options = ("certificates", "name", "address", "agent_port", "control_port", "bulk_port", "replace")
     request = hosts.JoinRequest(endpoints=etcd.parse_endpoints(args.etcd), **{n: getattr(args, n) for n in options})
     print(hosts.join(args.state_dir, request, timeout_factor()), flush=True)
     if args.no_start:

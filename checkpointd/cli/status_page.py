@@ -35,7 +35,7 @@ Field: TypeAlias = tuple[str, str]  # a label and its text
 def page(status: Status, now: float, *, detailed: bool = False) -> list[str]:
     """Format the status, with the guests in the worst state first. `now`: Unix time."""
     guests = sorted(status.guests, key=lambda guest: list(GuestState).index(guest.state))
-    blocks = [_labelled(_heading(status), HEADING_INDENT), _paragraphs(map(str, status.problems))]
+    blocks = [_labelled(_heading(status), HEADING_INDENT), _paragraphs(map(str, status.problems + status.warnings))]
     if guests and not detailed:
         blocks.append(table(HEADS, [_row(guest) for guest in guests]))
     for guest in guests:

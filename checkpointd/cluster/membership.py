@@ -14,9 +14,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from checkpointd.cluster.fingerprint import Fingerprint
 from checkpointd.ha.term import HostId
 from checkpointd.util import atomic, codec
 from checkpointd.util.errors import StateError, UsageError
+from checkpointd.util.problem import Problem
 
 CA_CERTIFICATE: Final = "ca.crt"
 CLIENT_CERTIFICATE: Final = "client.crt"
@@ -46,6 +48,8 @@ class Membership:
     name: str
     endpoints: tuple[str, ...]  # the URLs of etcd's members, in the order in which they are tried
     cluster_id: str  # of etcd, in hexadecimal. A reply with another ID is never used
+    cluster_uuid: str = ""  # see Identity
+    fingerprint: Fingerprint | None = None  # of the machine that has joined
 
     @property
     def directory(self) -> Path:
@@ -73,6 +77,19 @@ class Membership:
         if membership := cls.load(state_dir):
             return membership
         raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join --etcd URLS` first.")
+
+    def clone_problem(self) -> Problem | None:
+        """Return why this machine may not act as the member; None: it is the one that has joined."""
+        difference = self.fingerprint.difference(Fingerprint.read(self.state_dir)) if self.fingerprint else None
+        if difference is None:
+            return None
+        return Problem(
+            "host-cloned",
+            f"This is not the machine that has joined the cluster as {self.name}: {difference}. It takes no part in "
+            "the cluster.",
+            f"If it is a clone, run `checkpointd cluster leave`, which does not affect {self.name}. If {self.name} has "
+            f"new hardware, run `checkpointd cluster join --etcd {','.join(self.endpoints)} --replace`.",
+        )
 
     def save(self) -> None:
         """Store the membership durably. Raises OSError."""

@@ -138,6 +138,7 @@ class HostReport:
     secondary_ready: bool = False  # its secondary accepts sessions
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
     free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
+    certificates: Mapping[str, int] = field(default_factory=dict)  # the Unix time of each one's expiry, by description
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID
     other_guests: tuple[str, ...] = ()  # the names of the domains that run here outside the cluster, without a primary
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives

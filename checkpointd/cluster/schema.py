@@ -18,6 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from checkpointd.cluster.fingerprint import Fingerprint
 from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import DomainInfo, EndReason
@@ -44,6 +45,8 @@ class Host:
     control_port: int  # of its secondary
     bulk_port: int
     drain: Drain | None = None
+    fingerprint: Fingerprint | None = None  # of the machine that holds `key`
+    replaces: tuple[HostId, ...] = ()  # its earlier IDs, which guests' records may name: `cluster join --replace`
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -110,3 +113,6 @@ class Identity:
     cluster_id: str
     # The IDs that `cluster rebuild` has replaced. A host that has pinned one of them pins `cluster_id` instead.
     predecessors: tuple[str, ...] = ()
+    # Names the cluster in memberships and ownership records. The first join chooses it, and a rebuild keeps it. etcd's
+    # ID cannot serve: a restore changes it, and a new etcd with the same URLs and token has the same one.
+    cluster_uuid: str = ""

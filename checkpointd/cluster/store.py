@@ -26,7 +26,6 @@ from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host, Ide
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
@@ -227,7 +226,7 @@ class ClusterStore(Closing):
                 snapshot = read_snapshot(self.client, pinned, self._snapshot, as_write=as_write)
             except ForeignClusterError as error:
                 snapshot = read_snapshot(self.client, error.cluster_id)
-            self._restored = restore_problem(snapshot, pinned)
+            self._restored = foreign_problem(snapshot, self.membership) or restore_problem(snapshot, pinned)
             if self._restored:
                 self._state = self.cached()
                 return replace(self._state or ClusterState(), frozen=self._restored, heartbeats=())
@@ -373,11 +372,14 @@ def restore_problem(snapshot: Snapshot, pinned: str) -> Problem | None:
     )
 
 
-def require_related(snapshot: Snapshot, membership: Membership) -> None:
-    """Raise ClusterError if the snapshot is of another cluster: it has hosts, and this host has seen none of them."""
-    hosts = decode_state(snapshot.values).hosts.keys()
-    if hosts and hosts.isdisjoint({membership.host, *(read_copy(membership) or ClusterState()).hosts}):
-        raise ClusterError(
-            "This etcd belongs to another cluster than this host. Nothing was changed. Check its URLs. To move this "
-            "host, run `checkpointd cluster leave` first."
-        )
+def foreign_problem(snapshot: Snapshot, membership: Membership) -> Problem | None:
+    """Return a problem if the snapshot is of another cluster than this host."""
+    identity = snapshot.identity
+    if identity is None or identity.cluster_uuid == membership.cluster_uuid:
+        return None
+    return Problem(
+        "foreign-cluster",
+        "This etcd belongs to another cluster than this host, so it is not used.",
+        "Check its URLs. To move this host, run `checkpointd cluster leave` first; if its former etcd is gone, add "
+        "--force.",
+    )

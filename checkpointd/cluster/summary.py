@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from checkpointd.cluster.liveness import evidence_of_life
+from checkpointd.cluster.machine.problems import owner_replaced
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -124,6 +125,7 @@ class ClusterSummary:
     hosts: tuple[HostSummary, ...]  # by name
     guests: tuple[GuestSummary, ...]  # by name
     left: Mapping[str, int]  # the last term of each guest that has left the cluster, by UUID
+    certificates: Mapping[str, int] = field(default_factory=dict)  # of all hosts, as in HostReport
 
     @property
     def problems(self) -> Iterator[Problem]:
@@ -179,7 +181,11 @@ def summarize(
         for id_, host in sorted(state.hosts.items(), key=lambda item: item[1].name)
     ]
     left = {uuid: guest.record.term for uuid, guest in state.guests.items() if guest.spec.desired is Desired.UNMANAGED}
-    return ClusterSummary(etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests), left=left)
+    # Of several dates for one member of etcd, the latest remains: some agents may not have found its renewal yet.
+    certificates = dict(sorted(each for report in reports.values() for each in report.certificates.items()))
+    return ClusterSummary(
+        etcd=etcd, frozen=state.frozen, hosts=tuple(hosts), guests=tuple(guests), left=left, certificates=certificates
+    )
 
 
 def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Problem | None:
@@ -213,7 +219,7 @@ def newest_record(uuid: str, record: TermRecord, reports: Mapping[HostId, HostRe
 
 def host_name(state: ClusterState, host: HostId) -> str:
     """Return a host's name, or its ID if it has been removed from the cluster."""
-    return state.hosts[host].name if host in state.hosts else host
+    return next((each.name for id_, each in state.hosts.items() if host in (id_, *each.replaces)), host)
 
 
 def sync_progress(primary: PrimaryStatus) -> str:
@@ -303,7 +309,9 @@ class _GuestView:
         return next((problem for state, problem in verdicts if state is GuestState.BLOCKED), None)
 
     def _verdict(self) -> Verdict:
-        owner = self._owner
+        owner, replica = self._owner, self._replica
+        if self.record.owner not in self._state.hosts and not (replica and replica.state in _TAKING_OVER):
+            return GuestState.BLOCKED, owner_replaced(self._owner_name, self._spec.name)
         if self._spec.desired is Desired.STOPPED and (owner is None or owner.domain is not DomainState.RUNNING):
             hint = f"To boot it, run `checkpointd start {shlex.quote(self._spec.name)}`."
             return GuestState.STOPPED, Problem("guest-stopped", "Shut down.", hint)
@@ -329,7 +337,7 @@ class _GuestView:
         return GuestState.BLOCKED, Problem(
             "owner-unreachable",
             f"{owner} is unreachable, and no reachable host has a current replica.",
-            f"Start {owner} or its agent. If it is lost for good, see `checkpointd runbook owner-unreachable`.",
+            f"Start {owner} or its agent. If it is lost or reinstalled, see `checkpointd runbook owner-unreachable`.",
         )
 
     def _not_running(self, owner: GuestReport) -> Verdict:

@@ -161,6 +161,7 @@ class Ownership:
 
     host: HostId = THIS_HOST
     arbiter: ArbiterKind = ArbiterKind.PAIR
+    cluster_uuid: str = ""  # of the cluster whose terms these are; "" in a pair
     # The highest term that this host may have requested. Stored first, because a request that has timed out can still
     # be applied. On the standby, an intent above `term` is its *claim*: the secondary then sends nothing that could
     # release the owner's output, until a later term is adopted.
@@ -214,6 +215,10 @@ class Ownership:
     @property
     def has_claim(self) -> bool:
         return self.is_standby and self.intent > self.term
+
+    def is_foreign(self, cluster_uuid: str, host: HostId) -> bool:
+        """Return whether the record is of another cluster, or of another member, than these."""
+        return self.arbiter is ArbiterKind.CLUSTER and (self.cluster_uuid, self.host) != (cluster_uuid, host)
 
     def is_past(self, arbiter: ArbiterKind, term: int) -> bool:
         """Return whether this `term` of this `arbiter` has ended, so that its sessions may store nothing."""
@@ -439,8 +444,16 @@ class Ownership:
                 f"{self.display_name} stays in the cluster, because a failover to this host is in progress. Retry when "
                 "`checkpointd status` shows its result."
             )
-        record = replace(self, arbiter=ArbiterKind.PAIR, host=THIS_HOST, previous=None)
+        record = replace(self, arbiter=ArbiterKind.PAIR, cluster_uuid="", host=THIS_HOST, previous=None)
         return record._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
+
+    def orphaned(self) -> Ownership:
+        """Return the record after leaving a cluster that may have given the guest to another host. The copy boots only
+        after an override, and keeps its generations, which guard it against an overwrite.
+        """
+        if self.arbiter is ArbiterKind.PAIR:
+            return self
+        return replace(self._as_other_host(), owner=UNKNOWN_HOST, intent=0, has_replica=False).left_cluster()
 
     def in_term(self, term: int) -> Ownership:
         """Return the record in `term`, unless it is in that term or a later one. The roles stay: a message from the

@@ -9,6 +9,7 @@ as this host is the owner.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,10 +33,21 @@ def is_permitted(records: OwnershipStore, run_dir: Path, record: Ownership) -> b
 
 
 def adopt(
-    records: OwnershipStore, run_dir: Path, uuid: str, host: HostId, record: TermRecord, peer: PeerAddress | None
+    records: OwnershipStore,
+    run_dir: Path,
+    uuid: str,
+    host: HostId,
+    record: TermRecord,
+    peer: PeerAddress | None,
+    cluster_uuid: str = "",
 ) -> Ownership:
     """Store Ownership.adopted_in_cluster(), with the resulting permit. Raises OwnershipError and StateError."""
-    return update(records, run_dir, uuid, lambda old: old.adopted_in_cluster(host, record, peer))
+    return update(
+        records,
+        run_dir,
+        uuid,
+        lambda old: replace(old.adopted_in_cluster(host, record, peer), cluster_uuid=cluster_uuid),
+    )
 
 
 def unmanage(records: OwnershipStore, run_dir: Path, uuid: str) -> Ownership:

@@ -589,3 +589,12 @@ groups:
           description: >-
             Its memory and connections are lost. A cluster boots it again; a pair follows its on_crash setting. Run
             `checkpointd status {{ $labels.domain }}`, and read its console log.
+
+      - alert: CheckpointdCertificateExpiring
+        expr: max by (certificate) (checkpointd_cluster_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#certificate-is-expiring"
+          summary: "The {{ $labels.certificate }} is valid for less than 30 days"
+          description: >-
+            Once it has expired, guests cannot fail over. Renew it with `checkpointd cluster certificates --renew`.

@@ -75,7 +75,7 @@ def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
     bundles: dict[str, Mapping[str, bytes]] = {}
     token = None
     if (out / AUTHORITY).exists():
-        authority = certificates.Credential(*((out / AUTHORITY / n).read_bytes() for n in (CA_CERTIFICATE, _CA_KEY)))
+        authority = _read_authority(out)
     elif not members:
         raise UsageError(
             f"{out} has no certificate authority. Pass the directory of the first run as --out, or list the members of "
@@ -98,6 +98,23 @@ def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
             Path(staging, name).rename(out / name)
     atomic.fsync_directory(out)
     return new
+
+
+def renew(out: Path, machines: Sequence[Machine]) -> None:
+    """Renew the CA, and rewrite the bundles of these machines. Can be repeated. Raises UsageError and OSError."""
+    if not (out / AUTHORITY).exists():
+        raise UsageError(f"{out} has no certificate authority to renew. Restore {out / AUTHORITY} from its backup.")
+    authority = certificates.renew_authority(_read_authority(out))
+    atomic.put(out / AUTHORITY, CA_CERTIFICATE, authority.certificate)
+    members = [machine for machine in machines if machine.address]
+    for machine in machines:
+        atomic.make_directory(out / machine.name)
+        for file, content in _bundle(authority, machine, members, None).items():
+            atomic.put(out / machine.name, file, content)
+
+
+def _read_authority(out: Path) -> certificates.Credential:
+    return certificates.Credential(*((out / AUTHORITY / name).read_bytes() for name in (CA_CERTIFICATE, _CA_KEY)))
 
 
 def _bundle(

@@ -22,7 +22,7 @@ except ImportError as error:
     ) from error
 
 
-# An expired certificate would silently prevent failovers, and etcd has no automatic renewal.
+# An expired certificate prevents failovers, and etcd has no automatic renewal.
 LIFETIME: Final = timedelta(days=20 * 365)
 _BACKDATING: Final = timedelta(days=1)  # for hosts whose clocks are behind
 
@@ -38,7 +38,18 @@ class Credential:
 def create_authority() -> Credential:
     """Return a new, self-signed authority."""
     key = ec.generate_private_key(ec.SECP256R1())
-    name = _name(f"checkpointd etcd CA {secrets.token_hex(4)}")
+    return _self_signed(_name(f"checkpointd etcd CA {secrets.token_hex(4)}"), key)
+
+
+def renew_authority(authority: Credential) -> Credential:
+    """Return the authority with a new lifetime. Its name and key stay, so either of its certificates verifies all that
+    it issues. Raises UsageError if it is invalid.
+    """
+    certificate, key = _load(authority)
+    return _self_signed(certificate.subject, key)
+
+
+def _self_signed(name: x509.Name, key: ec.EllipticCurvePrivateKey) -> Credential:
     builder = _builder(name, key, authority=True).issuer_name(name).not_valid_after(datetime.now(UTC) + LIFETIME)
     return _credential(builder.sign(key, hashes.SHA256()), key)
 
@@ -47,15 +58,7 @@ def issue(authority: Credential, name: str, addresses: Sequence[str] = ()) -> Cr
     """Return a credential that expires with the authority. With `addresses` (IP addresses or DNS names) it is for a
     member, otherwise for a client. Raises UsageError if the authority is invalid.
     """
-    try:
-        issuer = x509.load_pem_x509_certificate(authority.certificate)
-        issuer_key = serialization.load_pem_private_key(authority.key, None)
-    except (ValueError, TypeError) as error:
-        raise UsageError("The CA's certificate or key is corrupt. Restore both from a backup.") from error
-    if not isinstance(issuer_key, ec.EllipticCurvePrivateKey) or issuer.public_key().public_bytes(
-        *_PUBLIC
-    ) != issuer_key.public_key().public_bytes(*_PUBLIC):
-        raise UsageError("The CA's key does not belong to its certificate. Restore both from a backup.")
+    issuer, issuer_key = _load(authority)
     key = ec.generate_private_key(ec.SECP256R1())
     # A member is also a client: of its peers, and of itself for each request to the JSON gateway.
     purposes = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if addresses else [])]
@@ -73,6 +76,19 @@ def issue(authority: Credential, name: str, addresses: Sequence[str] = ()) -> Cr
 
 
 _PUBLIC: Final = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
+
+
+def _load(authority: Credential) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    try:
+        issuer = x509.load_pem_x509_certificate(authority.certificate)
+        issuer_key = serialization.load_pem_private_key(authority.key, None)
+    except (ValueError, TypeError) as error:
+        raise UsageError("The CA's certificate or key is corrupt. Restore both from a backup.") from error
+    if not isinstance(issuer_key, ec.EllipticCurvePrivateKey) or issuer.public_key().public_bytes(
+        *_PUBLIC
+    ) != issuer_key.public_key().public_bytes(*_PUBLIC):
+        raise UsageError("The CA's key does not belong to its certificate. Restore both from a backup.")
+    return issuer, issuer_key
 
 
 def _name(common_name: str) -> x509.Name:

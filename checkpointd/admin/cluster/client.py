@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from checkpointd.cluster import etcd, requests, rpc
+from checkpointd.cluster.machine.problems import owner_replaced
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, Host
@@ -76,6 +77,10 @@ class Survey:
     def owner(self, uuid: str) -> Host:
         """Return the guest's owner. Raises ClusterError if it is down."""
         guest = self.state.guests[uuid]
+        if guest.record.owner not in self.state.hosts:
+            raise ClusterError(
+                f"{UNCHANGED} {owner_replaced(host_name(self.state, guest.record.owner), guest.spec.name)}"
+            )
         if guest.record.owner not in self.reports:
             name = host_name(self.state, guest.record.owner)
             raise ClusterError(
@@ -118,7 +123,9 @@ class ClusterClient(Closing):
     """`patience`: s for which etcd is retried."""
 
     def __init__(self, membership: Membership, *, patience: float = 0.0) -> None:
-        """Raises KeyFileError, or ClusterError if the etcd client is not installed."""
+        """Raises KeyFileError, or ClusterError if the etcd client is not installed or this host is a clone."""
+        if problem := membership.clone_problem():
+            raise ClusterError(str(problem))
         self.host = membership.host
         self._members = len(membership.endpoints)
         self.factor = 1  # multiplies every timeout

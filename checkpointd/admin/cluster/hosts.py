@@ -1,7 +1,8 @@
 """Adds hosts to a cluster and removes them: `cluster join`, `cluster leave` and `cluster remove`.
 
 Each change is one transaction, conditional on all that was checked. A compare-and-swap is conditional on the hosts that
-it names (store.py), so a removed host can become neither an owner nor a standby.
+it names (store.py), so a removed host can become neither an owner nor a standby. `join --replace` removes the old
+host too, and uses a new key. The old machine is thus harmless if it returns.
 """
 
 from __future__ import annotations
@@ -10,15 +11,20 @@ import ipaddress
 import re
 import shutil
 import socket
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 from checkpointd.cluster import etcd, store
+from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
+from checkpointd.cluster.fingerprint import Fingerprint
+from checkpointd.cluster.machine.problems import owner_replaced
 from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
 from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
 from checkpointd.cluster.store import ClusterStore
@@ -26,6 +32,7 @@ from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
 from checkpointd.daemon.options import parse_hosts
 from checkpointd.daemon.units import BadValueError
 from checkpointd.ha import permits
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import HostId, host_id
 from checkpointd.util import atomic, codec
@@ -34,6 +41,7 @@ from checkpointd.util.errors import ClusterError, OwnershipError, StateError, Us
 from checkpointd.wire.keys import KeyStore
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+_HEARTBEAT_POLL: Final = 0.5  # s
 
 
 def default_name() -> str:
@@ -62,6 +70,7 @@ class JoinRequest:
     agent_port: int | None = None
     control_port: int | None = None
     bulk_port: int | None = None
+    replace: bool = False  # take the place of the member with this name
 
 
 def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> str:
@@ -73,6 +82,8 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
         has_joined = earlier is not None
     except CorruptMembershipError:  # its key still identifies the host's entry in etcd
         earlier, has_joined = None, True
+    if earlier and not request.replace and (problem := earlier.clone_problem()):
+        raise ClusterError(str(problem))
     name = check_name(request.name or (earlier.name if earlier else default_name()))
     if earlier and name != earlier.name:
         raise UsageError(f"This host is a member as {earlier.name}. To rename it, run `checkpointd cluster leave`.")
@@ -80,10 +91,12 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
     files = _read_certificates(certificates) if any(url.startswith("https:") for url in request.endpoints) else {}
     patience, timeout = store.COMMAND_PATIENCE * timeout_factor, etcd.TIMEOUT * timeout_factor
     with EtcdClient(request.endpoints, certificates, patience=patience, timeout=timeout) as client:
+        keys, fingerprint = KeyStore(state_dir / "keys"), Fingerprint.read(state_dir)
         while True:
             snapshot = store.read_snapshot(client, None)
+            if earlier and (problem := store.foreign_problem(snapshot, earlier)):
+                raise EtcdError(problem)
             if earlier and store.restore_problem(snapshot, earlier.cluster_id):
-                store.require_related(snapshot, earlier)
                 _install(replace(earlier, endpoints=request.endpoints), files)
                 return (
                     "This etcd was restored or rebuilt, so only its URLs and certificates were stored. Do the same on "
@@ -92,30 +105,95 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             if snapshot.values and (problem := store.restore_problem(snapshot, snapshot.cluster_id)):
                 raise EtcdError(problem)
             state = store.decode_state(snapshot.values)
-            key = KeyStore(state_dir / "keys").own().public.decode("ascii")
-            old = state.hosts.get(host_id(key))
+            key = keys.own().public.decode("ascii")
+            old = _named(state, name) if request.replace else _own_entry(state, key, fingerprint)
             if old and has_joined:
                 name = old.name
-            host = _entry(request, name, key, old)
-            _require_unique(host, state)
-            if _publish(client, snapshot, host):
+            host = replace(_entry(request, name, key, old), fingerprint=fingerprint)
+            _require_unique(host, [each for each in state.hosts.values() if each is not old])
+            if old and request.replace:
+                _require_down(client, old, timeout_factor)
+                keys.renew()
+                host = replace(host, key=keys.own().public.decode("ascii"), replaces=(*old.replaces, old.id))
+            identity = snapshot.identity or Identity(snapshot.cluster_id, cluster_uuid=str(uuid4()))
+            if _publish(client, snapshot, identity, host):
                 break
         # The local member comes first: it is the one that the loss of another host leaves running.
         endpoints = sorted(request.endpoints, key=lambda url: urlsplit(url).hostname not in (*host.addresses, name))
         membership = Membership(
-            state_dir=state_dir, host=host.id, name=name, endpoints=tuple(endpoints), cluster_id=snapshot.cluster_id
+            state_dir=state_dir,
+            host=host.id,
+            name=name,
+            endpoints=tuple(endpoints),
+            cluster_id=snapshot.cluster_id,
+            cluster_uuid=identity.cluster_uuid,
+            fingerprint=fingerprint,
         )
         try:
             _install(membership, files)
         except StateError:
-            if host.id not in state.hosts:
+            if old is None:
                 store.write(client, snapshot.cluster_id, (), [etcd.delete(store.host_key(host.id))])
             if not has_joined:
                 shutil.rmtree(membership.directory, ignore_errors=True)
             raise
+    if request.replace:
+        with ClusterStore(membership, patience=patience, timeout=timeout) as cluster:
+            return _complete_replacement(cluster, host)
     count = len({*state.hosts, host.id})
     verb = "is already a member" if host.id in state.hosts else "joined"
     return f"{name} {verb} ({count} host{'s' if count > 1 else ''}), with the address {','.join(host.addresses)}."
+
+
+def _named(state: ClusterState, name: str) -> Host:
+    for host in state.hosts.values():
+        if host.name == name:
+            return host
+    names = _listed([each.name for each in state.hosts.values()]) or "none"
+    raise UsageError(f"The cluster has no host {name}. Nothing was changed. Its hosts are {names}.")
+
+
+def _own_entry(state: ClusterState, key: str, fingerprint: Fingerprint) -> Host | None:
+    """Return the entry with this host's key. Raises ClusterError if it is another machine's, or was replaced."""
+    for host in state.hosts.values():
+        if host_id(key) in host.replaces:
+            raise ClusterError(
+                f"This host has a former key of {host.name}, which was replaced. Nothing was changed. Run `checkpointd "
+                "cluster leave` if it was a member, and `checkpointd keys renew --force`. Then join with a new name."
+            )
+    entry = state.hosts.get(host_id(key))
+    if entry and entry.fingerprint and (difference := entry.fingerprint.difference(fingerprint)):
+        raise ClusterError(
+            f"This host has a copy of the key of {entry.name}, which is another machine: {difference}. Nothing was "
+            "changed. Run `checkpointd keys renew --force`, and repeat this command."
+        )
+    return entry
+
+
+def _require_down(client: EtcdClient, host: Host, timeout_factor: float) -> None:
+    """Raise ClusterError if a host is alive. It would not accept this host's key, so no request is sent to it."""
+    running = f"{host.name} is running: {{}}. Nothing was changed. Power it off, or reboot it if it is this machine."
+    for address in host.addresses:
+        for port in (host.agent_port, host.control_port):
+            with suppress(OSError), socket.create_connection((address, port), etcd.TIMEOUT * timeout_factor):
+                raise ClusterError(running.format(f"it accepts connections at {address}, port {port}"))
+    deadline = time.monotonic() + 2 * heartbeat.LEASE_TTL * timeout_factor
+    while host.id in store.decode_state(store.read_snapshot(client, None).values).heartbeats:
+        if time.monotonic() >= deadline:
+            raise ClusterError(running.format("it renews its heartbeat in etcd"))
+        time.sleep(_HEARTBEAT_POLL)
+
+
+def _complete_replacement(cluster: ClusterStore, host: Host) -> str:
+    """Prepare the overrides, which need a copy of etcd and no record of the old member. Return what remains to do."""
+    guests = cluster.read().guests.values()
+    for records, record in managed_records(cluster.membership.state_dir):
+        records.update(record.uuid, Ownership.orphaned)
+    owned = (
+        each for each in guests if each.record.owner in host.replaces and each.spec.desired is not Desired.UNMANAGED
+    )
+    done = f"This machine is now {host.name}, with the address {','.join(host.addresses)}. No volume was changed."
+    return "\n".join([done, *(str(owner_replaced(host.name, each.spec.name)) for each in owned)])
 
 
 def _read_certificates(directory: Path | None) -> dict[str, bytes]:
@@ -140,6 +218,7 @@ def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
         control_port=request.control_port or (old.control_port if old else CONTROL_PORT),
         bulk_port=request.bulk_port or (old.bulk_port if old else BULK_PORT),
         drain=old.drain if old else None,
+        replaces=old.replaces if old else (),
     )
     if len(_ports(host)) < len(("agent", "control", "bulk")):
         raise UsageError("--agent-port, --control-port and --bulk-port must differ.")
@@ -180,11 +259,9 @@ def _local_address(endpoints: Iterable[str]) -> str:
     return min(found, key=etcd.is_loopback)
 
 
-def _require_unique(host: Host, state: ClusterState) -> None:
-    for other in state.hosts.values():
-        if other.id == host.id:
-            continue
-        reinstalled = f"If this host replaces it, run `checkpointd cluster remove {other.name}` on a member first."
+def _require_unique(host: Host, others: Iterable[Host]) -> None:
+    for other in others:
+        reinstalled = f"If it was reinstalled or this host replaces it, pass `--name {other.name} --replace`."
         if other.name == host.name:
             raise UsageError(f"The cluster already has a host {host.name}. {reinstalled} Otherwise pass --name.")
         if (shared := set(other.addresses) & set(host.addresses)) and _ports(other) & _ports(host):
@@ -199,13 +276,14 @@ def _require_unique(host: Host, state: ClusterState) -> None:
             )
 
 
-def _publish(client: EtcdClient, snapshot: store.Snapshot, host: Host) -> bool:
-    """Write the host's entry. Return False if the hosts have changed since the snapshot."""
+def _publish(client: EtcdClient, snapshot: store.Snapshot, identity: Identity, host: Host) -> bool:
+    """Write the host's entry, in place of those that it replaces. Return False if the snapshot is out of date."""
     key, values = store.host_key(host.id), snapshot.values
     old = store.decode(Host, key, values)
     changes = [etcd.put(key, store.updated(values[key], old, host) if old else codec.dumps(host))]
+    changes += [etcd.delete(store.host_key(each)) for each in host.replaces]
     if not values:
-        changes.append(etcd.put(store.IDENTITY, codec.dumps(Identity(snapshot.cluster_id))))
+        changes.append(etcd.put(store.IDENTITY, codec.dumps(identity)))
     conditions = [
         etcd.unmodified(store.HOSTS, snapshot.revision),
         etcd.equals(store.IDENTITY, values.get(store.IDENTITY)),
@@ -228,32 +306,52 @@ def _install(membership: Membership, files: Mapping[str, bytes]) -> None:
 # -------------------------------------------------------------------- leave and remove
 
 
-def leave(cluster: ClusterStore, run_dir: Path, stop_agent: Callable[[], object]) -> None:
-    """Take this host out of the cluster, also if another host has already removed it. `stop_agent` is called once etcd
-    has accepted that. Raises a CheckpointdError.
-    """
-    membership = cluster.membership
-    managed = [
+def managed_records(state_dir: Path) -> list[tuple[OwnershipStore, Ownership]]:
+    """Return this host's records of guests in a cluster. Raises StateError."""
+    return [
         (records, record)
-        for records in OwnershipStore.all_in(membership.state_dir)
+        for records in OwnershipStore.all_in(state_dir)
         for record in records.records()
         if record.arbiter is ArbiterKind.CLUSTER
     ]
 
+
+def withdraw(cluster: ClusterStore) -> bool:
+    """Delete this host's entry. Return False if it was removed or replaced before. Raises EtcdError if etcd cannot be
+    changed, and another CheckpointdError if the host still has a role.
+    """
+    membership = cluster.membership
+
     def check(state: ClusterState) -> None:
         _require_no_role(state, membership.host, membership.name, is_up=lambda: True)
-        for _, record in managed:
+        for _, record in managed_records(membership.state_dir):
             if record.is_owner or record.has_claim:
                 raise OwnershipError(
                     f"By its own record, this host may still own {record.display_name}. Nothing was changed. Start "
                     "checkpointd.service, wait until `checkpointd status` shows no problem, and retry."
                 )
 
+    state = cluster.read()
+    if membership.host not in state.hosts and not state.frozen:
+        return False
     _delete(cluster, membership.host, check)
-    stop_agent()
-    for records, record in managed:
-        permits.unmanage(records, run_dir, record.uuid)
-    KeyStore(membership.state_dir / "keys").set_cluster_keys({})
+    return True
+
+
+def leave(membership: Membership, run_dir: Path, *, was_member: bool) -> None:
+    """Take this host's records out of the cluster, and delete its membership. Its daemons must have been stopped.
+    Raises a CheckpointdError.
+
+    The rules of a pair then apply, which allow for a standby that has taken over. Unless it `was_member` until now, the
+    host is a clone or was removed, so it keeps no guest.
+    """
+    for records, record in managed_records(membership.state_dir):
+        change = Ownership.left_cluster if was_member and not record.awaits_etcd else Ownership.orphaned
+        permits.update(records, run_dir, record.uuid, change)
+    keys = KeyStore(membership.state_dir / "keys")
+    keys.set_cluster_keys({})
+    if membership.clone_problem():
+        keys.renew()
     membership.delete()
 
 
@@ -261,12 +359,7 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> N
     """Take another host out of the cluster. `is_up` returns whether its agent replies. Raises a CheckpointdError."""
     if name == cluster.membership.name:
         raise UsageError(f"{name} is this host. Run `checkpointd cluster leave`.")
-    hosts = cluster.read().hosts.values()
-    host = next((host for host in hosts if host.name == name), None)
-    if host is None:
-        names = _listed([each.name for each in hosts])
-        raise UsageError(f"The cluster has no host {name}. Nothing was changed. Its hosts are {names}.")
-
+    host = _named(cluster.read(), name)
     _delete(cluster, host.id, lambda state: _require_no_role(state, host.id, name, is_up=lambda: is_up(host)))
 
 
@@ -290,12 +383,18 @@ def _require_no_role(state: ClusterState, host: HostId, name: str, *, is_up: Cal
     guests = state.guests.values()
     # An unmanaged guest with a standby has not left the cluster yet.
     managed = [each for each in guests if each.spec.desired is not Desired.UNMANAGED or each.record.standby]
-    if owned := [each.spec.name for each in managed if each.record.owner == host]:
-        raise ClusterError(
-            f"{name} owns {_listed(owned)}. Nothing was changed. Run `checkpointd drain {name}` first; a stopped guest "
-            f"must be started or unprotected. If {name} is lost for good, run `checkpointd failover GUEST --force` on "
-            "the host that has the replica."
-        )
+    ids = (host, *state.hosts[host].replaces) if host in state.hosts else (host,)
+    if owned := [each for each in managed if each.record.owner in ids]:
+        if not is_up():
+            advice = (
+                "If it was reinstalled, run `checkpointd cluster join` with --replace there, which keeps its volumes. "
+                "If they are lost, run `checkpointd failover GUEST --force` on the host that has the replica."
+            )
+        elif inherited := next((each for each in owned if each.record.owner != host), None):
+            advice = str(owner_replaced(name, inherited.spec.name))
+        else:
+            advice = f"Run `checkpointd drain {name}` first; a stopped guest must be started or unprotected."
+        raise ClusterError(f"{name} owns {_listed([each.spec.name for each in owned])}. Nothing was changed. {advice}")
     if (replicas := [each.spec.name for each in managed if each.record.standby == host]) and is_up():
         raise ClusterError(
             f"{name} is the standby of {_listed(replicas)}. Nothing was changed. Run `checkpointd drain {name}` first."

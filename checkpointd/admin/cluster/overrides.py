@@ -39,11 +39,14 @@ _LIVENESS_POLL: Final = 0.5  # s
 
 
 def replace_lost_record(membership: Membership, run_dir: Path, name: str) -> None:
-    """If this host owns a guest and has no record of it, store one with an unknown copy, from the guest's spec. In a
-    pair the start gate does this, but the agent attempts no boot. Raises StateError and HypervisorError.
+    """If this host owns a guest, or has replaced its owner, and has no record of it, store one with an unknown copy,
+    from the guest's spec. In a pair the start gate does this, but the agent attempts no boot. Raises StateError and
+    HypervisorError.
     """
-    for uuid, guest in (read_copy(membership) or ClusterState()).guests.items():
-        info, owns = guest.spec.info, guest.record.owner == membership.host
+    state = read_copy(membership) or ClusterState()
+    for uuid, guest in state.guests.items():
+        info, owner = guest.spec.info, guest.record.owner
+        owns = owner == membership.host or host_name(state, owner) == membership.name
         if owns and guest.spec.desired is not Desired.UNMANAGED and name in (uuid, info.name):
             hypervisor = choose_hypervisor(info.hypervisor, run_dir, membership.name)
             records = hypervisor.records(membership.state_dir)

@@ -251,8 +251,8 @@ def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None 
         snapshot = store.read_snapshot(cluster.client, error.cluster_id)
     found, identity = store.decode_state(snapshot.values), snapshot.identity
     untrusted = store.restore_problem(snapshot, membership.cluster_id) is not None
-    if untrusted:
-        store.require_related(snapshot, membership)
+    if problem := store.foreign_problem(snapshot, membership):
+        raise etcd.EtcdError(problem)
     # A host that has missed an earlier rebuild may find a consistent etcd that does not list its pinned ID.
     consistent = identity is not None and identity.cluster_id == snapshot.cluster_id
     restored = not consistent or found.frozen is not None or (untrusted and membership.host not in found.hosts)
@@ -277,7 +277,7 @@ def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None 
     for host in {*found.hosts, *result.hosts} if restored else ():
         _write(cluster, snapshot, {store.host_key(host): result.hosts.get(host)})
     earlier = {membership.cluster_id, *((identity.cluster_id, *identity.predecessors) if identity else ())}
-    identity = Identity(snapshot.cluster_id, tuple(sorted(earlier - {snapshot.cluster_id})))
+    identity = Identity(snapshot.cluster_id, tuple(sorted(earlier - {snapshot.cluster_id})), membership.cluster_uuid)
     _write(cluster, snapshot, {store.IDENTITY: identity, store.FROZEN: None})
     cluster.read()  # pins the new ID here; each agent does so at its next read
     client.call_all([host for host in result.hosts.values() if host.id in evidence.reports], requests.Wake(), timeout)

@@ -5,6 +5,7 @@
 #   sh setup-etcd                      the first start; or a further member, after `etcdctl member add`
 #   sh setup-etcd --in-place-of NAME   remove the lost member NAME from etcd, and add this one
 #   sh setup-etcd --restore FILE       replace the member's data by a backup from `etcdctl snapshot save`
+#   sh setup-etcd --renew              install renewed certificates, and restart the member
 #
 # Add --replace if etcd.service is already in use on this machine.
 # No data is deleted. DESTDIR is prepended to all paths.
@@ -104,6 +105,12 @@ take_place() {
     is_added || change_members add "$(setting NAME)" --peer-urls="$peer"
 }
 
+install_certificates() {
+    install -m 644 "$bundle/ca.crt" "$bundle/member.crt" "$bundle/client.crt" "$config"
+    install -m 600 "$bundle/member.key" "$bundle/client.key" "$config"
+    chown etcd "$config/member.key"
+}
+
 # Writes etcd's environment file, with the arguments as further lines.
 configure() {
     {
@@ -136,13 +143,28 @@ if command -v ip >/dev/null && ! ip route get "$address" 2>/dev/null | grep -q '
     fail "This bundle is for $(setting NAME) at $address, and this machine does not have that address. Nothing was" \
         "changed. Run the script of this machine's bundle."
 fi
+if [ "$*" = --renew ]; then
+    has_data || fail "This machine has no member yet. Nothing was changed. Omit --renew."
+    systemctl stop etcd # it reads the CA's certificate only at its start
+    install_certificates
+    systemctl start etcd
+    tries=10 # of up to 5 s each; the next member must not be stopped before this one is back
+    until client "$(setting ADVERTISE_CLIENT_URLS)" endpoint health >/dev/null 2>&1; do
+        tries=$((tries - 1))
+        [ $tries -gt 0 ] || fail "The certificates are installed, but the member has no quorum. If those of the other" \
+            "members have expired, continue there. Otherwise see \`journalctl -u etcd\`."
+        sleep 1
+    done
+    echo "The etcd member $(setting NAME) is healthy with its new certificates."
+    exit
+fi
 replace='' lost='' backup=''
 while [ $# -gt 0 ]; do
     case $1:${2:+value}:$lost$backup in
     --replace:*) replace=yes ;;
     --in-place-of:value:) lost=$2 && shift ;;
     --restore:value:) backup=$2 && shift ;;
-    *) fail "usage: sh setup-etcd [--replace] [--in-place-of NAME | --restore FILE]" ;;
+    *) fail "usage: sh setup-etcd [--replace] [--in-place-of NAME | --restore FILE] | --renew" ;;
     esac
     shift
 done
@@ -178,9 +200,7 @@ fi
 
 umask 022
 mkdir -p "$config" "$units"
-install -m 644 "$bundle/ca.crt" "$bundle/member.crt" "$bundle/client.crt" "$config"
-install -m 600 "$bundle/member.key" "$bundle/client.key" "$config"
-chown etcd "$config/member.key"
+install_certificates
 cat >"$config/etcdctl.env" <<END
 export ETCDCTL_ENDPOINTS=$(setting ADVERTISE_CLIENT_URLS)
 export ETCDCTL_CACERT=$config/ca.crt ETCDCTL_CERT=$config/client.crt ETCDCTL_KEY=$config/client.key

@@ -18,7 +18,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.cluster import requests
+from checkpointd.cluster import etcd, requests
+from checkpointd.cluster.agent import certificate_expiry
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.agent.events import EventLog
 from checkpointd.cluster.agent.handlers import BlockingHandlers
@@ -137,16 +138,18 @@ class Agent(Closing):
         self._unobserved: dict[str, int] = {}  # by UUID: the tick of a completion that no observation has followed
         self._unconfirmed: dict[a.Action, int] = {}  # see _confirmed()
         self._errors: dict[str, str] = {}  # see _log_once()
+        self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
         self._trusted: Mapping[HostId, Host] | None = None  # the hosts whose keys are in the key directory
 
         self._etcd = Poller("etcd", self._read, self._fail)
+        self._certificates = Poller("certificates", self._check_certificates, self._fail)
         self._observer = Poller("observer", self._observe, self._fail)
         self._secondary = BackgroundCall("secondary")
         keys = self._keys.own()
         if keys.public.decode() != host.key:
             raise KeyFileError(
                 f"The key in {self._keys.directory} is not the one with which {host.name} has joined the cluster. "
-                f"Run `checkpointd cluster remove {host.name}` on another host and join again."
+                "Restore that key, or reboot and repeat `checkpointd cluster join` with --replace."
             )
         fast: Handlers = {requests.Report: self._report, requests.Wake: self._wake}
         slow = BlockingHandlers(options, local, lambda: self._cache.state).handlers()
@@ -160,7 +163,7 @@ class Agent(Closing):
 
     def close(self) -> None:
         """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
-        for poller in (self._etcd, self._observer):
+        for poller in (self._etcd, self._certificates, self._observer):
             poller.stop()
         for peer in self._peers.values():
             peer.close()
@@ -238,6 +241,7 @@ class Agent(Closing):
         self._update_peers()
         self._etcd.start()
         self._observer.start()
+        self._certificates.start()
         poll = select.poll()
         poll.register(wakeups, select.POLLIN)
         poll.register(self._signal.fd, select.POLLIN)
@@ -340,6 +344,7 @@ class Agent(Closing):
             observed,
             failed_links=failed_links,
             guests=guests,
+            certificates=self._expiries,
             peers=tuple(sorted(self._reports)),
             etcd_problem=self._etcd_problem,
         )
@@ -403,6 +408,19 @@ class Agent(Closing):
             self._log_once("listen", f"Other hosts cannot reach this agent. It keeps trying. {error}")
         else:
             self._log_once("listen", None)
+
+    def _check_certificates(self) -> float:
+        """Read the expiry dates, in their poller's thread. A member that is down keeps its last one."""
+        try:
+            found = certificate_expiry.read_expiries(self._store.membership, etcd.TIMEOUT * self._factor)
+        except ClusterError as error:
+            self._log_once("certificates", str(error))
+        else:
+            self._post(self._on_expiries, found)
+        return certificate_expiry.CHECK_INTERVAL
+
+    def _on_expiries(self, found: Mapping[str, int]) -> None:
+        self._expiries = {**self._expiries, **found}
 
     def _trust(self, hosts: Mapping[HostId, Host]) -> None:
         """Have this agent and the secondary accept these hosts."""

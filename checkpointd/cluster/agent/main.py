@@ -51,7 +51,7 @@ class _Process:
     def __init__(self, options: AgentOptions, stack: ExitStack) -> None:
         self._options, self._stack = options, stack
         self._agent: Agent | None = None
-        self._is_member = False
+        self._waiting = ""  # why a host with a membership has no Agent
         self._wakeups = stack.enter_context(WakeListener(options.run_dir))
         self._stop: StopRequest = stack.enter_context(stop_on_signal("no guest is affected"))
         self._stop.serving(partial(wake_agent, options.run_dir))
@@ -76,7 +76,7 @@ class _Process:
     def _not_ready(self) -> list[str]:
         """Return why `checkpointd status` would not show the cluster's guests as protected."""
         if self._agent is None:
-            return ["The agent waits for etcd."] if self._is_member else []
+            return [self._waiting] if self._waiting else []
         summary = self._agent.summary()
         guests = (
             f"{each.name}: {each.state}: {each.split_brain or each.detail}"
@@ -89,12 +89,15 @@ class _Process:
         membership = Membership.load(self._options.state_dir)
         if membership is None:
             log.info("This host is not a member of a cluster. Only its metrics are served.")
-        while membership is None:
+        elif problem := membership.clone_problem():
+            log.error("%s", problem)
+            self._waiting = str(problem)
+        while membership is None or membership.clone_problem():  # an interface may also appear late
             if not self._wait():
                 return
             membership = Membership.load(self._options.state_dir)
         self.metrics.host, self.metrics.cluster = membership.name, membership.cluster_id
-        self._is_member = True
+        self._waiting = "The agent waits for etcd."
         self._run_member(membership)
 
     def _wait(self) -> bool:
@@ -127,6 +130,7 @@ class _Process:
             run_dir=options.run_dir,
             state_dir=options.state_dir,
             host=host,
+            cluster_uuid=membership.cluster_uuid,
             config=options.config,
             timeout_factor=options.timeout_factor,
             clock=clock,

@@ -158,6 +158,12 @@ class AgentMetrics(Metrics):
             (([url], healthy) for url, healthy in self._members().items()),
         )
         yield _gauges(
+            "cluster_certificate_expiry_timestamp_seconds",
+            "When a certificate for etcd expires: a host's, its copy of the CA's, or a member's.",
+            ["certificate"],
+            [([name], expiry) for name, expiry in summary.certificates.items()] if summary else [],
+        )
+        yield _gauges(
             "cluster_frozen",
             "1 if no ownership may change until `checkpointd cluster rebuild`.",
             [],

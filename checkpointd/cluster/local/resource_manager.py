@@ -42,7 +42,7 @@ from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import permits, start_gate
 from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.ownership import TRACKED, Copy, PeerAddress
+from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
@@ -149,6 +149,7 @@ class LocalHost:
         run_dir: Path,
         state_dir: Path,
         host: Host,
+        cluster_uuid: str = "",
         config: Path | None = None,
         timeout_factor: float = 1.0,
         clock: Clock = MONOTONIC,
@@ -158,6 +159,7 @@ class LocalHost:
         HypervisorError.
         """
         self._run_dir, self._state_dir, self._host = run_dir, state_dir, host
+        self._cluster_uuid = cluster_uuid
         # The options of both daemons. The agent serves their metrics.
         self._common = {
             "run-dir": str(run_dir),
@@ -294,7 +296,7 @@ class LocalHost:
             replica=replica,
         )
         try:
-            record = self.records.load(uuid)
+            record = self._own_record(uuid)
         except StateError as error:
             return replace(report, restored=True, problem=problem_of(error))
         return replace(
@@ -306,6 +308,19 @@ class LocalHost:
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
+
+    def _own_record(self, uuid: str) -> Ownership:
+        """Load a record. A foreign one is first taken out of its cluster, because its terms have no meaning in this
+        one. Raises StateError.
+        """
+        record = self.records.load(uuid)
+        if record.is_foreign(self._cluster_uuid, self._host.id):
+            record = permits.update(self.records, self._run_dir, uuid, Ownership.orphaned)
+            log.warning(
+                "The record of %s is from another cluster or host. Its volumes are kept, and boot only with --force.",
+                record.display_name,
+            )
+        return record
 
     def _describe(self, wanted: Mapping[_DescriptionKey, DomainInfo]) -> dict[_DescriptionKey, DomainInfo]:
         """Return the full descriptions of these domains, as far as they are known yet. On Xen each takes a process, so
@@ -476,7 +491,7 @@ class LocalHost:
                     if peer
                     else None
                 )
-                permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address)
+                permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address, self._cluster_uuid)
             case a.Unmanage():
                 if self.records.load(uuid).arbiter is ArbiterKind.CLUSTER:
                     self._services.kill(Service(uuid))  # there is no engine, but its options may be left

@@ -11,7 +11,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +27,7 @@ from checkpointd.util.spawn import last_message, module_command, start_detached
 AGENT_UNIT: Final = "checkpointd.service"
 KILL_TIMEOUT: Final = 60.0  # s; a killed engine has unmapped a large guest by then, unless the kernel hangs
 STOP_POLL: Final = 0.02  # s; without D-Bus, the end of a unit raises no event
+STOP_TIMEOUT: Final = 30.0  # s for a clean shutdown, as in the primary's unit
 SYSTEMCTL_TIMEOUT: Final = 60.0  # s; no call waits for a job, but systemd may be busy
 
 
@@ -211,14 +212,26 @@ def is_shutting_down() -> bool:
         return False
 
 
-def stop_secondary(run_dir: Path) -> None:
-    """Have the secondary shut down cleanly, and remove the cluster's options for it. Does not wait. systemd does not
-    restart it after that exit. Raises DaemonError.
+def stop_daemons(run_dir: Path, uuids: Collection[str]) -> None:
+    """Stop the agent, then the secondary and the primaries of these guests, and remove the cluster's options for them.
+    The guests keep running. Raises DaemonError.
     """
-    (run_dir / "services" / f"{SECONDARY.name}.env").unlink(missing_ok=True)
-    for entry in registry.running(run_dir):
-        if entry.role == "secondary":
-            kill(HostIdentity(boot_id(), entry.pid, entry.start_time), signal.SIGTERM)
+    if agent := registry.agent(run_dir):
+        _terminate([agent])
+    _terminate([entry for entry in registry.running(run_dir) if entry.role == "secondary" or entry.id in uuids])
+    for service in (SECONDARY, *map(Service, uuids)):
+        options = run_dir / "services" / f"{service.name}.env"
+        if options.exists():
+            _run("systemctl", "stop", service.unit, check=False)  # cancels the restart after an unclean exit
+            options.unlink()
+
+
+def _terminate(daemons: Iterable[registry.DaemonEntry]) -> None:
+    processes = [HostIdentity(boot_id(), entry.pid, entry.start_time) for entry in daemons]
+    for process in processes:
+        kill(process, signal.SIGTERM)
+    for process in processes:
+        kill_process(process, STOP_TIMEOUT)
 
 
 def kill_process(process: HostIdentity, grace: float = 0.0) -> None:

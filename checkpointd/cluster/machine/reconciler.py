@@ -308,6 +308,8 @@ class _GuestStep:
         stored, record, hosts = self.local.stored, self.record, self.view.cluster.hosts
         if stored is None and not self.view.quorum:
             return None  # the copy on disk may be from before `unprotect`
+        if stored is None and record.owner not in hosts:
+            return None  # the owner was replaced. Adopting its record would undo an override that is in progress here
         if record.owner != self.view.host:
             return a.Adopt(self.uuid, record, hosts.get(record.owner))
         if not _accounts_for(stored, record) or (self.local.restored and record.cause is not Cause.FORCED):

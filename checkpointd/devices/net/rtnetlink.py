@@ -20,6 +20,8 @@ _RTM_NEWTFILTER, _RTM_DELTFILTER, _RTM_GETTFILTER = 44, 45, 46
 
 _IFLA_MASTER, _IFLA_TXQLEN, _IFLA_IFALIAS, _IFLA_STATS64 = 10, 13, 20, 23
 _IFLA_PROTINFO, _IFLA_LINKINFO, _IFLA_AF_SPEC, _IFLA_EXT_MASK, _IFLA_XDP = 12, 18, 26, 29, 43
+_IFLA_ADDRESS, _IFLA_PERM_ADDRESS = 1, 54
+_ETH_ALEN = 6
 _IFLA_INFO_DATA, _IFLA_XDP_ATTACHED = 2, 2
 _IFLA_BR_VLAN_FILTERING, _IFLA_BRPORT_STATE, _IFLA_BRIDGE_VLAN_INFO = 7, 1, 2
 _RTEXT_FILTER_BRVLAN = 0x2
@@ -71,6 +73,12 @@ class Netlink(NetlinkSocket):
         """Return the index of the bridge or other interface that this one belongs to; 0: it belongs to none."""
         ((_, attributes),) = self.query(_RTM_GETLINK, 0, _LINK.pack(0, 0, index, 0, 0), _LINK.size)
         return int(struct.unpack("=I", attributes.get(_IFLA_MASTER, bytes(4)))[0])
+
+    def macs(self, *, permanent: bool) -> set[str]:
+        """Return the MAC addresses of all interfaces: those of their hardware, or else the configured ones."""
+        links = self.query(_RTM_GETLINK, NLM_F_DUMP, bytes(_LINK.size), _LINK.size)
+        addresses = (attributes.get(_IFLA_PERM_ADDRESS if permanent else _IFLA_ADDRESS, b"") for _, attributes in links)
+        return {address.hex(":") for address in addresses if len(address) == _ETH_ALEN}
 
     def tx_dropped(self, index: int) -> int:
         """Return an interface's tx_dropped counter."""

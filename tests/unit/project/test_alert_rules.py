@@ -291,6 +291,12 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         series("guest_crashed", SECONDARY, (2, 0), (0.5, 1), (15, 0)),
         {1: set(), 5: {"GuestCrashed"}, 14: set()},
     ),
+    "cluster: a certificate nears its expiry, and is renewed": (
+        series(
+            "cluster_certificate_expiry_timestamp_seconds", {"certificate": "CA"}, (5, 30 * 86400 + 120), (5, 10**9)
+        ),
+        {1: set(), 3: {"CertificateExpiring"}, 6: set()},
+    ),
     "a switchover fails": (
         counter("switchover_failures_total", PRIMARY, 5, 0.5, 20),
         {4: set(), 6: {"SwitchoverFailed"}, 22: set()},

@@ -6,16 +6,24 @@ import os
 import shutil
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 
+from checkpointd.admin.cluster import certificates
+from checkpointd.admin.status import EXPIRY_WARNING
 from checkpointd.cli.main import main
 from checkpointd.cluster import etcd
+from checkpointd.cluster.agent.certificate_expiry import read_expiries
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
+from checkpointd.cluster.membership import Membership
+from deploy.demos.cluster_rig import ClusterHost
+from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, send_signal, until
 
 # Runs etcd with the environment file that the unit's drop-in names.
@@ -210,3 +218,39 @@ def test_certificates_again_changes_no_file_and_keeps_keys_private(machines: Mac
     assert {file: file.read_bytes() for file in before} == before
     assert not (out / "b/token").exists()
     assert [path for path in out.rglob("*") if path.stat().st_mode & 0o077] == []
+
+
+@pytest.mark.slow
+def test_expiring_certificates_are_reported_until_the_documented_renewal(
+    machines: Machines, short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates, "LIFETIME", timedelta(days=29))
+        machines.certificates("a")
+    assert machines.setup("a").returncode == 0
+    machines.request("a", "a", etcd.get("/key"))
+    bundle = machines.directory / "out/a"
+    shutil.copytree(bundle, bundle.with_name("old"))
+    ports = [f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk")]
+    join = (
+        "cluster",
+        "join",
+        f"--etcd=https://{machines.address('a')}",
+        f"--certificates={bundle}",
+        "--name=a",
+        *ports,
+    )
+    with ClusterHost(short_tmp_path / "a", "a") as host:
+        host.run(*join)
+        host.power_on()
+        status = host.wait_for(lambda status: bool(status["warnings"]), "a warning")
+        assert (status["health"], status["protected"]) == ("degraded", True)
+        assert all(f"{kind} certificate" in status["warnings"][0]["message"] for kind in ("client", "CA", "server"))
+
+        assert machines.certificates("a", "--renew") == 0
+        machines.request("a", "a", etcd.get("/key"))
+        assert machines.setup("a", "--renew").returncode == 0
+        machines.request("a", "old", etcd.get("/key"))
+        host.run(*join)
+        expiries = read_expiries(Membership.require(host.rig.directory / "state"), TIMEOUT)
+        assert [each > time.time() + EXPIRY_WARNING for each in expiries.values()] == [True] * 3

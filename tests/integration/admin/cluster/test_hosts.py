@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shutil
+import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -11,15 +13,18 @@ import pytest
 from checkpointd.admin.cluster import certificates, hosts
 from checkpointd.cli import cluster as command
 from checkpointd.cli.main import main
-from checkpointd.cluster import store
+from checkpointd.cluster import etcd, store
+from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.schema import Desired, Drain, Host
 from checkpointd.daemon import paths
 from checkpointd.ha import permits
+from checkpointd.ha.ownership import Copy
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.ha.term import Cause
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError
+from checkpointd.util.problem import Problem
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import free_port
 from tests.support.rigs.etcd import clear, client_of, etcd_cluster, example_guest, store_of, write_bundle
@@ -87,7 +92,7 @@ def test_join_again_keeps_entry_and_needs_no_options(site: Site) -> None:
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        (["--name", "beta"], "cluster remove beta"),
+        (["--name", "beta"], "--name beta --replace"),
         (["--name", "../x"], "not a valid host name"),
         (["--address", "0.0.0.0"], "--address"),
         (["--address", "192.0.2.1"], "loopback"),
@@ -223,3 +228,76 @@ def test_owner_of_unmanaged_guest_can_leave(site: Site) -> None:
         spec = beta.read().guests[UUID].spec
         beta.update_spec(UUID, spec, replace(spec, desired=Desired.UNMANAGED))
     assert site.run("beta", "leave")[0] == 0
+
+
+# -------------------------------------------------------------------- identity
+
+
+@pytest.mark.parametrize("name", ["alpha", "gamma"])
+def test_copied_key_is_refused_until_it_is_renewed(site: Site, name: str) -> None:
+    before = site.values()
+    shutil.copytree(site.directory / "alpha", site.directory / "gamma", ignore=shutil.ignore_patterns("cluster"))
+    assert "keys renew --force" in site.join("gamma", "--name", name)[1]
+    assert site.values() == before
+    assert main(["keys", "renew", "--force", "--state-dir", str(site.directory / "gamma")]) == 0
+    assert site.join("gamma")[0] == 0
+
+
+def test_clone_changes_nothing_in_etcd_and_joins_after_leaving(site: Site) -> None:
+    before = site.values()
+    shutil.copytree(site.directory / "alpha", site.directory / "gamma")
+    for arguments in (["join", "--etcd", site.server.endpoints], ["remove", "beta"], ["rebuild"]):
+        assert "If it is a clone" in site.run("gamma", *arguments)[1]
+    assert site.run("gamma", "leave", "--run-dir", str(site.directory / "run"))[0] == 0
+    assert site.values() == before
+    assert site.join("gamma")[1].startswith("gamma joined (3 hosts)")
+
+
+def test_replace_is_refused_while_the_host_is_alive_by_any_path(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = site.hosts()
+    with socket.create_server((before["alpha"].address, before["alpha"].control_port)):
+        assert "accepts connections" in site.join("new", "--name", "alpha", "--replace")[1]
+    monkeypatch.setattr(heartbeat, "LEASE_TTL", 0)
+    with client_of(site.server) as client:
+        client.transaction((), [etcd.put(store.HEARTBEATS + before["alpha"].id, b"")], cluster_id=None)
+    assert "renews its heartbeat" in site.join("new", "--name", "alpha", "--replace")[1]
+    assert site.hosts() == before
+
+
+def test_replaced_host_that_returns_cannot_boot_or_join_and_its_standby_can_claim(site: Site) -> None:
+    site.add_guest("alpha", "beta")
+    records, run_dir, old = OwnershipStore(site.directory / "alpha"), site.directory / "run", site.hosts()["alpha"].id
+    permits.adopt(records, run_dir, UUID, old, TermRecord(1, old, None, Cause.PROTECT), None)
+    shutil.copytree(site.directory / "alpha", site.directory / "new")
+    assert "failover web1 --force` on alpha" in site.join("new", "--name", "alpha", "--replace")[1]
+    with site.store("alpha") as alpha:
+        record = alpha.read().guests[UUID].record
+        with pytest.raises(ClusterError, match="not a member"):
+            alpha.compare_and_swap(UUID, record, record.next(old, None, Cause.BOOT))
+    assert site.run("alpha", "leave", "--run-dir", str(run_dir))[0] == 0
+    assert records.load(UUID).copy is Copy.STALE
+    assert "former key of alpha" in site.join("alpha", "--name", "gamma")[1]
+    with site.store("beta") as beta:
+        claim = record.next(beta.membership.host, None, Cause.FAILOVER)
+        assert beta.compare_and_swap(UUID, record, claim) == claim
+
+
+def test_new_cluster_with_the_same_etcd_id_is_not_frozen_and_a_claim_does_not_prevent_leaving(site: Site) -> None:
+    records, run_dir, beta = OwnershipStore(site.directory / "beta"), site.directory / "run", site.hosts()["beta"].id
+    permits.adopt(records, run_dir, UUID, beta, TermRecord(2, "alpha", beta, Cause.STANDBY), None)
+    records.update(UUID, lambda old: old.claimed(2, 7))
+    clear(site.server)
+    site.join("gamma")
+    with site.store("beta") as cluster:
+        cluster.read()
+        with pytest.raises(ClusterError, match="another cluster"):
+            cluster.freeze(Problem("etcd-restored", ""))
+    assert "leave --force" in site.run("beta", "leave")[1]
+    assert "replica of the memory" in site.run("beta", "leave", "--force", "--run-dir", str(run_dir))[1]
+    assert (records.load(UUID).arbiter, records.load(UUID).copy) == (ArbiterKind.PAIR, Copy.STALE)
+    assert site.join("beta")[1].startswith("beta joined (2 hosts)")
+
+
+def test_force_does_not_override_a_working_etcd(site: Site) -> None:
+    site.add_guest("alpha", "beta")
+    assert "alpha owns web1" in site.run("alpha", "leave", "--force")[1]

@@ -16,7 +16,7 @@ import pytest
 
 from checkpointd.cluster.local import admission
 from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
-from checkpointd.cluster.local.services import SECONDARY, stop_secondary
+from checkpointd.cluster.local.services import SECONDARY, stop_daemons
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.cluster.schema import ClusterState, Desired, Guest, GuestSpec, Host
@@ -347,7 +347,7 @@ def test_secondary_is_found_by_next_agent_and_its_failure_is_reported(site: Site
     host.restart_agent()
     host.start_secondary()
     assert host.pid("secondary") == pid
-    stop_secondary(host.run_dir)
+    stop_daemons(host.run_dir, ())
     until(lambda: not state_of(pid), "its exit")
 
 

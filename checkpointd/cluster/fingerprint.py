@@ -1,0 +1,43 @@
+"""Distinguishes a host from a clone of its disks, by what no disk image contains.
+
+The comparison is local. So a clone is refused before it contacts etcd or a host, also while the original is off.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from checkpointd.devices.net.rtnetlink import Netlink
+
+_SYSTEM_UUID: Final = Path("/sys/class/dmi/id/product_uuid")
+_SHARED_MACS: Final = {"00:00:00:00:00:00", "fe:ff:ff:ff:ff:ff"}  # of every loopback interface, and every Xen backend
+
+
+@dataclass(frozen=True, slots=True)
+class Fingerprint:
+    """One machine. Some boards have a placeholder for a UUID, and some BMCs a common MAC address, so both count."""
+
+    system_uuid: str  # from SMBIOS; "": there is none, or this user may not read it
+    macs: tuple[str, ...]  # the permanent addresses, which bonds and bridges do not change; in a container, all
+    state_dir: str  # hosts with embedded guests can share a machine
+
+    @classmethod
+    def read(cls, state_dir: Path) -> Fingerprint:
+        """Return the fingerprint of this host. Raises OSError."""
+        system_uuid = ""
+        with suppress(OSError):
+            system_uuid = _SYSTEM_UUID.read_text("ascii").strip().lower()
+        with Netlink() as kernel:
+            macs = (kernel.macs(permanent=True) - _SHARED_MACS) or (kernel.macs(permanent=False) - _SHARED_MACS)
+        return cls(system_uuid, tuple(sorted(macs)), str(state_dir.resolve()))
+
+    def difference(self, present: Fingerprint) -> str | None:
+        """Return why `present` is another host, as a clause; None: it is this one. Interfaces may come and go."""
+        if self.system_uuid and present.system_uuid and self.system_uuid != present.system_uuid:
+            return "the system UUID differs"
+        if self.macs and not set(self.macs) & set(present.macs):
+            return "all MAC addresses differ"
+        return None if self.state_dir == present.state_dir else f"the state directory was {self.state_dir}"
