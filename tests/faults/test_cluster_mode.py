@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.cluster.machine.problems import NO_QUORUM
 from checkpointd.daemon import requests
 from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
@@ -22,6 +23,7 @@ from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support import timeouts
+from tests.support.fakes.local_host import POLL
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, wait_for_last_messages
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
@@ -45,7 +47,9 @@ class Member(Host):
         return self.records.load(UUID)
 
     def run_secondary(self, faults: str = "") -> Daemon:
-        return self.secondary("--namespace", self.namespace, faults=faults).ready()
+        secondary = self.secondary("--namespace", self.namespace, faults=faults).ready()
+        self.command("secondary", POLL)
+        return secondary
 
     def adopt(self, record: TermRecord, peer: Member | None = None) -> None:
         permits.adopt(self.records, self.run_dir, UUID, self.id, record, peer.endpoint if peer else None)
@@ -319,3 +323,15 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     alpha.command("secondary", requests.DropReplica(guest=UUID, term=cluster.record.term))
     alpha.boot()
     assert alpha.read() == "two"
+
+
+def test_standby_whose_agent_cannot_claim_is_not_ready_and_declines_a_handover(cluster: Cluster) -> None:
+    alpha, beta = cluster.alpha, cluster.beta
+    beta.run_secondary()
+    alpha.boot()
+    cluster.protect(alpha, beta)
+    until(lambda: alpha.status("primary")["standby_ready"] and beta.replica()["owner_ready"], "readiness")
+    beta.command("secondary", requests.AgentPoll(NO_QUORUM, POLL.valid_ns))
+    until(lambda: not alpha.status("primary")["standby_ready"], "the next heartbeat")
+    alpha.command("primary", requests.Switchover())
+    until(lambda: NO_QUORUM.message in str(alpha.status("primary")["switchover_problem"]), "the refusal")

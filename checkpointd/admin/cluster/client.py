@@ -145,12 +145,12 @@ class ClusterClient(Closing):
         known = self.store.cached() or ClusterState()
         with ThreadPoolExecutor() as pool:
             health = pool.submit(self.store.health) if members else None
-            early = pool.submit(self.query, known.hosts.values())
+            early = pool.submit(self.query, known.hosts.values(), self._timeout)
             state, problem = self.store.probe()
             state = state or replace(self._merge_copies(known, early.result()[0]), heartbeats=())
             error = str(problem or "")
             reports, statuses = early.result()
-            late = self.query([host for host in state.hosts.values() if host.id not in known.hosts])
+            late = self.query([host for host in state.hosts.values() if host.id not in known.hosts], self._timeout)
             unhealthy = tuple(member.url for member in health.result() if not member.healthy) if health else ()
         reports = {host: report for host, report in (reports | late[0]).items() if host in state.hosts}
         health_of_etcd = EtcdSummary(quorum=not error, members=self._members, unhealthy=unhealthy, error=error)
@@ -175,11 +175,15 @@ class ClusterClient(Closing):
         """Have these agents read etcd now. Failures are ignored."""
         self.rpc.call_all(hosts, requests.Wake())
 
-    def query(self, hosts: Collection[Host]) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
-        """Return the reports of these hosts, and the guests of their daemons. Each omits those that fail to reply."""
+    def query(
+        self, hosts: Collection[Host], timeout: float | None = None
+    ) -> tuple[dict[HostId, HostReport], dict[HostId, list[GuestStatus]]]:
+        """Return the reports of these hosts, and the guests of their daemons. Each omits those that fail to reply.
+        `timeout`: see RpcClient.call().
+        """
         with ThreadPoolExecutor(1) as pool:
-            statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), self._timeout)
-            reports = rpc.fetch_reports(self.rpc, hosts, self._timeout)
+            statuses = pool.submit(self.rpc.call_all, hosts, requests.DaemonStatuses(), timeout)
+            reports = rpc.fetch_reports(self.rpc, hosts, timeout)
         replies = statuses.result().items()
         return reports, {
             host: _guest_statuses(each) for host, each in replies if not isinstance(each, CheckpointdError)

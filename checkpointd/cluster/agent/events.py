@@ -149,14 +149,14 @@ class EventLog:
     def host_up(self, host: Host) -> None:
         if host.id in self._down:
             self._down.remove(host.id)
-            self._cluster_event(logging.INFO, "host-down", "host-up", f"{host.name} is up again.")
+            self._cluster_event(logging.INFO, "host-down", "host-up", f"{host.name} is reachable again.")
         else:
             log.info("%s is up.", host.name)
 
     def host_down(self, host: Host, reason: str, *, was_up: bool) -> None:
         if was_up:
             self._down.add(host.id)
-            self._cluster_event(logging.WARNING, "host-up", "host-down", f"{host.name} is down. {reason}")
+            self._cluster_event(logging.WARNING, "host-up", "host-down", f"{host.name} is unreachable. {reason}")
         else:
             log.info("%s has not replied yet. %s", host.name, reason)
 

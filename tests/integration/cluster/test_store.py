@@ -21,7 +21,7 @@ from checkpointd.util import codec
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from deploy.demos.etcd import EtcdCluster
-from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, store_of
+from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, post, store_of
 
 A, B, C = (example_host(name, number) for number, name in enumerate(("alpha", "beta", "gamma"), 1))
 WEB, DB = example_guest(1, A, B), example_guest(2, A, B)
@@ -202,3 +202,19 @@ def test_membership_is_loaded_from_moved_state_directory(alpha: ClusterStore, tm
     (moved / "cluster/membership.json").write_text("[]")
     with pytest.raises(StateError, match="corrupt"):
         Membership.load(moved)
+
+
+@pytest.mark.slow
+def test_probe_without_write_permission_returns_the_state_and_a_problem(tmp_path: Path) -> None:
+    with etcd_cluster(tmp_path) as own, store_of(join(own, tmp_path / "host", example_host("alpha", 1))) as cluster:
+        for name in ("root", "reader"):
+            post(cluster, "/auth/user/add", name=name, password=name)
+            post(cluster, "/auth/role/add", name=name)
+            post(cluster, "/auth/user/grant", user=name, role=name)
+        post(cluster, "/auth/role/grant", name="reader", perm={"permType": "READ", **etcd._keys(store.ROOT)})
+        post(cluster, "/auth/enable")
+        token = post(cluster, "/auth/authenticate", name="reader", password="reader")["token"]
+        cluster.client._members[0]._client.session.headers["Authorization"] = token
+        state, problem = cluster.probe()
+    assert state is not None
+    assert "permission denied" in str(problem)

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 from checkpointd.admin.cluster import certificates
 from checkpointd.cluster import etcd, store
@@ -87,10 +88,10 @@ def example_guest(number: int, owner: Host, standby: Host | None = None, term: i
     return Guest(GuestSpec(info=info), TermRecord(term, owner.id, standby.id if standby else None, Cause.STANDBY))
 
 
-def post(cluster: store.ClusterStore, path: str, **request: object) -> None:
+def post(cluster: store.ClusterStore, path: str, **request: object) -> Any:
     """Send a request that the product never sends to the first member's gateway."""
     client = cluster.client._members[0]._client
-    client.post(client.get_url(path), json=request)
+    return client.post(client.get_url(path), json=request)
 
 
 @contextmanager

@@ -46,6 +46,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
 from tests.support.rigs import etcd as rig
+from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
 NO_SPACE = Problem("out-of-space", "The volume group has 0 MiB free.", "Extend it.")
@@ -106,10 +107,14 @@ class FakeAgent:
     def status(self) -> dict[str, object]:
         guests = self.report().guests.items()
         primaries = [
-            PrimaryStatus(uuid=uuid, state=PrimaryState.PROTECTED, since=0) for uuid, it in guests if it.engine
+            PrimaryStatus(uuid=uuid, state=PrimaryState.PROTECTED, since=0, **READY_PRIMARY)
+            for uuid, it in guests
+            if it.engine
         ]
         replicas = [
-            ReplicaStatus(uuid=uuid, state=SecondaryState.STANDBY, since=0) for uuid, it in guests if it.replica
+            ReplicaStatus(uuid=uuid, state=SecondaryState.STANDBY, since=0, **READY_REPLICA)
+            for uuid, it in guests
+            if it.replica
         ]
         return {"daemons": [codec.encode(each) for each in (*primaries, SecondaryStatus(domains=tuple(replicas)))]}
 
@@ -484,7 +489,7 @@ def test_status_without_etcd_and_local_agent_shows_newest_records(protected: Fak
 
 
 def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> None:
-    down = StateChange("agent", "", "", "host-up", "host-down", "delta is down.", 100)
+    down = StateChange("agent", "", "", "host-up", "host-down", "delta is unreachable.", 100)
     protected.alpha.events += [down, StateChange("primary", "web", WEB.uuid, "syncing", "protected", "", 104)]
     protected.beta.events += [
         replace(down, time=101),
@@ -492,7 +497,7 @@ def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> 
         StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", 103, duration_ns=2_600_000_000),
     ]
     assert protected.run("history")[1].splitlines() == [
-        "1970-01-01 00:01:40Z  alpha  delta is down.",
+        "1970-01-01 00:01:40Z  alpha  delta is unreachable.",
         "1970-01-01 00:01:43Z  beta   web: Running again after 2.60 s.",
         "1970-01-01 00:01:44Z  alpha  web: Protected.",
     ]

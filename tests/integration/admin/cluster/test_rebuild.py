@@ -25,7 +25,7 @@ from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
-from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, store_of
+from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, post, store_of
 
 UUID = "00000000-0000-0000-0000-000000000001"
 
@@ -180,3 +180,17 @@ def test_overrides_without_quorum_on_both_hosts_stay_frozen_until_discard(
     assert alpha.run("discard", UUID, "--yes") == 0
     assert beta.run("cluster", "rebuild") == 0
     assert (beta.record().owner, beta.store.read().frozen_guests) == (beta.host.id, {})
+
+
+@pytest.mark.expiring("admin.cluster.overrides.LIVENESS_TIMEOUT", after=0)
+def test_forced_failover_is_refused_until_the_heartbeat_of_the_owner_expires(
+    hosts: tuple[Member, Member], capsys: pytest.CaptureFixture[str]
+) -> None:
+    alpha, beta = hosts
+    before, lease = beta.record(), alpha.store.client.renew_lease(None, 3600)
+    alpha.store.put_heartbeat(lease)
+    alpha.agent.close()
+    assert (beta.run("failover", UUID, "--force"), beta.record()) == (19, before)
+    assert "alpha is alive" in capsys.readouterr().err
+    post(alpha.store, "/kv/lease/revoke", ID=lease)
+    assert beta.run("failover", UUID, "--force") == 0
