@@ -71,8 +71,13 @@ class StorageProbe:
     def _test_file(self, status: os.stat_result) -> None:
         _test_thin_pools(_in_sysfs(status.st_dev))
         offset = 0
-        with _opened(self._source, os.O_WRONLY | os.O_NONBLOCK) as fd:
-            os.pwrite(fd, b"", 0)  # blocks on a frozen file system, and fails on one that has shut down
+        with _opened(self._source, os.O_RDONLY | os.O_NONBLOCK) as fd:
+            try:
+                with _opened(self._source, os.O_WRONLY | os.O_NONBLOCK) as writable:
+                    os.pwrite(writable, b"", 0)  # blocks on a frozen file system, and fails on one that has shut down
+            except OSError as error:
+                if error.errno != errno.EROFS or not _is_read_only_view(fd):
+                    raise
             space = os.fstatvfs(fd)
             with suppress(OSError):  # the file has no data
                 offset = os.lseek(fd, 0, os.SEEK_DATA)  # the read of a hole would not reach the disk
@@ -84,6 +89,15 @@ class StorageProbe:
     def _read(self, offset: int) -> None:
         if not write_evidence.sample(self._source, [(offset, dm.SECTOR)]):
             raise _error(errno.ENXIO)  # a device that was disconnected has the size 0
+
+
+def _is_read_only_view(fd: int) -> bool:
+    """Return whether a file is open through a read-only mount of a writable file system. The primary's systemd unit has
+    such mounts, and they do not affect the guest. See proc(5) for the formats.
+    """
+    mount = Path(f"/proc/self/fdinfo/{fd}").read_bytes().partition(b"mnt_id:")[2].split()[0]
+    mounts = map(bytes.split, Path("/proc/self/mountinfo").read_bytes().splitlines())
+    return any(fields[0] == mount and fields[5].startswith(b"ro") and fields[-1].startswith(b"rw") for fields in mounts)
 
 
 def _test_thin_pools(device: Path) -> None:

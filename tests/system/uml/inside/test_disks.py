@@ -102,7 +102,7 @@ def test_volume_error_reaches_guest_and_ends_replication(guest: Guest, monkeypat
     assert dm.kind(DEVICE) == "linear"
     with pytest.raises(WriteLogOverflowError):
         guest.epoch()
-    with pytest.raises(HypervisorError, match="returned an I/O error"):
+    with pytest.raises(HypervisorError, match="has failed: Input/output error"):
         guest.copy()
 
 

@@ -201,7 +201,7 @@ def test_probe_of_device_finds_read_only_and_errors(tmp_path: Path) -> None:
 
 
 def test_probe_of_file_finds_frozen_full_read_only_and_failed_file_system(tmp_path: Path) -> None:
-    root = tmp_path / "mounted"
+    root, view = tmp_path / "mounted", tmp_path / "view"
     sparse, allocated = root / "sparse", root / "allocated"
     with device_of(tmp_path) as device, ThreadPoolExecutor() as threads:
         sh(f"mkfs.ext4 -q {device}; mkdir {root}; mount {device} {root}; fallocate -l 1M {allocated}")
@@ -215,9 +215,11 @@ def test_probe_of_file_finds_frozen_full_read_only_and_failed_file_system(tmp_pa
         assert frozen.result() is None
         sh(f"cat /dev/zero >{root}/filler || true")
         assert (code(sparse), code(allocated)) == ("volume-full", None)
-        sh(f"rm {root}/filler; mount -o remount,ro {root}")
-        assert code(sparse) == "volume-read-only"
-        sh(f"mount -o remount,rw {root}")
+        sh(f"rm {root}/filler; mkdir {view}; mount -o bind,ro {root} {view}")  # as ProtectSystem= does
+        assert code(view / "sparse") is None
+        sh(f"mount -o remount,ro {root}")
+        assert code(sparse) == code(view / "sparse") == "volume-read-only"
+        sh(f"umount {view}; mount -o remount,rw {root}")
         assert code(sparse) is None
         dm.exchange("probed", ERRORS)
         assert code(sparse) == "volume-io-error"
