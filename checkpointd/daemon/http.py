@@ -10,6 +10,7 @@ from __future__ import annotations
 import http.server
 import io
 import logging
+import select
 import socket
 import threading
 import time
@@ -24,12 +25,13 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from checkpointd import __version__
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, DaemonError
+from checkpointd.util.wake import Wake
 
 log = logging.getLogger(__name__)
 
 CONNECTIONS = 16  # concurrent; enough for Prometheus, health probes and a few operators
 REQUEST_TIMEOUT = 5.0  # s from accept to close
-SWEEP = 0.1  # s between checks for expired connections; also the delay of close()
+SWEEP = 0.1  # s between checks for expired connections, while any is open
 HEAD_LIMIT = 8192  # bytes of request line and header fields
 
 
@@ -61,7 +63,7 @@ class HealthServer(Closing):
                 f"Cannot listen on --metrics {host}:{port}: {getattr(error, 'strerror', error)}. "
                 "Choose another address, or use --no-metrics."
             ) from error
-        self._thread = threading.Thread(target=self._server.serve_forever, args=(SWEEP,), name="http", daemon=True)
+        self._thread = threading.Thread(target=self._server.serve, name="http", daemon=True)
 
     @property
     def url(self) -> str:
@@ -76,7 +78,7 @@ class HealthServer(Closing):
     def close(self) -> None:
         """Stop listening and close all connections."""
         if self._thread.is_alive():
-            self._server.shutdown()
+            self._server.stop()
             self._thread.join()
         self._server.server_close()
 
@@ -114,6 +116,7 @@ class _Server(http.server.ThreadingHTTPServer):
     """
 
     daemon_threads = True
+    timeout = 0  # handle_request() does not wait
     allow_reuse_address = True  # so that a restarted daemon can bind its port
     request_queue_size = 128  # listen backlog; further clients must retransmit their SYN
 
@@ -124,7 +127,20 @@ class _Server(http.server.ThreadingHTTPServer):
         self._changed = threading.Condition()
         family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
         self.address_family = family
+        self._stopped = Wake()
         super().__init__(address, _Handler)  # type: ignore[arg-type] # IPv6 has more
+
+    def serve(self) -> None:
+        """Serve until stop(). Unlike serve_forever(), this takes no CPU time without a connection."""
+        poll = select.poll()
+        poll.register(self, select.POLLIN)
+        poll.register(self._stopped.fd, select.POLLIN)
+        while self._stopped.fd not in dict(poll.poll(SWEEP * 1000 if self._since else None)):
+            self.handle_request()
+            self._evict_expired()
+
+    def stop(self) -> None:
+        self._stopped.set()
 
     def process_request(self, request: Any, client_address: Any) -> None:
         with self._changed:
@@ -138,8 +154,7 @@ class _Server(http.server.ThreadingHTTPServer):
         else:
             self.shutdown_request(request)
 
-    def service_actions(self) -> None:
-        """Evict expired connections. The base class calls this between requests."""
+    def _evict_expired(self) -> None:
         limit = time.monotonic() - REQUEST_TIMEOUT
         with self._changed:
             for late in [connection for connection, since in self._since.items() if since < limit]:
@@ -154,6 +169,7 @@ class _Server(http.server.ThreadingHTTPServer):
 
     def server_close(self) -> None:
         super().server_close()
+        self._stopped.close()
         with self._changed:
             for connection in list(self._since):
                 self._evict(connection)

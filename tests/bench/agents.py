@@ -37,9 +37,9 @@ TEXT = "idle agents, with real guests and in a simulated cluster of 16 hosts and
 
 SIMULATED = {Size.SMALL: (3, 3, 1), Size.FULL: (16, 200, 3)}  # hosts, guests, and hosts that are lost one by one
 REAL_GUESTS = 12  # per host, as owner and as standby: its share of the simulated cluster
-IDLE = {Size.SMALL: 0.1, Size.FULL: 20.0}  # s; ten polls
+IDLE = {Size.SMALL: 0.1, Size.FULL: 20.0}  # s; two polls of each peer
 SETTLE = 300.0  # s for all guests to become protected
-CPU, MEMORY, DECIDED = Goal(1), Goal(60), Goal(2)  # per cent of a core, MiB, s
+CPU, MEMORY, DECIDED = Goal(0.5), Goal(60), Goal(2)  # per cent of a core, MiB, s
 CHECK = 0.05  # s between two reads of etcd, and so how exactly the last compare-and-swap is timed
 
 _AGENT = """
@@ -137,7 +137,7 @@ def _real(directory: Path) -> Iterator[Measurement]:
 
 
 def _idle(what: str, pids: Sequence[int], duration: float) -> Iterator[Measurement]:
-    time.sleep(duration / 4)  # for the last reports to spread
+    time.sleep(duration)  # for the last reports to spread
     before, started = [_cpu_seconds(pid) for pid in pids], time.monotonic()
     time.sleep(duration)
     used = [_cpu_seconds(pid) - then for pid, then in zip(pids, before, strict=True)]

@@ -56,6 +56,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL: Final = 2.0  # s; bounds the delay after a lost wake-up
+IDLE_POLL_RATE: Final = 1.5  # polls per second of all peers together; each takes about 1 ms of CPU time
+IDLE_POLL_INTERVAL_MAX: Final = 10.0  # s; reached with 16 hosts
 ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
 PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
 # An observation or a reply from etcd counts for this long. An agent whose snapshot has no later observation hangs.
@@ -483,7 +485,7 @@ class Agent(Closing):
                 hosts[id_],
                 self._host.id,
                 self._client,
-                interval=POLL_INTERVAL,
+                interval=self._peer_interval,
                 timeout=PEER_TIMEOUT * self._factor,
                 on_change=partial(self._post, self._on_peer),
                 on_fatal=self._fail,
@@ -491,6 +493,11 @@ class Agent(Closing):
             peers[id_].notify()  # its last poll may have failed, because this host did not have its key yet
             peers[id_].start()
         self._peers = peers
+
+    def _peer_interval(self, replied: bool) -> float:
+        """Return the seconds until a peer's next poll, in its thread."""
+        is_waiting = self._running or self._unobserved or self._reconciler.deadline() is not None
+        return peer_interval(len(self._peers), idle=replied and not is_waiting)
 
     def _on_peer(self, peer: Peer, result: HostReport | str) -> None:
         host = peer.host
@@ -547,6 +554,8 @@ class Agent(Closing):
     def _start(self, action: a.Action) -> None:
         self._events.action_started(self._cache.state, action)
         self._running = {**self._running, action.uuid: action}
+        if isinstance(action, a.PrepareStandby) and (peer := self._peers.get(action.host.id)):
+            peer.poller.wake()  # the host may have failed since its last poll; see _on_peer()
         try:
             threading.Thread(target=self._run_action, args=(action,), name="action", daemon=True).start()
         except RuntimeError as error:
@@ -612,6 +621,11 @@ class Agent(Closing):
 
 def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:
     return {uuid: guest.spec.options for uuid, guest in state.guests.items()}
+
+
+def peer_interval(peers: int, *, idle: bool) -> float:
+    """Return the seconds between two polls of each of `peers`. An idle agent's cost does not grow with the cluster."""
+    return max(POLL_INTERVAL, min(peers / IDLE_POLL_RATE, IDLE_POLL_INTERVAL_MAX)) if idle else POLL_INTERVAL
 
 
 def removed_message(name: str) -> str:

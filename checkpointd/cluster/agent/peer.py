@@ -27,7 +27,8 @@ def digest(encoded: object) -> str:
 
 class Peer:
     """Calls `on_change` in its thread after the first poll, and whenever the result differs from the previous one. The
-    result is the report, or the reason why there is none. `interval` and `timeout` are in seconds.
+    result is the report, or the reason why there is none. `timeout` is in seconds. `interval` returns the seconds
+    until the next poll, given whether the last one has succeeded.
     """
 
     def __init__(
@@ -36,7 +37,7 @@ class Peer:
         caller: HostId,
         client: RpcClient,
         *,
-        interval: float,
+        interval: Callable[[bool], float],
         timeout: float,
         on_change: Callable[[Peer, HostReport | str], None],
         on_fatal: Callable[[BaseException], None],
@@ -80,7 +81,7 @@ class Peer:
             self._fail(str(error))
         except codec.CodecError as error:
             self._fail(f"Its report is invalid: {error}. Upgrade the hosts to the same release.")
-        return self._interval
+        return self._interval(bool(self._digest))
 
     def _check_links(self) -> float:
         """Call each address. This has its own thread, because a failed link takes the entire timeout."""

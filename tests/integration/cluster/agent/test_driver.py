@@ -186,6 +186,11 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     until(lambda: beta.has_event("host-up"), "the return of alpha")
 
 
+def test_peer_interval_is_longer_only_for_an_idle_agent_of_a_large_cluster() -> None:
+    assert [driver.peer_interval(peers, idle=True) for peers in (1, 3, 6, 15, 63)] == [2, 2, 4, 10, 10]
+    assert driver.peer_interval(15, idle=False) == 2
+
+
 def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     alpha, _, _ = cluster.start()
     until(lambda: alpha.agent.status().quorum, "the first read")
