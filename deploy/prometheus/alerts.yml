@@ -30,19 +30,24 @@ groups:
             checkpointd:host_name{cluster_id!=""}
             and on (cluster_id) (checkpointd_host_info and on (instance) checkpointd_cluster_etcd_reachable == 1
               unless on (instance) checkpointd_cluster_frozen == 1)
-            unless on (host) checkpointd_cluster_host_up
+            unless on (host) checkpointd_cluster_host_reachable
           )
 
+      # By its own report. A failure of etcd has a separate state and alert.
       - record: checkpointd:host_unfit
         expr: >-
           group by (host) (checkpointd:host_expected and on (instance) checkpointd_resource_failed == 1)
+          or group by (host) (
+            checkpointd_cluster_host_fit == 0 and checkpointd_cluster_host_reachable == 1
+            and on (instance, host) checkpointd_host_info and on (instance) checkpointd_cluster_etcd_reachable == 1
+          )
 
       # 0: no data, 1: unreachable for at least half of the agents, 2: no etcd, 3: unfit, 4: drained, 5: up.
       - record: checkpointd:host_state
         expr: >-
           0 * group by (host) (checkpointd:host_expected unless on (instance) checkpointd:scraped)
-          or 0 * group by (host) (checkpointd_cluster_host_up unless on (host) checkpointd:host_expected)
-          or 1 * group by (host) (avg by (host) (checkpointd_cluster_host_up and on (instance) checkpointd:scraped) <= 0.5)
+          or 0 * group by (host) (checkpointd_cluster_host_reachable unless on (host) checkpointd:host_expected)
+          or 1 * group by (host) (avg by (host) (checkpointd_cluster_host_reachable and on (instance) checkpointd:scraped) <= 0.5)
           or 2 * group by (host) (checkpointd:host_expected and on (instance) checkpointd_cluster_etcd_reachable == 0)
           or 3 * checkpointd:host_unfit
           or 4 * group by (host) (checkpointd_cluster_host_drained == 1)
@@ -169,7 +174,7 @@ groups:
         # At least half of the agents cannot reach it, or no agent is left to report. A drained host may be rebooting.
         expr: >-
           (
-            avg by (host) (checkpointd_cluster_host_up and on (instance) checkpointd:scraped)
+            avg by (host) (checkpointd_cluster_host_reachable and on (instance) checkpointd:scraped)
             or 0 * group by (host) (checkpointd:host_expected{cluster_id!=""})
           ) <= 0.5
           unless on (host) checkpointd_cluster_host_drained == 1

@@ -80,7 +80,7 @@ def _scrape(phase: Phase) -> Series:
 def cluster(members: str = "abc", state: str = "protected", *, off: str = "", extra: Series | None = None) -> Phase:
     """Return the scrapes of a cluster whose guest runs on a, with the standby b. An empty `state`: no guest."""
     common: Series = {"cluster_etcd_reachable{}": 1, **(extra or {})}
-    common |= {f'cluster_host_up{{host="{host}"}}': int(host not in off) for host in members}
+    common |= {f'cluster_host_reachable{{host="{host}"}}': int(host not in off) for host in members}
     if state:
         common[f'cluster_guest_state{{{GUEST},role="agent",state="{state}",host="a",standby="b"}}'] = 1
     agents = {host: common | {f'host_info{{host="{host}",cluster_id="{members[0]}"}}': 1} for host in members}
@@ -153,6 +153,9 @@ OUTAGES = {
         "Protected, with warnings",
         PROTECTED,
         [("HostUnfit", "c")],
+    ),
+    "cluster: the state directory of an idle host fails": Outage(
+        [cluster(), cluster(extra={'cluster_host_fit{host="c"}': 0})], HOST_FAULT, PROTECTED, [("HostUnfit", "c")]
     ),
     "the job is renamed": Outage([cluster(), {}], NO_DATA, VANISHED, [MISSING, ("NoTargets", "")]),
     "pair: both hosts are lost": Outage(

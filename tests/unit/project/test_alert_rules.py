@@ -94,8 +94,8 @@ def guest_states(agent: str, *spans: tuple[float, str]) -> Samples:
     return samples
 
 
-def host_up(agent: str, host: str, *spans: tuple[float, Value]) -> Samples:
-    return series("cluster_host_up", {"instance": agent, "host": host}, *spans)
+def host_reachable(agent: str, host: str, *spans: tuple[float, Value]) -> Samples:
+    return series("cluster_host_reachable", {"instance": agent, "host": host}, *spans)
 
 
 def member_healthy(agent: str, *spans: tuple[float, Value]) -> Samples:
@@ -246,23 +246,24 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         guest_states("a", (5, "protected"), (5, ""), (5, "protected"))
         | guest_states("b", (5, "protected"), (4, "unprotected"), (1, "syncing"), (5, "protected"))
         | states(SECONDARY, (5, "standby"), (10, "active"))
-        | host_up("a", "a", (5, 1), (5, None), (5, 1))
-        | host_up("b", "a", (5, 1), (5, 0), (5, 1)),
+        | host_reachable("a", "a", (5, 1), (5, None), (5, 1))
+        | host_reachable("b", "a", (5, 1), (5, 0), (5, 1)),
         {5.5: {"HostDown"}, 7: {"GuestUnprotected", "HostDown"}, 9.5: {"GuestUnprotected", "HostDown"}, 10: set()},
     ),
     "cluster: an isolated agent raises no alert for the others": (
         guest_states("a", (10, "protected"))
         | guest_states("c", (5, "protected"), (5, "blocked"))
-        | host_up("a", "a", (10, 1))
-        | host_up("b", "a", (10, 1))
-        | host_up("c", "a", (5, 1), (5, 0))
+        | host_reachable("a", "a", (10, 1))
+        | host_reachable("b", "a", (10, 1))
+        | host_reachable("c", "a", (5, 1), (5, 0))
         | member_healthy("a", (15, 1))
         | member_healthy("c", (1, 1), (14, 0))
         | series("cluster_etcd_reachable", {"instance": "c"}, (5, 1), (5, 0)),
         {4: set(), 9: {"EtcdUnreachable"}},
     ),
     "cluster: a drained host reboots": (
-        host_up("b", "a", (5, 1), (5, 0)) | series("cluster_host_drained", {"instance": "b", "host": "a"}, (10, 1)),
+        host_reachable("b", "a", (5, 1), (5, 0))
+        | series("cluster_host_drained", {"instance": "b", "host": "a"}, (10, 1)),
         {9: set()},
     ),
     "cluster: blocked output raises no alert that advises --force": (
