@@ -43,7 +43,7 @@ OWNER, STANDBY = HOSTS[:2]  # at the start of a round
 # s; the documented detection times: of an error or a lost carrier, of an unresponsive agent or etcd, and of hung I/O
 ERROR, NO_REPLY, HANG = 5.0, 15.0, 20.0
 SERVE_LIMIT = 30.0  # s until a guest that must serve has done so; beyond every target
-BLOCKED_AFTER = 5.0  # s without service, after which the operator runs `status`
+BLOCKED_AFTER = NO_REPLY  # s without service, after which the operator runs `status`
 PROTECT_LIMIT = 90.0  # s until a third host has replaced an unfit one, or a repaired cluster is healthy
 COMMAND_LIMIT = 40.0  # s; `failover --force` waits until the owner's heartbeat has expired
 POLL = 4.0  # s between two `status` commands, each of which costs as much CPU time as a second of the cluster

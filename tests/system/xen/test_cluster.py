@@ -199,7 +199,9 @@ def replication(host: Machine) -> dict[str, Any]:
 def test_database_survives_pulled_cables_and_a_failed_volume_without_an_operator(
     hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire, record_property: Callable[[str, object], None]
 ) -> None:
-    """After `protect`, commands only read the status. In this order, the faults need only one further sync."""
+    """After `protect`, commands only read the status. In this order, the faults need only one further sync, and
+    no wait for the hold-down: a move for the network does not delay one for storage.
+    """
     a, b, tellers = hosts["a"], hosts["b"], list[Teller]()
 
     def fail(host: Machine, command: str, fault: str) -> str:
@@ -222,11 +224,11 @@ def test_database_survives_pulled_cables_and_a_failed_volume_without_an_operator
         assert fail(a, "set_link link off", "replication_cable") == "a"
         after = replication(b)
         progress(f"links: {after['links']}")
-        a.monitor("set_link link on")
 
         checkpointd(b, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
         assert fail(a, "set_link wire off", "client_cable") == "b"
         a.monitor("set_link wire on")
+        a.monitor("set_link link on")
 
         checkpointd(a, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
         # The NVMe controller stays, and fails each request.
