@@ -349,7 +349,7 @@ def rows(cls: type[Options]) -> dict[str, Setting]:
     return {name: field.metadata["setting"] for name, field in fields.items() if field.metadata}
 
 
-def in_effect(options: Options) -> dict[str, str]:
+def in_effect(options: Any) -> dict[str, str]:
     """Return the parsed value of each option as text, by its name. Commands are omitted: they may contain passwords."""
     names = (name for name, row in rows(type(options)).items() if row.kind.metavar != "COMMAND")
     return {name_of(name): str(getattr(options, name)) for name in names}

@@ -1,7 +1,7 @@
 """Selects the link to one port of a peer that has several addresses (docs/design/links.md). Pure.
 
 Each link is probed once per *round*. A link fails only by comparison: it delivers nothing in rounds in which another
-link does. A stalled, overloaded or dead host affects all links alike, and so changes nothing here.
+link does. A stalled, overloaded or dead host affects every link, and so changes nothing here.
 """
 
 from __future__ import annotations
