@@ -325,6 +325,12 @@ class Operations:
             )
         owner, target = survey.owner(uuid), target or survey.state.hosts[record.standby]
         self._require_available(survey, target, owner, spec.name)
+        is_unfit = before.primary is not None and before.primary.fitness.fault is not None
+        if is_unfit and (report := survey.reports.get(owner.id)) and report.etcd_problem:
+            raise ClusterError(
+                f"{owner.name} cannot receive the request through etcd. {UNCHANGED} Run `checkpointd switchover "
+                f"{shlex.quote(spec.name)}` on {owner.name}."
+            )
         prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
         self._update(survey, uuid, replace(spec, move_to=target.id), prepared)
         for survey in self._surveys(f"{spec.name} has not moved yet"):
