@@ -66,7 +66,7 @@ class EndReason(StrEnum):
     HOST_LOST = "host-lost"
 
 
-# The ends that nobody has requested. A host that reports HOST_LOST has only lost the process of an embedded guest.
+# The ends that were not requested. A host that reports HOST_LOST has only lost the process of an embedded guest.
 CRASHES: Final = (EndReason.CRASH, EndReason.HOST_LOST)
 
 

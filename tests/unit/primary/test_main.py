@@ -23,7 +23,7 @@ from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
 from checkpointd.primary.record import EngineRecord
-from checkpointd.util.domain_info import identity_of
+from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.keys import KeyStore
@@ -115,6 +115,16 @@ def test_find_guest_restarted_without_engine_returns_new_domain(
     hypervisor = Toolstack(reason, returns=True)
     assert find(hypervisor).domid == 5
     assert hypervisor.settled == [(4, reason)]
+
+
+def test_find_crashed_guest_of_a_cluster_is_left_to_the_agent(
+    find: Callable[..., DomainInfo], records: OwnershipStore
+) -> None:
+    records.update(UUID, lambda old: replace(old, arbiter=ArbiterKind.CLUSTER))
+    hypervisor = Toolstack(EndReason.CRASH, returns=True)
+    with pytest.raises(NoSuchDomainError, match="has crashed"):
+        find(hypervisor)
+    assert hypervisor.settled == []
 
 
 def test_find_guest_being_recreated_waits(find: Callable[..., DomainInfo]) -> None:

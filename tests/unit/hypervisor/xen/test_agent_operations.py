@@ -222,7 +222,7 @@ def test_crash_that_only_xl_has_handled_is_read_from_its_log(
     os.utime(tmp_path / f"xl-{info.name}.log", written)
     dom0.guest.gone = True
     assert hypervisor.has_crashed(UUID, info.name, since=1) == crashed
-    assert settled(hypervisor, clock).end is (EndReason.CRASH if crashed else EndReason.DESTROYED)
+    assert settled(hypervisor, clock) == LocalGuest(end=EndReason.CRASH if crashed else EndReason.DESTROYED)
 
 
 def test_next_domain_resets_end(dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace) -> None:
