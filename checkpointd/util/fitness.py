@@ -54,6 +54,7 @@ class Evidence:
         return self.condition is Condition.FAILED
 
 
+_RESOURCES: Final = tuple(Resource)  # the epoch loop reads a fitness for each event, and iterating an enum is slow
 _RANKS: Final = {condition: rank for rank, condition in enumerate(Condition)}
 OK: Final = Evidence(Condition.OK)
 UNKNOWN: Final = Evidence()
@@ -77,7 +78,7 @@ class Fitness:
     client_network: Evidence = UNKNOWN  # the path between the guest and its clients
 
     def by_resource(self) -> dict[Resource, Evidence]:
-        return dict(zip(Resource, (self.storage, self.state_directory, self.client_network), strict=True))
+        return dict(zip(_RESOURCES, (self.storage, self.state_directory, self.client_network), strict=True))
 
     @property
     def ok(self) -> bool:

@@ -18,6 +18,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.support.docs import report
+from tests.support.simulation.promise import check_round
 from tests.support.simulation.schedules import MODES, explore
 
 UNIT = Path(__file__).parents[1] / "unit"
@@ -65,4 +66,21 @@ def test_random_schedules_violate_nothing(
         f"in {time.process_time() - began:.0f} CPU s.\nThe guest was promoted "
         f"{events['guest resumes from the replica']:,} times, and booted {events['guest boots']:,} times.\n"
         f"Machine: {report.machine()}.\n",
+    )
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize("mode", MODES)
+def test_partial_failures_keep_the_promise(
+    mode: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.CRITICAL, "checkpointd")
+    count, began = request.config.getoption("--schedules", 10_000), time.process_time()
+    counts = sum((check_round(mode, seed) for seed in range(count)), Counter[str]())
+    report.write_section(
+        f"simulated-promise-{mode}",
+        f"Commit {report.commit()}, {time.strftime('%Y-%m-%d')}: **{count:,} rounds of the {mode}, no violation**, in "
+        f"{time.process_time() - began:.0f} CPU s.\nIn {counts['protected']:,} of them the guest was reported as "
+        f"protected, and survived the loss of each host.\nThe faults caused {counts['yields']:,} yields and "
+        f"{counts['failovers']:,} failovers. No move was without a cause.\n",
     )

@@ -25,8 +25,13 @@ EXPECTED = {
 
 @pytest.mark.parametrize(("mode", "schedules"), [("pair", 80), ("cluster", 60)])
 def test_random_faults_violate_nothing_and_end_protected(mode: str, schedules: int) -> None:
-    traces = "".join(explore(mode, seed).format_trace() for seed in range(schedules))
-    assert [event for event in EXPECTED[mode] if event not in traces] == []
+    """Any change of the product changes which seeds reach a rare event, so further ones run while one is missing."""
+    missing = list(EXPECTED[mode])
+    for seed in range(4 * schedules):
+        if seed < schedules or missing:
+            trace = explore(mode, seed).format_trace()
+            missing = [event for event in missing if event not in trace]
+    assert missing == []
 
 
 @pytest.mark.parametrize("mode", MODES)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import logging
 import os
 import sys
 
+from tests.support.simulation.promise import play_round
 from tests.support.simulation.scenarios import SCENARIOS, play
 from tests.support.simulation.schedules import MODES, explore
 
@@ -14,9 +16,10 @@ from tests.support.simulation.schedules import MODES, explore
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.support.simulation", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    replay = commands.add_parser("replay", help="print the trace of each schedule")
-    replay.add_argument("mode", choices=MODES)
-    replay.add_argument("seeds", type=int, nargs="+")
+    for name, run in (("replay", "schedule"), ("promise", "round of partial failures")):
+        replay = commands.add_parser(name, help=f"print the trace of each {run}")
+        replay.add_argument("mode", choices=MODES)
+        replay.add_argument("seeds", type=int, nargs="+")
     commands.add_parser("regenerate", help="rewrite the scenario files; review the result with `git diff`")
     arguments = parser.parse_args()
     os.environ["CHECKPOINTD_STRICT"] = "1"  # as in every test
@@ -24,6 +27,9 @@ def main() -> None:
     if arguments.command == "replay":
         for seed in arguments.seeds:
             sys.stdout.write(explore(arguments.mode, seed).format_trace() + "\n")
+    elif arguments.command == "promise":
+        for seed, victim in itertools.product(arguments.seeds, ("owner", "standby")):
+            sys.stdout.write(play_round(arguments.mode, seed, victim)[0].format_trace() + "\n")
     else:
         for path in SCENARIOS:
             path.write_text(play(path), encoding="utf-8")

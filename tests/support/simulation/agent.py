@@ -6,10 +6,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.schema import ClusterState
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process
@@ -40,19 +42,21 @@ class Agent(Process):
         world, host = self.world, self.host
         self._poll_ns = world.now + round(POLL * SECOND)
         host.start_secondary()
-        self.quorum = world.etcd.quorum and world.network.connects("etcd", host.name, "etcd")
-        if self.quorum:
+        self.quorum = host.can_write_etcd()
+        if host.can_read_etcd():
             self._receive(world.etcd.read(), world.now)
+        if secondary := host.secondary:
+            obstacle = host.standby_fitness.state_directory.problem or (self.state.frozen if self.quorum else TIMEOUT)
+            secondary.call(lambda: secondary.agent_contact.polled(obstacle, EVIDENCE_VALID_NS))
         self.peers = {peer.id: peer.observe() for peer in self._reachable_peers()}
         self.step()
 
+    def summary(self) -> ClusterSummary:
+        """Return what the metrics show."""
+        return summarize(self.state, {**self.peers, self.host.id: self.host.observe()}, EtcdSummary(quorum=self.quorum))
+
     def _reachable_peers(self) -> list[ClusterHost]:
-        others = (each for each in self.world.hosts if each is not self.host and each.agent)
-        return [
-            p
-            for p in others
-            if "agent" not in p.frozen and self.world.network.connects("agents", self.host.name, p.name)
-        ]
+        return [each for each in self.host.reachable_agents() if each is not self.host]
 
     def _receive(self, state: ClusterState, read_ns: int) -> None:
         if read_ns >= self._read_ns:
@@ -75,7 +79,7 @@ class Agent(Process):
             self._write(action)
             return
         if isinstance(action, a.PrepareStandby):
-            ready = any(peer.id == action.host.id for peer in self._reachable_peers())
+            ready = any(peer.id == action.host.id and peer.uplink for peer in self._reachable_peers())
             self.after(LATENCY if ready else POLL, lambda: self._completed(action, None if ready else TIMEOUT))
             return
         try:
@@ -86,7 +90,7 @@ class Agent(Process):
 
     def _await_switchover(self, action: a.Action, then: Callable[[], object]) -> None:
         engine = self.host.engine
-        if isinstance(action, a.StartSwitchover) and engine and engine.machine.switching and not engine.domain.held:
+        if isinstance(action, a.StartSwitchover) and engine and engine.machine.switching and not engine.domain.handover:
             self.after(50 * LATENCY, lambda: self._await_switchover(action, then))
         else:
             self.after(LATENCY, then)

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from checkpointd.cluster import summary
 from checkpointd.cluster.machine import actions, reconciler
 from checkpointd.cluster.reports import DomainState
+from checkpointd.daemon import protection, status
 from checkpointd.ha import start_rules
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Ownership
@@ -16,12 +18,14 @@ from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
 from checkpointd.ha.standby.pair import PairStandbyArbiter
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
+from checkpointd.util.fitness import FIT, Fault, Resource
 from tests.support.simulation import secondary
 from tests.support.simulation.cluster import ClusterHost
 from tests.support.simulation.etcd import Etcd
-from tests.support.simulation.host import UNREACHABLE
+from tests.support.simulation.host import FAULT, UNREACHABLE
 from tests.support.simulation.secondary import Secondary
 
 Step = reconciler._GuestStep
@@ -134,3 +138,41 @@ def take_back_after_a_timeout(patch: pytest.MonkeyPatch) -> None:
 
 def ignore_a_restore(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(reconciler, "_is_ahead", lambda *_: False)
+
+
+# -------------------------------------------------------------------- under partial failures
+
+
+def _ignore_fitness(patch: pytest.MonkeyPatch, ignored: str) -> None:
+    original = protection.fitness_verdicts
+    patch.setattr(status, "fitness_verdicts", lambda role, fitness: original(role, FIT if role == ignored else fitness))
+
+
+def report_an_unfit_owner_as_protected(patch: pytest.MonkeyPatch) -> None:
+    _ignore_fitness(patch, "owner")
+
+
+def report_an_unfit_standby_as_protected(patch: pytest.MonkeyPatch) -> None:
+    _ignore_fitness(patch, "standby")
+
+
+def take_a_read_for_a_write(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ClusterHost, "can_write_etcd", ClusterHost.can_read_etcd)
+
+
+def take_own_quorum_for_that_of_all_hosts(patch: pytest.MonkeyPatch) -> None:
+    original = summary._GuestView._obstacle
+    patch.setattr(summary._GuestView, "_obstacle", lambda self, situation, _: original(self, situation, None))
+
+
+def yield_for_missing_evidence(patch: pytest.MonkeyPatch) -> None:
+    fault = Fault(Resource.STATE_DIRECTORY, FAULT)
+    patch.setattr(YieldPolicy, "fault", property(lambda self: self.own.fault or (fault if self.own.unknown else None)))
+
+
+def yield_to_an_unfit_standby(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(YieldPolicy, "peer", property(lambda _: FIT, lambda *_: None), raising=False)
+
+
+def forget_the_last_yield(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Ownership, "yield_since_boot", lambda *_: None)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TypeAlias
 
 from checkpointd.cluster import schema
+from checkpointd.cluster.local.resource_manager import _with_evidence
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
@@ -20,6 +21,8 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
+from checkpointd.cluster.summary import EtcdSummary, summarize
+from checkpointd.daemon.states import GuestState
 from checkpointd.ha import permits, start_rules
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.term import Cause, TermRecord
@@ -85,6 +88,8 @@ class Cluster(World):
                 host(name).start_agent()
             case ["quorum", "lost" | "regained" as change]:
                 etcd.quorum = change == "regained"
+            case ["etcd-alarm", "raised" | "cleared" as change]:
+                etcd.alarm = change == "raised"
             case ["etcd-takes", seconds]:
                 etcd.delay = float(seconds)
             case ["switchover-to", name]:
@@ -100,7 +105,7 @@ class Cluster(World):
 
     def repair(self) -> None:
         super().repair()
-        self.etcd.quorum, self.etcd.delay = True, 0.0
+        self.etcd.quorum, self.etcd.alarm, self.etcd.delay = True, False, 0.0
         self.etcd.hosts = {host.id: host.member for host in self.hosts}
 
     def recover(self) -> None:
@@ -212,11 +217,39 @@ class ClusterHost(Host):
 
     # ------------------------------------------------------------ for the agent
 
+    def can_read_etcd(self) -> bool:
+        return self.world.etcd.quorum and self.world.network.connects("etcd", self.name, "etcd")
+
+    def can_write_etcd(self) -> bool:
+        return self.can_read_etcd() and not self.world.etcd.alarm
+
+    def reachable_agents(self) -> list[ClusterHost]:
+        running = (each for each in self.world.hosts if each.agent and not each.agent.is_frozen)
+        return [each for each in running if self.world.network.connects("agents", self.name, each.name)]
+
+    def reports_protected(self) -> Iterator[str]:
+        """Survey the cluster as admin/cluster/client.py does, and read the agent's metrics."""
+        hosts = self.reachable_agents()
+        state = self.world.etcd.read() if self.can_read_etcd() else self.cached_state
+        reports, statuses = {each.id: each.observe() for each in hosts}, {each.id: each.statuses() for each in hosts}
+        summaries = {"`status`": summarize(state, reports, EtcdSummary(quorum=self.can_write_etcd()), statuses)}
+        if self.agent and not self.agent.is_frozen:
+            summaries["the metrics"] = self.agent.summary()
+        for source, summary in summaries.items():
+            if any(guest.state is GuestState.PROTECTED for guest in summary.guests):
+                yield f"{source} on {self}"
+
     def observe(self) -> HostReport:
         record, domain = self.record, self.domain
         state = DomainState.UNKNOWN if self.rebooting else DomainState.ABSENT
         if domain:
             state = DomainState.PAUSED if domain.held else DomainState.RUNNING
+        engine, replica = self._engine_report(), self.secondary.report() if self.secondary else None
+        if engine and self.engine and not self.engine.is_frozen:
+            engine = _with_evidence(engine, self.engine.status())
+        if replica and self.secondary and not self.secondary.is_frozen:
+            status = self.secondary.status()
+            replica = _with_evidence(replace(replica, not_ready=status.not_ready), status)
         guest = GuestReport(
             stored=StoredRecord.of(record),
             restored=record.copy is Copy.UNKNOWN,
@@ -227,11 +260,16 @@ class ClusterHost(Host):
             held=domain is not None and domain.held,
             end=self._end,
             output_blocked=domain is not None and domain.buffering,
-            engine=self._engine_report(),
-            replica=self.secondary.report() if self.secondary else None,
+            engine=engine,
+            replica=replica,
         )
         ready = self.secondary is not None and not self.secondary.is_frozen
-        return HostReport(secondary_ready=ready, guests={UUID: guest} if guest.stored or domain else {})
+        return HostReport(
+            secondary_ready=ready,
+            guests={UUID: guest} if guest.stored or domain else {},
+            etcd_problem=None if self.agent and self.agent.quorum else TIMEOUT,
+            state_problem=self.standby_fitness.state_directory.problem,
+        )
 
     def _engine_report(self) -> EngineReport | None:
         if (engine := self.engine) is None:

@@ -20,6 +20,7 @@ class Etcd:
         self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
         self.frozen: Problem | None = None
         self.quorum = True
+        self.alarm = False  # NOSPACE: reads succeed, and writes are refused
         self.delay = 0.0  # s until a write that is sent now is applied
         self.pending = 0  # compare-and-swaps that were sent, and are not applied yet
 
@@ -45,7 +46,7 @@ class Etcd:
                 self._loop.after(1, apply)  # it may be committed when the quorum returns
                 return
             self.pending -= isinstance(action, a.CompareAndSwap)
-            if self.quorum:
+            if self.quorum and not self.alarm:
                 self._apply(action)
                 applied()
 

@@ -34,6 +34,7 @@ class EventLoop:
         self.numbers = itertools.count(1)  # unique, for writes, sessions, connections and domains
         self.history: list[str] = []  # what a client or an operator can observe
         self.trace: list[tuple[int, str]] = []  # with times: the history, the commands, and the daemons' steps
+        self.listeners: list[Callable[[str], None]] = []  # for each entry of the history
         self._events: list[tuple[int, int, Event]] = []
         self._order = itertools.count()
 
@@ -61,6 +62,8 @@ class EventLoop:
         """Add an externally visible event to the history and the trace."""
         self.history.append(entry)
         self.trace.append((self.now, f"    {entry}"))
+        for listener in self.listeners:
+            listener(entry)
 
     def log(self, entry: str) -> None:
         """Add an internal step to the trace."""

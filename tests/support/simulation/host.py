@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
+from checkpointd.daemon.states import GuestState
+from checkpointd.daemon.status import GuestStatus
 from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
@@ -60,6 +62,7 @@ class Store(OwnershipStore):
         self.record = self.durable = Ownership(UUID)  # what a process reads, and what survives a power failure
         # "works". "full": a write fails, and changes nothing. "unsynced": it fails at the fsync after the rename.
         # "dead": every write and sync fails, and the daemons detect that.
+        # "on-reserve": the file system is full, and writes use the reserved space.
         self.condition = "works"
 
     def load(self, uuid: str) -> Ownership:
@@ -98,6 +101,8 @@ class Host(ABC):
         # Faults.
         self.frozen: set[str] = set()  # names of processes, and "guest", which includes the toolstack
         self.start_fails = False
+        self.probe_interval = 0.0  # s
+        self._probed = 0, Fitness()  # when, and with which result
         self.uplink = True  # to the clients
         self.storage, self.storage_since_ns = "works", 0  # of the guest's volume; also "hangs" or "fails"
 
@@ -118,10 +123,31 @@ class Host(ABC):
 
     @property
     def fitness(self) -> Fitness:
-        """What the daemons' probes find."""
+        """What the primary's probes have last found."""
+        if self.world.now - self._probed[0] >= self.probe_interval * SECOND:
+            self._probed = self.world.now, self._run_probes()
+        return self._probed[1]
+
+    @property
+    def standby_fitness(self) -> Fitness:
+        """The same for the secondary and the agent, to which reserved space is of no use."""
+        fitness = self.fitness
+        return fitness if fitness.state_directory.ok else replace(fitness, state_directory=FAILED)
+
+    def _run_probes(self) -> Fitness:
         hung = FAILED if self.world.now - self.storage_since_ns >= HANG_NS else UNKNOWN
         storage = {"works": OK, "hangs": hung, "fails": FAILED}[self.storage]
-        return Fitness(storage, FAILED if self.store.condition == "dead" else OK, OK if self.uplink else FAILED)
+        state_directory = {"dead": FAILED, "on-reserve": UNKNOWN}.get(self.store.condition, OK)
+        return Fitness(storage, state_directory, OK if self.uplink else FAILED)
+
+    def statuses(self) -> list[GuestStatus]:
+        """Return the status of each daemon that responds."""
+        return [each.status() for each in (self.engine, self.secondary) if each and not each.is_frozen]
+
+    def reports_protected(self) -> Iterator[str]:
+        """Yield each source on this host that shows the guest as protected."""
+        if any(status.verdict[0] is GuestState.PROTECTED for status in self.statuses()):
+            yield f"`status` on {self}"
 
     @abstractmethod
     def promotable_replica(self) -> Data | None:

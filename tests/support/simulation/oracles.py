@@ -28,6 +28,7 @@ class Oracles:
         self._world = world
         self.replied: set[Host] = set()  # the hosts from which a new reply has arrived
         self.overridden = False  # an operator has promoted a stale replica, so the other copy needs `discard`
+        self.last_reply_ns = 0
         self._acknowledged: Data = ()
         self._server: Host | None = None  # sent the last new reply
         self._term = 0  # on that host's stable storage at the time
@@ -61,6 +62,7 @@ class Oracles:
             self._world.publish(f"client: replies from {host}")
         self._acknowledged, self._server, self._term, self._replied_ns = data, host, term, self._world.now
         self.replied.add(host)
+        self.last_reply_ns = self._world.now
 
     def on_term_used(self, host: Host, term: int) -> None:
         """Check a host that opens or accepts a session."""

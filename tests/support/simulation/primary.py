@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
 from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
-from checkpointd.primary.machine import PrimaryMachine, PrimaryState
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import Fixed
@@ -28,7 +29,6 @@ from tests.support.simulation.secondary import Epoch, Secondary
 
 # An epoch is due at each tick.
 POLICY = replace(BASE, interval=Fixed(round(0.9 * TICK * SECOND)), hold_down_ns=60 * SECOND)
-HEARTBEAT = m.Heartbeat(1, 0, 0, 0, 0)
 
 
 class Connection:
@@ -106,6 +106,7 @@ class Engine(Process):
         self.lost_ns: int | None = None  # when the connection of that reply ended; None: it is open
         self.peer_process: Secondary | None = None  # the last one that has accepted a session
         self._peer_fitness = NO_EVIDENCE
+        self._standby_ready = False
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
         self._arenas: dict[int, Data] = {}
@@ -118,7 +119,7 @@ class Engine(Process):
             self.lost_ns, self._hello_due_ns = self.lost_ns or self.loop.now, 0
         if not self._refused:
             self._send_hello_if_due()
-            self._send(HEARTBEAT)
+            self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=self.host.fitness, ready=not self._not_ready()))
         waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
         if self.loop.now - self.contact_ns > POLICY.peer_timeout_ns:
             self._peer_fitness = NO_EVIDENCE
@@ -127,6 +128,37 @@ class Engine(Process):
         if self.domain.damaged:
             self.handle(e.VolumeFailed(FAULT))
         self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
+
+    def status(self) -> PrimaryStatus:
+        machine = self.machine
+        return PrimaryStatus(
+            uuid=UUID,
+            state=machine.state,
+            since=0,
+            reason=machine.reason,
+            not_ready=self._not_ready(),
+            term=self.term,
+            peer_connected=machine.peer_up,
+            peer_lost=machine.peer_lost,
+            fitness=self.host.fitness,
+            peer_fitness=self._peer_fitness,
+            standby_ready=self._standby_ready,
+        )
+
+    def _not_ready(self) -> Problem | None:
+        return problems.readiness(
+            self.machine.state,
+            self.machine.reason,
+            since=0,
+            waiting_ns=int(len(self.domain.buffer) * TICK * SECOND),
+            interval_ns=self.machine.scheduler.interval.min_ns,
+            delay_limited=True,
+            reachable=self.machine.peer_up,
+            fences=False,
+            secondary=self._connection.address,
+            guest=UUID,
+            now=self.loop.now / SECOND,
+        )
 
     # ------------------------------------------------------------ the session, as in wire/session.py
 
@@ -154,7 +186,7 @@ class Engine(Process):
         self.contact_ns, self.lost_ns = self.loop.now, None
         match message:
             case m.HeartbeatAck():
-                self._peer_fitness = message.fitness
+                self._peer_fitness, self._standby_ready = message.fitness, message.ready
             case m.Ack(epoch, part):
                 self.handle(e.Acked(epoch, part))
             case m.HelloAck(_, _, last_epoch, replica):

@@ -18,7 +18,7 @@ MESSAGES = ("Ack", "Epoch", "HelloAck", "Handover", "HandoverReply", "Invalidate
 
 
 class Fault(NamedTuple):
-    """Templates of commands, separated by semicolons. _draw() supplies the fields."""
+    """Templates of commands, separated by semicolons. draw() supplies the fields."""
 
     weight: int
     commands: str
@@ -37,6 +37,10 @@ SHARED = (
     Fault(4, "kill {host} secondary"),
     Fault(3, "toolstack {host} fails", "toolstack {host} works"),
     Fault(1, "state-dir {host} full", "state-dir {host} works"),
+    Fault(1, "state-dir {host} dead", "state-dir {host} works"),
+    Fault(2, "uplink {running} down; wait 2", "uplink {running} up"),
+    Fault(1, "storage {running} fails; wait 2", "storage {running} works"),
+    Fault(1, "storage {host} hangs", "storage {host} works"),
     Fault(2, "guest {running} reboot"),
     Fault(2, "xl-create {host}"),
 )
@@ -47,6 +51,7 @@ PAIR = (
     Fault(3, "fence-of {host} takes {seconds}", "fence-of {host} works"),
     Fault(2, "fence-of {running} takes 6; fence-of {host} takes {seconds}; cut {links}", "reconnect {links}"),
     Fault(1, "fence-of {running} fails; cut {links}", "fence-of {running} works; reconnect {links}"),
+    Fault(1, "fence-of {running} hangs; cut {running} - all; wait 11", "fence-of {running} works; reconnect a - b"),
     Fault(5, "switchover {running}"),
     Fault(1, "recover; toolstack {host} fails; switchover {running}; wait 2", "toolstack {host} works"),
     Fault(4, "power-on a; power-on b; xl-create {host}; start-primary a; start-primary b"),
@@ -93,23 +98,23 @@ def explore(name: str, seed: int) -> World:
     world = mode.create(seed)
     rng = world.rng
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):
-        _apply(world, rng.choice(mode.configurations))
+        apply_all(world, rng.choice(mode.configurations))
         for fault in rng.choices(mode.faults, [fault.weight for fault in mode.faults], k=FAULTS):
-            fields = _draw(world)
-            _apply(world, fault.commands.format_map(fields))
+            fields = draw(world)
+            apply_all(world, fault.commands.format_map(fields))
             duration = rng.choice(PAUSES[2:]) * rng.choice((1, 1, 3))
-            world.after(duration, partial(_apply, world, fault.repair.format_map(fields)))
+            world.after(duration, partial(apply_all, world, fault.repair.format_map(fields)))
             _pause(world)
         world.apply("recover")
     return world
 
 
-def _apply(world: World, commands: str) -> None:
+def apply_all(world: World, commands: str) -> None:
     for command in filter(None, commands.split("; ")):
         world.apply(command)
 
 
-def _draw(world: World) -> dict[str, object]:
+def draw(world: World) -> dict[str, object]:
     rng, hosts = world.rng, world.hosts
     host = rng.choices(hosts, [3 if each.domain or each.promotable_replica() else 1 for each in hosts])[0]
     other = rng.choice([each for each in hosts if each is not host])

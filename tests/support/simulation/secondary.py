@@ -9,6 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, cast
 
+from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
@@ -17,13 +18,16 @@ from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.standby.problems import HANDOVER_WITHOUT_REPLICA
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.failure_detector import FailureDetector
+from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity, identity_of
 from checkpointd.util.errors import OwnershipError, StateError
+from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Header, Kind
@@ -58,6 +62,8 @@ class Secondary(Process):
         self.detector: FailureDetector | None = None  # None before the first session
         self.replica_thread, self.record_thread = Thread(self), Thread(self)
         self.has_volume_open = False  # exclusively, from the start of a session until the guest is started
+        self.agent_contact = AgentContact(Clock(lambda: self.loop.now))
+        self._heartbeat, self._heartbeat_ns = m.Heartbeat(0, 0, 0, 0, 0), 0  # the last one
         self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
         self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
         self._drop(keep_pages=False)  # the last process's replica
@@ -68,6 +74,25 @@ class Secondary(Process):
             self.handle(ev.GuestPolled(self.host.domain is not None, now))
         if (unreachable_ns := self.detector.tick(now) if self.detector else 0) is not None:
             self.handle(ev.Tick(now, unreachable_ns))
+
+    def status(self) -> ReplicaStatus:
+        machine, recent = self.machine, self.loop.now - self._heartbeat_ns <= PEER_TIMEOUT_NS
+        return ReplicaStatus(
+            uuid=UUID,
+            state=machine.state,
+            since=0,
+            reason=machine.reason,
+            not_ready=self._not_ready(),
+            term=machine.term,
+            peer_connected=recent,
+            fitness=self.host.standby_fitness,
+            peer_fitness=self._heartbeat.fitness if recent else NO_EVIDENCE,
+            owner_ready=self._heartbeat.ready,
+        )
+
+    def _not_ready(self) -> Problem | None:
+        needs_agent = self.machine.state is SecondaryState.STANDBY and self.machine.arbiter.needs_agent
+        return self.machine.session.resync_reason or (self.agent_contact.problem() if needs_agent else None)
 
     # ------------------------------------------------------------ messages
 
@@ -129,7 +154,9 @@ class Secondary(Process):
         self.handle(ev.MessageReceived(session))
         match message:
             case m.Heartbeat() if not (machine.has_claimed or machine.state in PROMOTED):
-                reply(m.HeartbeatAck(1, 0, None, fitness=self.host.fitness))
+                self._heartbeat, self._heartbeat_ns = message, self.loop.now
+                ready = machine.state is SecondaryState.STANDBY and not self._not_ready()
+                reply(m.HeartbeatAck(1, 0, None, ready=ready, fitness=self.host.standby_fitness))
             case m.Query(epoch, part):
                 self.handle(ev.QueryReceived(session))
                 if self._is_missing(epoch):
@@ -142,7 +169,7 @@ class Secondary(Process):
                 self.handle(ev.EndReceived(session, end))
             case m.SwitchoverRequest():
                 ready = machine.state is SecondaryState.STANDBY and machine.accepts_epochs
-                reply(m.SwitchoverReply(None if ready else HANDOVER_WITHOUT_REPLICA))
+                reply(m.SwitchoverReply(self._not_ready() if ready else HANDOVER_WITHOUT_REPLICA))
 
     def _is_missing(self, epoch: int) -> bool:
         return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received

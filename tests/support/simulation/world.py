@@ -111,7 +111,7 @@ class World(EventLoop, ABC):
                 network.dropped.add(message)
             case ["deliver", message]:
                 network.dropped.discard(message)
-            case ["state-dir", name, "works" | "full" | "unsynced" | "dead" as condition]:
+            case ["state-dir", name, "works" | "full" | "unsynced" | "dead" | "on-reserve" as condition]:
                 host(name).store.condition = condition
             case ["uplink", name, "up" | "down" as condition]:
                 host(name).uplink = condition == "up"

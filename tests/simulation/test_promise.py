@@ -1,0 +1,43 @@
+"""Rounds of partial failures with fixed seeds. tests/campaign/test_models.py runs many more."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from tests.support.simulation import bugs
+from tests.support.simulation.event_loop import ViolationError
+from tests.support.simulation.promise import check_round
+from tests.support.simulation.schedules import MODES
+
+
+def run_rounds(mode: str, count: int) -> Counter[str]:
+    return sum((check_round(mode, seed) for seed in range(count)), Counter[str]())
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_partial_failures_keep_the_promise(mode: str) -> None:
+    assert run_rounds(mode, 15).keys() >= {"protected", "not protected", "yields"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "plant", "violation"),
+    [
+        ("pair", bugs.report_an_unfit_owner_as_protected, "promise"),
+        ("pair", bugs.report_an_unfit_standby_as_protected, "promise"),
+        ("pair", bugs.yield_for_missing_evidence, "needless move"),
+        ("pair", bugs.yield_to_an_unfit_standby, "futile move"),
+        ("pair", bugs.forget_the_last_yield, "hold-down"),
+        ("cluster", bugs.take_a_read_for_a_write, "promise"),
+        ("cluster", bugs.take_own_quorum_for_that_of_all_hosts, "promise"),
+    ],
+)
+def test_planted_bug_is_found_by_partial_failures(
+    monkeypatch: pytest.MonkeyPatch, mode: str, plant: Callable[[pytest.MonkeyPatch], None], violation: str
+) -> None:
+    plant(monkeypatch)
+    with pytest.raises(ViolationError, match=f"^{violation}:"):
+        run_rounds(mode, 300)
