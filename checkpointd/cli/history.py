@@ -100,6 +100,8 @@ def _summarize(event: StateChange) -> str:
     """Describe an event in the cluster, without the names of the daemons' states."""
     if event.duration_ns:
         text = f"Running again after {event.duration_ns / SECOND:.2f} s."
+        if event.code == "yielded":  # no other event names the cause
+            text += f" {event.reason}"
     else:
         text = "Protected." if event.state == "protected" else event.reason
     return f"{event.guest or event.uuid}: {text}" if event.uuid else text

@@ -45,7 +45,7 @@ ProblemCode: TypeAlias = (
         "handed-over", "handover-unresolved", "handover-undecided", "handover-overridden", "switched-over",
     ], "Guest is handed over"]
     | Annotated[Literal[
-        "yielding", "yield-delayed", "yield-impossible", "replica-kept",
+        "yielding", "yielded", "yield-delayed", "yield-impossible", "replica-kept",
     ], "Guest stays on an unfit host"]
     | Annotated[Literal[
         "no-warm-domain", "warm-domain-not-destroyed", "port-not-forwarding", "interfaces-unknown", "announce-failed",

@@ -189,7 +189,7 @@ class GuestReporter:
             text = f"Switched over at {utc(self.since)} from epoch {epoch} of {self.address}."
             if fault := self._machine.yielded_for:
                 text += f" That host was unfit: {fault.problem.message}"
-            return Problem("switched-over", f"{text} {self._machine.reason}")
+            return Problem("yielded" if fault else "switched-over", f"{text} {self._machine.reason}")
         text = f"Failed over at {utc(self.since)} from epoch {epoch} of {self.address or 'the primary'}."
         if self._machine.session.boots:
             text += " The secondary VM had ended, so the guest was booted with that VM's disk writes."
