@@ -1,6 +1,6 @@
 """The dashboard's first screen in Chromium, with a real Prometheus, through the outages of a cluster and of a pair.
 
-Each step leaves a screenshot in .state/dashboard. The README's picture is a copy of cluster-recovered.png.
+Each step leaves a screenshot in .state/dashboard. The README's picture is a copy of cluster-healthy.png.
 """
 
 from __future__ import annotations
@@ -101,9 +101,9 @@ def test_first_screen_of_cluster_follows_failover_and_total_outage(tmp_path: Pat
                 [each["name"], "protected", each["host"], each["standby"]] for each in beta.status()["guests"]
             ]
 
+        time.sleep(HISTORY)
         screen = wait_for(browser, "cluster-healthy", lambda now: now.answer == SAFE and is_protected(now))
         assert all(row[4].endswith("s") for row in screen.guests), "each guest has a lag"
-        time.sleep(HISTORY)
 
         alpha.power_off()
         screen = wait_for(browser, "cluster-degraded", lambda now: now.alerted("AgentDown") == {"alpha"})
