@@ -32,7 +32,6 @@ from checkpointd.ha.term import Cause
 from tests.support.chaos.cluster import stamped
 from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.oracles import advice
-from tests.support.oracles.durability import GUEST_ERROR
 from tests.support.processes import WaitTimeoutError, until
 from tests.support.rigs import network
 from tests.support.rigs.faulty_storage import FaultyStorage
@@ -213,7 +212,7 @@ class Round:
         time.sleep(max(FAULTS[name].detection for name, _ in plan.faults))
         self._check_during_fault()
 
-        found = self._violations()
+        found = self._cluster.violations()
         overridden = self._follow_advice()
         self._log("repair")
         for repair in reversed(repairs):
@@ -221,14 +220,14 @@ class Round:
         if not overridden:  # an override may lose writes, and needs further commands
             if self._powered_off:
                 self._cluster.power_on(self._hosts[self._powered_off])
-            found = self._cluster.settle(PROTECT_LIMIT, POLL) + self._violations()
-        self._result.violations += found
+            found = self._cluster.settle(PROTECT_LIMIT, POLL) + self._cluster.violations()
+        self._result.violations += dict.fromkeys(found)  # the client repeats a request that has failed
         self._count_moves()
 
     def _check_during_fault(self) -> None:
         plan, view = self._plan, self._reported_protected()
-        if view or len(plan.faults) == 1:
-            self._require_served("although a host reports `protected`" if view else "after a single fault")
+        if len(plan.faults) == 1:
+            self._require_served("after a single fault")
             self._result.stall = round(self._guest.client.longest_wait, 1)
             self._require_memory("by the fault")
         if len(plan.faults) == 1 and plan.hosts_with(Part.LINK) and plan.links > 1 and (not view or view["term"] > 2):
@@ -256,7 +255,9 @@ class Round:
         self._hosts[name].cut_power()
 
     def _reported_protected(self, hosts: Sequence[Host] = ()) -> dict[str, Any] | None:
-        """Run `status` on these hosts at once, or on all. Return the guest as soon as one shows it as protected."""
+        """Run `status` on these hosts at once, or on all. As soon as one shows the guest as protected, verify that it
+        serves, and return it.
+        """
         self._views = {}
         pending = [host.start("status", "status", "--json") for host in hosts or self._cluster.hosts if host.on]
         with suppress(WaitTimeoutError):  # it may wait for a hung state directory
@@ -268,6 +269,8 @@ class Round:
                     fields = (view[key] for key in ("state", "host", "standby", "term", "detail"))
                     self._log(f"{done.host.name} shows: {' '.join(map(str, fields))}")
                     if view["state"] == "protected":
+                        if not self._powered_off and not self._is_served(ERROR):
+                            raise ViolationError(f"{done.host.name} reports `protected`, and the client is not served")
                         return dict(view)
         return None
 
@@ -285,12 +288,6 @@ class Round:
     def _require_memory(self, when: str) -> None:
         if self._cluster.boots(self._guest) > 1 or self._guest.client.checker.rollbacks:
             raise ViolationError(f"the guest's memory was lost {when}")
-
-    def _violations(self) -> list[str]:
-        """Return those of the client and the logs. Without a fit standby, an I/O error may reach the guest."""
-        faults = self._plan.faults
-        may_fail = len(faults) > 1 and any(name in ("volume fails", "volume full") for name, _ in faults)
-        return [text for text in dict.fromkeys(self._cluster.violations()) if not (may_fail and GUEST_ERROR in text)]
 
     def _follow_advice(self) -> bool:
         """Follow the advice of each host that shows a blocked guest. Return whether a command has changed the state."""

@@ -19,7 +19,6 @@ from checkpointd.util.closing import Closing
 RETRY = 0.15  # s; a reply is buffered for one epoch of 100 ms
 KEYS = 4
 CLIENT = "durability"
-GUEST_ERROR = "the guest returned an error"
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +139,7 @@ class DurabilityClient(Closing):
             data, sender = self._socket.recvfrom(2048)
             _, answered, step, result, *rest = data.decode().split(" ")
             if result != "ok":
-                self.checker.violations.append(f"{GUEST_ERROR}: {data!r}")
+                self.checker.violations.append(f"the guest returned an error: {data!r}")
                 continue
             reply = Reply(int(step), int(rest[0]), "".join(rest[1:]))
             if self.checker.is_first(int(answered), self._hosts[sender], reply):
