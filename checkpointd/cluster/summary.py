@@ -12,7 +12,6 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from checkpointd.cluster.liveness import evidence_of_life
-from checkpointd.cluster.machine.problems import owner_replaced
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -215,6 +214,16 @@ def newest_record(uuid: str, record: TermRecord, reports: Mapping[HostId, HostRe
     """Return the record with the highest term among `record` and those that the hosts have adopted."""
     stored = (guest.stored for report in reports.values() if (guest := report.guests.get(uuid)))
     return max((record, *(each.record for each in stored if each)), key=lambda each: each.term)
+
+
+def owner_replaced(host: str, name: str) -> Problem:
+    return Problem(
+        "owner-replaced",
+        f"{host} was replaced while it owned {name}. No record proves that its volumes are current, so the guest is "
+        "not booted.",
+        f"If they are intact, run `checkpointd failover {shlex.quote(name)} --force` on {host}. Otherwise run it on "
+        "the last standby, whose disks may be older.",
+    )
 
 
 def host_name(state: ClusterState, host: HostId) -> str:

@@ -13,12 +13,11 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from checkpointd.cluster import etcd, requests, rpc
-from checkpointd.cluster.machine.problems import owner_replaced
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
 from checkpointd.cluster.schema import ClusterState, Desired, Host
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, host_name, summarize
+from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, host_name, owner_replaced, summarize
 from checkpointd.daemon.config import timeout_factor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatus

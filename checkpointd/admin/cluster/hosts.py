@@ -24,10 +24,10 @@ from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.fingerprint import Fingerprint
-from checkpointd.cluster.machine.problems import owner_replaced
 from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
 from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
 from checkpointd.cluster.store import ClusterStore
+from checkpointd.cluster.summary import owner_replaced
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
 from checkpointd.daemon.options import parse_hosts
 from checkpointd.daemon.units import BadValueError

@@ -79,16 +79,6 @@ def stale_state(name: str, term: int) -> Problem:
     )
 
 
-def owner_replaced(host: str, name: str) -> Problem:
-    return Problem(
-        "owner-replaced",
-        f"{host} was replaced while it owned {name}. No record proves that its volumes are current, so the guest is "
-        "not booted.",
-        f"If they are intact, run `checkpointd failover {shlex.quote(name)} --force` on {host}. Otherwise run it on "
-        "the last standby, whose disks may be older.",
-    )
-
-
 def crash_loop(crashes: int, delay_s: int) -> Problem:
     return Problem(
         "guest-crashed",
