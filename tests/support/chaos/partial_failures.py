@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import errno
 import json
+import math
 import random
 import shutil
 import signal
@@ -24,11 +25,10 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from enum import Enum, auto
-from itertools import pairwise, product, takewhile
+from itertools import pairwise, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from checkpointd.ha.term import Cause
 from tests.support.chaos.cluster import stamped
 from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.oracles import advice
@@ -222,7 +222,7 @@ class Round:
                 self._cluster.power_on(self._hosts[self._powered_off])
             found = self._cluster.settle(PROTECT_LIMIT, POLL) + self._cluster.violations()
         self._result.violations += dict.fromkeys(found)  # the client repeats a request that has failed
-        self._count_moves()
+        self._count_moves(max(view["term"] for view in self._views.values()) if overridden else math.inf)
 
     def _check_during_fault(self) -> None:
         plan, view = self._plan, self._reported_protected()
@@ -297,6 +297,8 @@ class Round:
         if not served or self._powered_off:
             self._reported_protected()
         views = {name: view for name, view in self._views.items() if view["state"] in ("blocked", "unknown")}
+        if self._views and not views and not served and not self._is_served(BLOCKED_AFTER):
+            raise ViolationError("the client is not served, and no host shows the guest as `blocked` or `unknown`")
         self._result.blocked = sorted({view["detail"]["code"] for view in views.values() if view["detail"]})
         guest, first = self._guest.name, [advice.Step(name, "status") for name in views]
         if served:  # the owner is alive, so the override must be refused
@@ -320,11 +322,11 @@ class Round:
         self._log(f"{step}: exit code {code}\n{program.text()}")
         return code, program.text()
 
-    def _count_moves(self) -> None:
+    def _count_moves(self, last_term: float) -> None:
+        """`last_term`: the last one that no command of the operator has caused."""
         records = self._cluster.records()[self._guest.uuid]
         self._log(f"terms: {[(self._names[record.owner], record.cause.value) for record in records]}")
-        automatic = takewhile(lambda record: record.cause is not Cause.FORCED, records)
-        owners = [self._names[record.owner] for record in automatic]
+        owners = [self._names[record.owner] for record in records if record.term <= last_term]
         found = moves_without_cause(self._plan, owners, self._powered_off)
         self._result.moves = sum(old != new for old, new in pairwise(owners))
         self._result.moves_without_cause = len(found)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 _CHANGING = ("switchover", "failover", "standalone", "start", "protect", "drain", "undrain", "cluster rebuild")
 _READING = ("status", "runbook ")
 _COMMAND = re.compile(r"`checkpointd ([^`]+)`(?: on (\w+))?")
+_ANY_GUEST = re.compile(r"\b(?:GUEST|web)\b")  # in messages, and in the runbook
 _PLACEHOLDER = re.compile(r"\b[A-Z]{2,}\b")
 # A sentence or clause that asks for an action outside checkpointd.
 _REPAIR = re.compile(
@@ -54,7 +55,7 @@ def follow(first: Iterable[Step], guest: str, hosts: Collection[str], run: Calla
         if code == 0 and step.command.startswith(_CHANGING):
             trail.succeeded = step
             break
-        text = " ".join(output.split()).replace("GUEST", guest)
+        text = _ANY_GUEST.sub(guest, " ".join(output.split()))
         trail.advised[step] = advised = [
             Step(host if host in hosts else step.host, command)
             for command, host in _COMMAND.findall(text)
