@@ -431,6 +431,8 @@ class _GuestView:
         """Return the verdict for a guest that serves no client until a compare-and-swap of `host` has succeeded."""
         if obstacle := self._obstacle(message, host):
             return GuestState.BLOCKED, obstacle
+        if host and host not in self._reports:
+            return GuestState.UNKNOWN, _agent_down(host_name(self._state, host), "The guest cannot resume without it.")
         return GuestState.SWITCHING, Problem(code, message)
 
     def _obstacle(self, situation: str, host: HostId | None) -> Problem | None:

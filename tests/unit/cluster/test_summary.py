@@ -136,6 +136,7 @@ CASES: dict[str, tuple[Status, str]] = {
     "standby refuses": (summary(replace(RUNNING, problem=FULL), record=ALONE), "unprotected out-of-space"),
     "switchover requested": (summary(move_to=BETA.id), "switching switching-over"),
     "handed over": (summary(engine(EngineState.HANDED_OVER)), "switching switching-over"),
+    "handed over to a hung agent": (summary(engine(EngineState.HANDED_OVER), None), "unknown agent-unreachable"),
     "promoting": (summary(replica(ReplicaState.PROMOTING), record=ALONE), "switching resuming"),
     "promotion has failed": (summary(replica(ReplicaState.FAILED), record=ALONE), "blocked promotion-failed"),
     "just added": (summary(GuestReport(), record=replace(ALONE, cause=Cause.PROTECT)), "unprotected awaiting-standby"),
