@@ -312,7 +312,7 @@ class Round:
 
     def _command(self, step: advice.Step) -> tuple[int, str]:
         words = step.command.split()
-        if words[0] in ("switchover", "start", "protect", "drain"):
+        if words[0] in ("switchover", "start", "protect", "drain") or "--wait" in words:
             words += ("--timeout", "10s")
         program = self._hosts[step.host].start(words[0], *words)
         with suppress(WaitTimeoutError):

@@ -181,6 +181,7 @@ class Machine(Closing):
             ],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,  # unshare prints an error at each power cut
             start_new_session=True,
         )
         self._expect("mounted")
