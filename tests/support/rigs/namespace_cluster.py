@@ -55,6 +55,7 @@ FIRST_PORT = 47001  # of the guests
 SETTLE_LIMIT = 240.0  # s until all guests are protected; several of the agent's longest timeouts
 STATUS_INTERVAL = 1.0  # s between two `status` commands of a wait
 END = "/campaign/end"  # a key whose change ends the replay of etcd's history
+ETCD_OPTIONS = ("--experimental-peer-skip-client-san-verification",)  # all members connect from the gateway's address
 STATE_SIZE = "512m"  # of a host's state directory; an undo log needs ample free space
 NOWHERE = "02:00:00:00:ff:ff"  # frames to this address are lost without an error
 
@@ -181,7 +182,9 @@ class Cluster(Closing):
             self.hosts = [stack.enter_context(Host(name, n, directory)) for n, name in enumerate(HOSTS[:hosts], 1)]
             run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
             stack.callback(run, "umount", str(directory / "etcd"))
-            self.etcd = stack.enter_context(EtcdCluster(directory / "etcd", self._members(members))).start()
+            self.etcd = stack.enter_context(
+                EtcdCluster(directory / "etcd", self._members(members), ETCD_OPTIONS)
+            ).start()
             for host in self.hosts:
                 host.boot()
                 names = ("--name", host.name, "--certificates", str(self._bundles / host.name))
