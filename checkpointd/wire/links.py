@@ -172,8 +172,8 @@ class LinkGroup:
         )
         for address in failed - self.failed:
             log.warning(
-                "The secondary's %s port is unreachable at %s. Replication continues over another link. Check that "
-                "link's cable, switch and firewall.",
+                "The secondary's %s port is unreachable at %s, or loses packets. Replication continues over another "
+                "link. Check that link's cable, switch and firewall.",
                 self._name,
                 address,
             )

@@ -28,6 +28,12 @@ def load(tmp_path: Path, text: str) -> tuple[PrimaryOptions, SecondaryOptions]:
     return options.load(PrimaryOptions, given, {}), options.load(SecondaryOptions, given, {})
 
 
+def test_table_with_several_addresses_applies_to_each(tmp_path: Path) -> None:
+    _, secondary = load(tmp_path, TABLE.replace("192.0.2.1", "192.0.2.1, 2001:DB8:0::1"))
+    for address, found in (("192.0.2.1", True), ("2001:db8::1", True), ("192.0.2.10", False)):
+        assert (host_fence(secondary, FenceTarget("uuid", "web", 4, address, "a1")) is not None) == found
+
+
 def test_tables_apply_to_both_roles_by_address(tmp_path: Path) -> None:
     more = '[[fence]]\nhost = "192.0.2.1"\nagent = "fence_apc"\noptions = ["/etc/left", "/etc/right"]\n'
     more += TABLE.replace("192.0.2.1", "2001:DB8:0::1")

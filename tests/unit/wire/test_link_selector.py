@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from checkpointd.wire.link_selector import MISSES_MAX, STABLE_ROUNDS, LinkSelector
+from checkpointd.wire.link_selector import GAP_WINDOW, GAPS_LOSSY, MISSES_MAX, STABLE_ROUNDS, LinkSelector
 
 
 def run(selector: LinkSelector, rounds: int, *replying: int) -> list[int]:
@@ -45,3 +45,35 @@ def test_unstable_link_is_the_last_resort() -> None:
     assert selector.active == 2
     run(selector, MISSES_MAX, 0)
     assert selector.active == 0
+
+
+def lose_packets(selector: LinkSelector, link: int, count: int) -> None:
+    for _ in range(count):
+        run(selector, 1, 1 - link)
+        run(selector, 4, 0, 1)
+
+
+def test_lossy_link_is_replaced_until_it_has_recovered() -> None:
+    selector = LinkSelector(2)
+    lose_packets(selector, 0, GAPS_LOSSY - 1)
+    assert selector.active == 0
+    for _ in range(20):  # at a rate that would not have failed it
+        lose_packets(selector, 0, 1)
+        run(selector, 15, 0, 1)
+        assert (selector.active, selector.has_failed(0), selector.is_stable(0)) == (1, True, False)
+    run(selector, GAP_WINDOW + STABLE_ROUNDS, 0, 1)
+    assert (selector.active, selector.has_failed(0)) == (0, False)
+
+
+def test_lossy_link_is_the_last_resort() -> None:
+    selector = LinkSelector(2)
+    lose_packets(selector, 0, GAPS_LOSSY)
+    run(selector, MISSES_MAX, 0)
+    assert (selector.active, selector.has_failed(0)) == (0, False)
+
+
+def test_equal_loss_on_all_links_fails_none() -> None:
+    selector = LinkSelector(2)
+    for link in (0, 1) * 100:
+        lose_packets(selector, link, 1)
+        assert not selector.has_failed(link)
