@@ -213,9 +213,8 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
             start_gate.wait(hypervisor.records(options.state_dir), uuid, log.error, stopped, run_dir=options.run_dir)
         hypervisor.handle_shutdown(info, reason)
     # The toolstack may be recreating the domain. After a clean shutdown, the last engine has already waited for that.
-    _await_domain(
-        hypervisor, uuid, stopped, RECREATE_TIMEOUT if left or record.replicated or record.has_replica else 0.0
-    )
+    may_return = left or record.replicated or record.has_replica or record.crashed
+    _await_domain(hypervisor, uuid, stopped, RECREATE_TIMEOUT if may_return else 0.0)
     return hypervisor.find(uuid=uuid)
 
 

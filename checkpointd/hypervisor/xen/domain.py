@@ -395,7 +395,8 @@ class XenDomain:
             lib.xen_log_resolve(self._attached(), status.suspicions)
         if status.emulator_lost and self._problem is None:
             message = f"The device model of domain {self._info.domid} has exited or closed its connection."
-            self._fail(Problem("device-model-lost", message, f"Check that the guest's devices still work. {_RESTART}"))
+            hint = f"If it has exited, shut down or destroy the guest, and boot it again. {_RESTART}"
+            self._fail(Problem("device-model-lost", message, hint))
         if status.grown and self._problem is None:
             message = (
                 f"The memory map of domain {self._info.domid} has grown beyond the {self._info.nr_pfns} pages that it "

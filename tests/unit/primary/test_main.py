@@ -22,6 +22,7 @@ from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
+from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.record import EngineRecord
 from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
@@ -125,6 +126,27 @@ def test_find_crashed_guest_of_a_cluster_is_left_to_the_agent(
     with pytest.raises(NoSuchDomainError, match="has crashed"):
         find(hypervisor)
     assert hypervisor.settled == []
+
+
+@pytest.mark.parametrize(
+    ("arbiter", "restarts", "domids", "exit_code"),
+    [(ArbiterKind.PAIR, True, [4, 5], 0), (ArbiterKind.PAIR, False, [4], 1), (ArbiterKind.CLUSTER, True, [4], 1)],
+)
+def test_primary_of_a_pair_protects_the_domain_that_on_crash_has_started(
+    tmp_path: Path, records: OwnershipStore, arbiter: ArbiterKind, domids: list[int], exit_code: int, *, restarts: bool
+) -> None:
+    records.update(UUID, lambda old: replace(old, term=1, arbiter=arbiter))
+    hypervisor, reason = Toolstack(EndReason.CRASH, returns=restarts), Problem("guest-ended", "The guest has ended.")
+    protect = Mock(side_effect=[ExitStatus(1, reason, EndReason.CRASH), ExitStatus(0, reason, EndReason.POWEROFF)])
+    with patch.multiple(main, choose_hypervisor=lambda *_: hypervisor, _find=lambda *_: guest("xen"), _protect=protect):
+        assert main.run_primary(PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path)) == exit_code
+    assert [call.args[2].domid for call in protect.call_args_list] == domids
+    assert bool(hypervisor.settled) == (arbiter is ArbiterKind.PAIR)
+
+
+def test_find_crashed_guest_that_xl_restarts_waits(find: Callable[..., DomainInfo], records: OwnershipStore) -> None:
+    records.update(UUID, lambda old: replace(old, replicated=False, crashed=True))
+    assert find(Toolstack(None, returns=True, gap=5)).domid == 5
 
 
 def test_find_guest_being_recreated_waits(find: Callable[..., DomainInfo]) -> None:

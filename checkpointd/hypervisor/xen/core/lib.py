@@ -246,12 +246,13 @@ _REASONS: Final = {
 }
 
 
+def shutdown_reason(code: int) -> EndReason | None:
+    """Translate Xen's shutdown code; None: a suspend. The guest may choose an unknown code, which counts as a crash."""
+    return None if code == lib.XEN_SHUTDOWN_SUSPEND else _REASONS.get(code, EndReason.CRASH)
+
+
 def end_reason(flags: int) -> EndReason | None:
     """Return why a domain with these `struct xen_dominfo` flags has terminated; None if it is running or suspended."""
-    if flags & lib.XEN_STATE_SHUTDOWN:
-        code = flags >> 16 & 0xFF
-        if code in _REASONS:
-            return _REASONS[code]
-        if code != lib.XEN_SHUTDOWN_SUSPEND:
-            return EndReason.CRASH  # an unknown code, chosen by the guest
+    if flags & lib.XEN_STATE_SHUTDOWN and (reason := shutdown_reason(flags >> 16 & 0xFF)):
+        return reason
     return EndReason.DESTROYED if flags & lib.XEN_STATE_DYING else None

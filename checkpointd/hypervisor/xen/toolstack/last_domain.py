@@ -2,7 +2,7 @@
 
 RUN_DIR/xen/UUID.last exists for each guest whose domain was observed since the host booted. A domain that disappears
 without a recorded reason was destroyed by an operator, or handled by xl's monitor process. The log of that process
-distinguishes a crash.
+then has the reason.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class LastDomains:
         for uuid in known.keys() - present.keys():
             last, now = known[uuid], self._clock()
             if last.missing_since is None:
-                crashed = last.end is None and xl_log.has_crashed(last.name, self._written_at(uuid))
-                self._write(uuid, replace(last, end=EndReason.CRASH if crashed else last.end, missing_since=now))
+                end = last.end or xl_log.last_end(last.name, self._written_at(uuid))
+                self._write(uuid, replace(last, end=end, missing_since=now))
             if last.missing_since is None or now - last.missing_since < RECREATE_TIMEOUT:
                 guests[uuid] = LocalGuest(DomainState.UNKNOWN)
             else:
@@ -83,7 +83,7 @@ class LastDomains:
         last = self._read_all().get(uuid)
         if last and last.end and self._written_at(uuid) >= since:
             return last.end is EndReason.CRASH
-        return xl_log.has_crashed(name, since)
+        return xl_log.last_end(name, since) is EndReason.CRASH
 
     def _written_at(self, uuid: str) -> float:
         """Return the Unix time of the guest's file, or the present if it was just removed."""

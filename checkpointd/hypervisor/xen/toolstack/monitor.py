@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs, shutdown_reason
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, Toolstack, XlToolstack, decide
@@ -44,10 +44,10 @@ def follow(
     toolstack: Toolstack,
     is_ours: Callable[[int], bool],
     wait: Callable[[], None],
-    on_crash: Callable[[], None],
+    on_end: Callable[[EndReason], None],
 ) -> None:
     """Apply the guest's shutdown actions until it has no domain for which `is_ours` returns True. `wait` returns when
-    a domain may have shut down or disappeared. `on_crash` is called before a crashed domain is removed. Raises
+    a domain may have shut down or disappeared. `on_end` gets the reason before a domain is removed. Raises
     HypervisorError.
     """
     while is_ours(domid):
@@ -58,8 +58,8 @@ def follow(
         config = toolstack.configuration(domid)
         decision = decide(config, stopped.code)
         log.info("Domain %d has shut down (%s).", domid, decision.setting)
-        if stopped.code in (lib.XEN_SHUTDOWN_CRASH, lib.XEN_SHUTDOWN_WATCHDOG):
-            on_crash()
+        if reason := shutdown_reason(stopped.code):
+            on_end(reason)
         if decision.dump_core:
             toolstack.dump_core(domid, uuid)
         if decision.action is not ShutdownAction.RESTART:
@@ -91,8 +91,8 @@ def main() -> int:
 
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
             store.watch("@releaseDomain", "monitor")  # it also fires at each checkpoint of an engine
-            on_crash = partial(LastDomains(args.run_dir / "xen").ended, args.uuid, EndReason.CRASH)
-            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_crash)
+            on_end = partial(LastDomains(args.run_dir / "xen").ended, args.uuid)
+            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_end)
     except BlockingIOError:  # started twice, by a promotion that was retried
         pass
     except (HypervisorError, OSError) as error:

@@ -1,4 +1,4 @@
-"""Reads the log of xl's monitor process, which is the only trace of a crash that this process has handled."""
+"""Reads the log of xl's monitor process, which is the only trace of a shutdown that this process has handled."""
 
 from __future__ import annotations
 
@@ -7,20 +7,23 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from checkpointd.hypervisor.xen.core.lib import lib
+from checkpointd.hypervisor.xen.core.lib import shutdown_reason
+from checkpointd.util.domain_info import EndReason
 
 DIRECTORY: Final = Path("/var/log/xen")
 
-# A monitor that restarts its domain continues the same log.
+# From create_domain() in Xen's tools/xl/xl_vmcontrol.c. A monitor that restarts its domain continues the same log.
 _EVENT: Final = re.compile(rb"^(?:Waiting for domain |Domain \d+ has shut down, reason code (\d+) )", re.MULTILINE)
 
 
-def has_crashed(name: str, since: float) -> bool:
-    """Return whether the last event of the guest `name` is a crash, logged after the Unix time `since`."""
+def last_end(name: str, since: float) -> EndReason | None:
+    """Return why the guest `name` has shut down, if that is its last event and was logged after the Unix time `since`.
+    REBOOT thus means that xl has not created the next domain.
+    """
     for file in (f"xl-{name}.log", f"xl-{name}--incoming.log"):  # of `xl create`, and of `xl migrate-receive`
         with suppress(OSError):
             path = DIRECTORY / file
             codes = _EVENT.findall(path.read_bytes()) if path.stat().st_mtime >= since else []
-            if codes and codes[-1] and int(codes[-1]) in (lib.XEN_SHUTDOWN_CRASH, lib.XEN_SHUTDOWN_WATCHDOG):
-                return True
-    return False
+            if codes and codes[-1] and (reason := shutdown_reason(int(codes[-1]))):
+                return reason
+    return None

@@ -195,16 +195,19 @@ XL_CRASH = f"{XL_WAITS}Domain 4 has shut down, reason code 3 0x3\nAction for shu
 
 
 @pytest.mark.parametrize(
-    ("text", "written", "crashed"),
+    ("text", "written", "end"),
     [
-        (XL_CRASH, None, True),
-        (XL_CRASH, (0, 0), False),
-        (XL_CRASH.replace("3", "0"), None, False),
-        (f"{XL_CRASH}{XL_WAITS}Domain 4 has been destroyed.\n", None, False),
+        (XL_CRASH, None, EndReason.CRASH),
+        (XL_CRASH, (0, 0), EndReason.DESTROYED),
+        (XL_CRASH.replace("3", "0"), None, EndReason.POWEROFF),
+        (XL_CRASH.replace("3", "1") + "Done. Rebooting now\n", None, EndReason.REBOOT),
+        (XL_CRASH.replace("3", "2"), None, EndReason.DESTROYED),
+        (XL_CRASH.replace("3", "9"), None, EndReason.CRASH),
+        (f"{XL_CRASH}{XL_WAITS}Domain 4 has been destroyed.\n", None, EndReason.DESTROYED),
     ],
-    ids=["crash", "earlier domain", "poweroff", "restarted, then destroyed"],
+    ids=["crash", "earlier domain", "poweroff", "failed reboot", "checkpoint", "unknown", "restarted, then destroyed"],
 )
-def test_crash_that_only_xl_has_handled_is_read_from_its_log(
+def test_end_that_only_xl_has_handled_is_read_from_its_log(
     dom0: Dom0,
     hypervisor: XenHypervisor,
     clock: SimpleNamespace,
@@ -212,8 +215,7 @@ def test_crash_that_only_xl_has_handled_is_read_from_its_log(
     monkeypatch: pytest.MonkeyPatch,
     text: str,
     written: tuple[int, int] | None,
-    *,
-    crashed: bool,
+    end: EndReason,
 ) -> None:
     monkeypatch.setattr(xl_log, "DIRECTORY", tmp_path)
     info = hypervisor.guests()[UUID].info
@@ -221,8 +223,8 @@ def test_crash_that_only_xl_has_handled_is_read_from_its_log(
     (tmp_path / f"xl-{info.name}.log").write_text(text)
     os.utime(tmp_path / f"xl-{info.name}.log", written)
     dom0.guest.gone = True
-    assert hypervisor.has_crashed(UUID, info.name, since=1) == crashed
-    assert settled(hypervisor, clock) == LocalGuest(end=EndReason.CRASH if crashed else EndReason.DESTROYED)
+    assert hypervisor.has_crashed(UUID, info.name, since=1) == (end is EndReason.CRASH)
+    assert settled(hypervisor, clock) == LocalGuest(end=end)
 
 
 def test_next_domain_resets_end(dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace) -> None:

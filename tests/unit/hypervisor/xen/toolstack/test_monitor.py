@@ -22,7 +22,7 @@ class Host:
     done: list[str] = field(default_factory=list)
 
     def run(self) -> list[str]:
-        follow(4, "uuid", self, lambda _: self.ours, self.wait, lambda: self.done.append("crash"))
+        follow(4, "uuid", self, lambda _: self.ours, self.wait, self.done.append)
         return self.done
 
     def wait(self) -> None:
@@ -48,7 +48,8 @@ class Host:
 
 
 def test_follow_restarts_each_domain_until_the_poweroff() -> None:
-    assert Host([None, REBOOT, REBOOT, POWEROFF]).run() == ["restart 4", "restart 5", "destroy 6"]
+    done = Host([None, REBOOT, REBOOT, POWEROFF]).run()
+    assert done == ["reboot", "restart 4", "reboot", "restart 5", "poweroff", "destroy 6"]
 
 
 def test_follow_leaves_a_preserved_domain() -> None:
