@@ -151,7 +151,7 @@ def get(key: str, **options: int) -> Clause:
     return {"request_range": {**_keys(key), **options}}
 
 
-def put(key: str, value: bytes, **options: str) -> Clause:
+def put(key: str, value: bytes, **options: str | bool) -> Clause:
     """`options` are fields of etcd's PutRequest."""
     return {"request_put": {**_keys(key), "value": _base64(value), **options}}
 

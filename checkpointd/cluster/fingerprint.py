@@ -1,6 +1,7 @@
 """Distinguishes a host from a clone of its disks, by what no disk image contains.
 
-The comparison is local. So a clone is refused before it contacts etcd or a host, also while the original is off.
+The comparison is local. So a clone is refused before it contacts etcd or a host, also while the original is off. One
+with an equal fingerprint is detected by the heartbeat (agent/heartbeat.py).
 """
 
 from __future__ import annotations
@@ -13,12 +14,18 @@ from typing import Final
 from checkpointd.devices.net.rtnetlink import Netlink
 
 _SYSTEM_UUID: Final = Path("/sys/class/dmi/id/product_uuid")
+# Firmware defaults, which many boards share. Linux omits a UUID in which all bits are equal.
+_PLACEHOLDER_UUIDS: Final = {
+    "03000200-0400-0500-0006-000700080009",
+    "00020003-0004-0005-0006-000700080009",
+    "12345678-1234-5678-90ab-cddeefaabbcc",
+}
 _SHARED_MACS: Final = {"00:00:00:00:00:00", "fe:ff:ff:ff:ff:ff"}  # of every loopback interface, and every Xen backend
 
 
 @dataclass(frozen=True, slots=True)
 class Fingerprint:
-    """One machine. Some boards have a placeholder for a UUID, and some BMCs a common MAC address, so both count."""
+    """One machine. Its MAC addresses count only without a unique UUID, because network cards are replaced."""
 
     system_uuid: str  # from SMBIOS; "": there is none, or this user may not read it
     macs: tuple[str, ...]  # the permanent addresses, which bonds and bridges do not change; in a container, all
@@ -38,6 +45,7 @@ class Fingerprint:
         """Return why `present` is another host, as a clause; None: it is this one. Interfaces may come and go."""
         if self.system_uuid and present.system_uuid and self.system_uuid != present.system_uuid:
             return "the system UUID differs"
-        if self.macs and not set(self.macs) & set(present.macs):
+        same_board = self.system_uuid == present.system_uuid and self.system_uuid not in ("", *_PLACEHOLDER_UUIDS)
+        if not same_board and self.macs and set(self.macs).isdisjoint(present.macs):
             return "all MAC addresses differ"
         return None if self.state_dir == present.state_dir else f"the state directory was {self.state_dir}"

@@ -50,6 +50,7 @@ class Membership:
     cluster_id: str  # of etcd, in hexadecimal. A reply with another ID is never used
     cluster_uuid: str = ""  # see Identity
     fingerprint: Fingerprint | None = None  # of the machine that has joined
+    is_duplicate: bool = False  # the agent has found another running machine with this membership
 
     @property
     def directory(self) -> Path:
@@ -81,6 +82,8 @@ class Membership:
     def clone_problem(self) -> Problem | None:
         """Return why this machine may not act as the member; None: it is the one that has joined."""
         difference = self.fingerprint.difference(Fingerprint.read(self.state_dir)) if self.fingerprint else None
+        if self.is_duplicate:
+            difference = "another machine was already running with its key"
         if difference is None:
             return None
         return Problem(

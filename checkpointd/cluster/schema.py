@@ -1,7 +1,7 @@
 """What the cluster keeps in etcd.
 
     /checkpointd/hosts/ID            Host
-    /checkpointd/heartbeats/ID       empty; exists while that host's agent renews its lease (agent/heartbeat.py)
+    /checkpointd/heartbeats/ID       a boot ID; exists while that host's agent renews its lease (agent/heartbeat.py)
     /checkpointd/guests/UUID/spec    GuestSpec
     /checkpointd/guests/UUID/record  TermRecord (ha/term.py)
     /checkpointd/guests/UUID/frozen  Problem: why this record may not change

@@ -248,10 +248,20 @@ class ClusterStore(Closing):
                     return self.read(), error.problem
             return None, error.problem
 
-    def put_heartbeat(self, lease: str) -> None:
-        """Create this host's heartbeat, unless the host was removed. etcd deletes it when `lease` expires."""
+    def heartbeat(self) -> bytes | None:
+        """Return the value of this host's heartbeat at the last read; None: it had none. Does not use etcd."""
+        snapshot = None if self._restored else self._snapshot
+        return snapshot.values.get(HEARTBEATS + self.membership.host) if snapshot else None
+
+    def swap_heartbeat(self, old: bytes | None, new: bytes, lease: str | None) -> bytes | None:
+        """Replace this host's heartbeat if it equals `old`, unless the host was removed. Return the value that is now
+        in etcd. etcd deletes it when `lease` expires; None: the lease of `old`.
+        """
         host = self.membership.host
-        self._write([etcd.exists(host_key(host))], [etcd.put(HEARTBEATS + host, b"", lease=lease)])
+        key = HEARTBEATS + host
+        change = etcd.put(key, new, lease=lease) if lease else etcd.put(key, new, ignore_lease=True)
+        reply = self._write([etcd.exists(host_key(host)), etcd.equals(key, old)], [change], [etcd.get(key)])
+        return new if reply.succeeded else reply.ranges[0].values.get(key)
 
     def compare_and_swap(self, uuid: str, old: TermRecord, new: TermRecord, *, unfreeze: bool = False) -> TermRecord:
         """Replace the guest's record if it equals `old`. Return the record that is now in etcd, which is never `old`.

@@ -33,7 +33,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["standby-slow"], "Standby is slow"]
     | Annotated[Literal["rebuild-incomplete", "rebuild-conflict", "etcd-value-unreadable"], "Guest is frozen"]
     | Annotated[Literal["certificate-expiring"], "Certificate is expiring"]
-    | Annotated[Literal["host-cloned", "foreign-cluster"], "Host is refused"]
+    | Annotated[Literal["host-cloned", "heartbeat-held", "foreign-cluster"], "Host is refused"]
     | Annotated[Literal["owner-replaced"], "Host was reinstalled"]
     | Annotated[Literal["host-removed"], "Host was removed"]
     | Annotated[Literal["cluster-frozen", "etcd-restored", "peer-ahead", "forced"], "Cluster is frozen"]

@@ -38,6 +38,7 @@ from checkpointd.ha.term import HostId, host_id
 from checkpointd.util import atomic, codec
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError, StateError, UsageError
+from checkpointd.util.proc import machine_boot
 from checkpointd.wire.keys import KeyStore
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -109,6 +110,8 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             old = _named(state, name) if request.replace else _own_entry(state, key, fingerprint)
             if old and has_joined:
                 name = old.name
+            if old and not request.replace:
+                _require_same_host(old, name, snapshot)
             host = replace(_entry(request, name, key, old), fingerprint=fingerprint)
             _require_unique(host, [each for each in state.hosts.values() if each is not old])
             if old and request.replace:
@@ -168,6 +171,17 @@ def _own_entry(state: ClusterState, key: str, fingerprint: Fingerprint) -> Host 
             "changed. Run `checkpointd keys renew --force`, and repeat this command."
         )
     return entry
+
+
+def _require_same_host(entry: Host, name: str, snapshot: store.Snapshot) -> None:
+    """Raise ClusterError if the entry with this host's key may be that of another machine with an equal fingerprint."""
+    if name != entry.name:
+        raise ClusterError(
+            f"This host has the key of {entry.name}. Nothing was changed. If it is that host, pass `--name "
+            f"{entry.name}`. Otherwise run `checkpointd keys renew --force`, and repeat this command."
+        )
+    if heartbeat.is_foreign(snapshot.values.get(store.HEARTBEATS + entry.id), machine_boot()):
+        raise ClusterError(f"Nothing was changed. {heartbeat.HEARTBEAT_HELD}")
 
 
 def _require_down(client: EtcdClient, host: Host, timeout_factor: float) -> None:

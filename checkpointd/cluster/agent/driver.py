@@ -23,7 +23,7 @@ from checkpointd.cluster.agent import certificate_expiry
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.agent.events import EventLog
 from checkpointd.cluster.agent.handlers import BlockingHandlers
-from checkpointd.cluster.agent.heartbeat import Heartbeat
+from checkpointd.cluster.agent.heartbeat import HEARTBEAT_HELD, Conflict, Heartbeat
 from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.machine import actions as a
@@ -43,6 +43,7 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, WireError, problem_of
 from checkpointd.util.problem import Problem
+from checkpointd.util.proc import machine_boot
 from checkpointd.util.wake import Wake
 from checkpointd.wire.keys import KeyStore
 
@@ -128,7 +129,7 @@ class Agent(Closing):
         self._stopping = False
 
         self._cache = EtcdCache(state)
-        self._heartbeat = Heartbeat(store, clock, options.timeout_factor)
+        self._heartbeat = Heartbeat(store, clock, options.timeout_factor, machine_boot())
         self._etcd_problem: Problem | None = problems.ETCD_SILENT  # of the last write
         self._etcd_expires_ns = self._observed_expires_ns = 0  # see EVIDENCE_VALID_NS
         self._read_began = 0  # the tick of the last read
@@ -390,6 +391,10 @@ class Agent(Closing):
         began = self._tick()
         with self._metrics.etcd_request():
             state, problem = self._store.probe()
+        if state and (conflict := self._heartbeat.check()):
+            if conflict is Conflict.CONFIRMED:
+                self._exit_as_clone()
+            state, problem = None, HEARTBEAT_HELD
         if state is None:
             self._post(self._on_read, began, None, problem)
             return ETCD_RETRY
@@ -397,8 +402,17 @@ class Agent(Closing):
         if self._end_shutdown_drain(state):
             return 0
         self._post(self._on_read, began, state, problem)
-        self._heartbeat.renew_if_due(state)
+        self._heartbeat.renew_if_due()
         return POLL_INTERVAL
+
+    def _exit_as_clone(self) -> None:
+        """Store the refusal, so that it outlasts the original's heartbeat. Then raise ClusterError."""
+        membership = replace(self._store.membership, is_duplicate=True)
+        try:
+            membership.save()
+        except OSError as error:  # the next agent repeats the challenge
+            log.warning("Cannot write to %s: %s.", membership.directory, error.strerror)
+        raise ClusterError(str(membership.clone_problem()))
 
     def _listen(self, host: Host) -> None:
         """Serve at the addresses in this host's entry. A failure is not fatal: the entry may be from an old copy of

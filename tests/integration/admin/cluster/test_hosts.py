@@ -253,6 +253,16 @@ def test_clone_changes_nothing_in_etcd_and_joins_after_leaving(site: Site) -> No
     assert site.join("gamma")[1].startswith("gamma joined (3 hosts)")
 
 
+def test_join_of_an_exact_clone_keeps_the_entry_of_the_original(site: Site) -> None:
+    before = site.hosts()
+    with site.store("alpha") as alpha:
+        alpha.swap_heartbeat(None, b"another boot", alpha.client.renew_lease(None, 3600))
+    assert "heartbeat-held" in site.join("alpha")[1]
+    shutil.rmtree(site.directory / "alpha" / "cluster")
+    assert "has the key of alpha" in site.join("alpha", "--name", "gamma")[1]
+    assert site.hosts() == before
+
+
 def test_replace_is_refused_while_the_host_is_alive_by_any_path(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     before = site.hosts()
     with socket.create_server((before["alpha"].address, before["alpha"].control_port)):

@@ -188,7 +188,7 @@ def test_forced_failover_is_refused_until_the_heartbeat_of_the_owner_expires(
 ) -> None:
     alpha, beta = hosts
     before, lease = beta.record(), alpha.store.client.renew_lease(None, 3600)
-    alpha.store.put_heartbeat(lease)
+    alpha.store.swap_heartbeat(None, b"boot", lease)
     alpha.agent.close()
     assert (beta.run("failover", UUID, "--force"), beta.record()) == (19, before)
     assert "alpha is alive" in capsys.readouterr().err

@@ -403,14 +403,20 @@ def test_agent_with_hung_loop_sends_no_report_and_informs_its_secondary(cluster:
 
 def test_heartbeat_adds_no_revision_and_returns_after_its_expiry(cluster: Cluster) -> None:
     alpha = cluster.members[0]
-    beat = heartbeat.Heartbeat(alpha.store, alpha.clock, timeout_factor=1000)
+    beat = heartbeat.Heartbeat(alpha.store, alpha.clock, timeout_factor=1000, boot="boot")
 
     def poll() -> tuple[int, tuple[str, ...]]:
         alpha.clock.jump(heartbeat.RENEW_AFTER_NS)
-        beat.renew_if_due(alpha.store.read(as_write=True))
+        alpha.store.read(as_write=True)
+        beat.renew_if_due()
         return store.read_snapshot(alpha.store.client, None).revision, alpha.store.read().heartbeats
 
     revision, alive = poll()
     assert (alive, poll(), poll()) == ((alpha.host.id,), (revision, alive), (revision, alive))
+    clone = heartbeat.Heartbeat(alpha.store, alpha.clock, timeout_factor=1000, boot="clone")
+    assert clone.check() is heartbeat.Conflict.POSSIBLE
+    poll()
+    assert clone.check() is heartbeat.Conflict.CONFIRMED
+    assert alpha.store.swap_heartbeat(b"boot", b"boot?", None) == b"boot?"  # a challenge keeps the lease
     post(alpha.store, "/kv/lease/revoke", ID=beat._lease)
     assert (alpha.store.read().heartbeats, poll()[1]) == ((), alive)
