@@ -235,7 +235,7 @@ class _LocalGuest:
         self._term = max([0, *(each.term for each in statuses), *(record.term for record in self._records)])
         self._is_served = any(not each.inactive for each in statuses)
         self.split_brain = next((record.conflict for record in self._records if record.conflict), None)
-        self._lacks_primary = uuid in local.without_primary and not (self._has_primary or self._is_served)
+        self._needs_primary = uuid in local.without_primary and not (self._has_primary or self._is_served)
 
     def summary(self) -> GuestSummary | None:
         """Summarize the guest as one of a pair. None: it has only a record, which needs no attention."""
@@ -277,7 +277,7 @@ class _LocalGuest:
         if left_in_term is not None and self._term <= left_in_term:
             return True
         last = self._secondary
-        if self._lacks_primary or (last and last.verdict[0] is GuestState.BLOCKED):
+        if self._needs_primary or (last and last.verdict[0] is GuestState.BLOCKED):
             return False
         if last is None or self._start_refusal() or self._local.now - last.since <= ENDED_LISTED_FOR:
             return False
@@ -315,7 +315,7 @@ class _LocalGuest:
             yield _with_advice(role)
         elif not self._has_primary and (problem := self.split_brain or self._start_refusal()):
             yield GuestState.UNKNOWN, problem
-        if self._lacks_primary:
+        if self._needs_primary:
             hint = f"Run `checkpointd primary {shlex.quote(self._records[0].display_name)}`, or start its unit."
             yield GuestState.UNPROTECTED, Problem("not-protected", "The guest runs here without a primary.", hint)
 
@@ -324,7 +324,7 @@ class _LocalGuest:
         here, secondary = self._local.name, self._secondary
         standby = here if self._replica else self._primary.peer if self._primary else None
         promoted = secondary and secondary.state in (SecondaryState.ACTIVE, SecondaryState.ENDED)
-        if self._has_primary or self._has_crashed or self._lacks_primary or promoted:
+        if self._has_primary or self._has_crashed or self._needs_primary or promoted:
             return here, standby
         return secondary.peer if secondary and secondary.peer else "unknown", standby
 

@@ -1,7 +1,7 @@
 """Whether a host whose agent sends no report is alive. Pure.
 
 One failed link must not make a running host appear down, because an operator would then force an older copy of its
-guests. So a host is down only if every path is silent.
+guests. So a host is down only if no path shows that it is alive.
 """
 
 from __future__ import annotations

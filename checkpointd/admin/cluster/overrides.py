@@ -147,7 +147,7 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
             raise _HostAliveError(
                 f"{name} is alive: {alive}. It may be running {guest}, and an override would lose the writes there. "
                 f"Nothing was changed. Repair the network to {name}, or run `systemctl restart checkpointd` there. To "
-                f"give up its copy, power {name} off and repeat this command."
+                f"abandon its copy, power {name} off and repeat this command."
             )
     replied = ", ".join(sorted(state.hosts[each].name for each in others))
     verified = [f"the guest has neither an owner nor a replica of its memory on {replied}"] if replied else []

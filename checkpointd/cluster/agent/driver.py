@@ -130,7 +130,7 @@ class Agent(Closing):
 
         self._cache = EtcdCache(state)
         self._heartbeat = Heartbeat(store, clock, options.timeout_factor, machine_boot())
-        self._etcd_problem: Problem | None = problems.ETCD_SILENT  # of the last write
+        self._etcd_problem: Problem | None = problems.ETCD_UNRESPONSIVE  # of the last write
         self._etcd_expires_ns = self._observed_expires_ns = 0  # see EVIDENCE_VALID_NS
         self._read_began = 0  # the tick of the last read
         self._observed: HostReport | None = None  # None: this host cannot be observed, so nothing is decided
@@ -261,7 +261,7 @@ class Agent(Closing):
             for _ in range(self._inbox.qsize()):
                 self._inbox.get()()
             if self._clock() >= self._etcd_expires_ns:
-                self._etcd_problem = self._etcd_problem or problems.ETCD_SILENT
+                self._etcd_problem = self._etcd_problem or problems.ETCD_UNRESPONSIVE
             if self._observed and not self._stopping:
                 self._step(self._observed)
             self._publish()

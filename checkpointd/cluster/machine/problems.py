@@ -13,7 +13,7 @@ NO_QUORUM: Final = Problem(
     "etcd is unreachable or accepts no writes, so the guest's owner and standby cannot change.",
     "Restore a majority of the etcd members. The agent then continues automatically.",
 )
-ETCD_SILENT: Final = Problem(
+ETCD_UNRESPONSIVE: Final = Problem(
     "no-quorum",
     "The agent has no recent reply from etcd.",
     "If this lasts, check etcd and the agent's state directory.",
@@ -21,7 +21,7 @@ ETCD_SILENT: Final = Problem(
 AGENT_HUNG: Final = Problem(
     "agent-unreachable", "The agent is starting or hangs.", "If this lasts, run `systemctl restart checkpointd` there."
 )
-STANDBY_SILENT: Final = Problem("agent-unreachable", "Its agent or its secondary does not respond.")
+STANDBY_UNRESPONSIVE: Final = Problem("agent-unreachable", "Its agent or its secondary does not respond.")
 NOT_A_MEMBER: Final = Problem(
     "not-a-member",
     "This host was removed from the cluster, so it changes no guest's owner or standby.",

@@ -32,12 +32,12 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
     if engine is None or not engine.fitness.storage.ok:
         return None
     if standby is None:
-        return problems.STANDBY_SILENT
+        return problems.STANDBY_UNRESPONSIVE
     replica = standby.guests[uuid].replica if uuid in standby.guests else None
     if problem := standby.problem or (replica and replica.fitness.failure):
         return problem
     if replica and replica.state is ReplicaState.UNRESPONSIVE:
-        return problems.STANDBY_SILENT
+        return problems.STANDBY_UNRESPONSIVE
     if replica and replica.state is ReplicaState.STANDBY and engine.state is EngineState.PROTECTED:
         unknown = (problem for _, problem in fitness_verdicts("standby", replica.fitness))
         if problem := replica.not_ready or next(unknown, None):

@@ -15,7 +15,7 @@ STABLE: Final = 600 * SECOND  # without a crash, until the count is reset; longe
 
 @dataclass(slots=True)
 class RestartPolicy:
-    """An exponential back-off that never gives up, because the cause of a crash may be outside the guest."""
+    """An exponential back-off without a retry limit, because the cause of a crash may be outside the guest."""
 
     crashes: int = 0  # since the guest was last stable
     delay: int = 0  # between the last crash and the restart

@@ -91,7 +91,7 @@ def test_deleted_records_have_failed(store: OwnershipStore, probe: StateDirector
     assert probe().failed
 
 
-def test_failed_flush_counts_but_lack_of_descriptors_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_flush_counts_but_descriptor_limit_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     test = StateDirectoryTest(OwnershipStore(tmp_path), Condition.FAILED)
     monkeypatch.setattr(os, "fsync", Mock(side_effect=[OSError(errno.EIO, "I/O"), OSError(errno.EMFILE, "Too many")]))
     assert test().failed

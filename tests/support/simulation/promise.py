@@ -69,7 +69,7 @@ class MoveOracle:
         self.counts = Counter[str]()
         self._world = world
         self._owner = world.hosts[0]
-        self._fault_ns = dict.fromkeys(world.hosts, 0)  # when each was last unfit, or silent
+        self._fault_ns = dict.fromkeys(world.hosts, 0)  # when each was last unfit, or unresponsive
         self._fit_ns = dict.fromkeys(world.hosts, world.now)
         self._handover: _Yield | None = None  # by the present owner
         self._last: _Yield | None = None  # that has brought the guest to it
