@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.admin import daemons
+from checkpointd.admin.state_directory import require_responsive
 from checkpointd.admin.status import LocalFacts, Status, status_of
 from checkpointd.cli import arguments
 from checkpointd.cli.status_page import page
@@ -92,15 +93,27 @@ def run(args: argparse.Namespace) -> int:
 def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Iterator[Callable[[], Status]]:
     """Yield a function that returns the current status. On a member, each call queries etcd and all agents.
 
-    `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable.
+    `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable, or hang.
     """
+    require_responsive(state_dir)
+    with _unchecked_reader(run_dir, state_dir, selection) as read:
+
+        def checked() -> Status:
+            require_responsive(state_dir)  # --wait and --watch call this repeatedly
+            return read()
+
+        yield checked
+
+
+@contextmanager
+def _unchecked_reader(run_dir: Path, state_dir: Path, selection: Sequence[str]) -> Iterator[Callable[[], Status]]:
     membership = Membership.load(state_dir)
     if membership is None:
         yield lambda: status_of(LocalFacts.read(socket.gethostname(), run_dir, state_dir), None, selection)
         return
     from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
 
-    with ClusterClient(membership) as client:
+    with ClusterClient(membership, saves_copy=False) as client:  # a frozen file system blocks only writes
 
         def read() -> Status:
             survey = client.survey(members=True)

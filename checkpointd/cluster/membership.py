@@ -66,7 +66,8 @@ class Membership:
         except (FileNotFoundError, NotADirectoryError):
             return None
         except OSError as error:
-            raise StateError(f"Cannot read {path}: {error.strerror}. Run this command as root.") from error
+            hint = "Run this command as root." if isinstance(error, PermissionError) else "Check its file system."
+            raise StateError(f"Cannot read {path}: {error.strerror}. {hint}") from error
         except codec.CodecError as error:
             raise CorruptMembershipError(
                 f"{path} is corrupt: {error}. Run `checkpointd cluster join --etcd URLS` to repair it."

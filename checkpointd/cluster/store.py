@@ -195,8 +195,12 @@ class ClusterStore(Closing):
     Methods that use etcd raise EtcdError. A write that has raised it may still be applied later.
     """
 
-    def __init__(self, membership: Membership, *, patience: float = 0.0, timeout: float = etcd.TIMEOUT) -> None:
+    def __init__(
+        self, membership: Membership, *, patience: float = 0.0, timeout: float = etcd.TIMEOUT, saves_copy: bool = True
+    ) -> None:
+        """`saves_copy`: whether read() updates the copy on disk."""
         self.membership = membership
+        self._saves_copy = saves_copy
         self.client = EtcdClient(membership.endpoints, membership.directory, patience=patience, timeout=timeout)
         self._reading = threading.Lock()  # serializes reads, so that the fields below never go back
         self._snapshot: Snapshot | None = None  # the last one of the pinned cluster
@@ -234,7 +238,8 @@ class ClusterStore(Closing):
                 self._pin(snapshot.cluster_id)
             if not self._state or not self._snapshot or snapshot.values != self._snapshot.values:
                 self._state = decode_state(snapshot.values)
-                self._save_copy(self._state)
+                if self._saves_copy:
+                    self._save_copy(self._state)
             self._snapshot = snapshot
             return self._state
 

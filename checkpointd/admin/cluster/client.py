@@ -119,9 +119,9 @@ class History:
 
 
 class ClusterClient(Closing):
-    """`patience`: s for which etcd is retried."""
+    """`patience`: s for which etcd is retried. `saves_copy`: see ClusterStore."""
 
-    def __init__(self, membership: Membership, *, patience: float = 0.0) -> None:
+    def __init__(self, membership: Membership, *, patience: float = 0.0, saves_copy: bool = True) -> None:
         """Raises KeyFileError, or ClusterError if the etcd client is not installed or this host is a clone."""
         if problem := membership.clone_problem():
             raise ClusterError(str(problem))
@@ -132,7 +132,9 @@ class ClusterClient(Closing):
             self.factor = timeout_factor()
         self._timeout = TIMEOUT * self.factor
         keys = KeyStore(membership.state_dir / "keys").own()
-        self.store = ClusterStore(membership, patience=patience * self.factor, timeout=etcd.TIMEOUT * self.factor)
+        self.store = ClusterStore(
+            membership, patience=patience * self.factor, timeout=etcd.TIMEOUT * self.factor, saves_copy=saves_copy
+        )
         self.rpc = rpc.RpcClient(keys, self.factor)
 
     def close(self) -> None:

@@ -42,7 +42,7 @@ from checkpointd.secondary.guest.status import primary_stuck
 from checkpointd.secondary.machine.problems import guest_ended
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainState, EndReason
-from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError
+from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, StateError
 from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.status import READY_PRIMARY
@@ -140,6 +140,27 @@ def run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Run:
 
 def unwrapped(text: str) -> str:
     return " ".join(text.split())
+
+
+@pytest.mark.expiring("admin.state_directory.READ_TIMEOUT", after=0.2)
+@pytest.mark.parametrize("is_member", [True, False])
+def test_status_hung_state_directory_is_reported(run: Run, tmp_path: Path, is_member: bool) -> None:
+    file = tmp_path / "cluster/membership.json" if is_member else OwnershipStore(tmp_path).path(UUID)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    os.mkfifo(file)  # opening it blocks
+    code, text = run()
+    assert (code, "`checkpointd status` on another host" in unwrapped(text)) == (StateError.exit_code, True)
+
+
+def test_status_timeout_of_a_daemon_follows_the_timeout_factor(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")
+    monkeypatch.setattr(requests.Status, "timeout", 0.01)
+    path = str(tmp_path / "mute")
+    with (
+        socket.create_server(path, family=socket.AF_UNIX),
+        Registration(tmp_path, "secondary", "4", domid=None, http=None, control_socket=path),
+    ):
+        assert "did not respond within 0.04 s" in str(daemons.query_all(tmp_path)[0].error)
 
 
 def test_status_without_daemons_is_critical(run: Run) -> None:

@@ -1,0 +1,42 @@
+"""Keeps a command from hanging with the state directory.
+
+A thread that waits for a hung file system may be unkillable, and its process then cannot exit. So a child process reads
+the files first.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon.config import timeout_factor
+from checkpointd.util.errors import StateError, UsageError
+
+READ_TIMEOUT: Final = 5.0  # s; the files are small, and normally cached
+KILL_TIMEOUT: Final = 0.5  # s until the child is abandoned
+# Reads the membership and all records, but no journal.
+_READER: Final = ("grep", "--recursive", "--count", "--devices=read", "--include=*.json", "--", "")
+
+
+def require_responsive(state_dir: Path) -> None:
+    """Raise StateError if reading the state directory hangs. Errors are left to the caller's own reads."""
+    timeout = READ_TIMEOUT
+    with suppress(UsageError):  # `status` must work with an invalid configuration file
+        timeout *= timeout_factor()
+    null = subprocess.DEVNULL  # an abandoned child must not keep the command's pipes open
+    try:
+        child = subprocess.Popen([*_READER, state_dir], stdin=null, stdout=null, stderr=null)
+    except OSError:  # the command is also needed on a host that cannot start a process
+        return
+    try:
+        child.wait(timeout)
+    except subprocess.TimeoutExpired:
+        child.kill()
+        with suppress(subprocess.TimeoutExpired):
+            child.wait(KILL_TIMEOUT)
+        raise StateError(
+            f"The state directory {state_dir} has not responded for {timeout:g} s, so no guest of this host is "
+            "protected. Run `checkpointd status` on another host, and see `checkpointd runbook state-directory-failed`."
+        ) from None
