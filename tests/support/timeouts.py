@@ -34,6 +34,7 @@ LENGTHENED = {
     "cluster.agent.handlers": ("STATUS_TIMEOUT",),
     "cluster.etcd": ("TIMEOUT",),
     "cluster.local.resource_manager": ("DETACH_GRACE", "START_TIMEOUT", "STATUS_TIMEOUT"),
+    "cluster.local.volume_check": ("TIMEOUT",),
     "cluster.requests": ("WAKE_TIMEOUT",),
     "cluster.store": ("COMMAND_PATIENCE",),
     "daemon.control": ("REQUEST_TIMEOUT",),

@@ -21,6 +21,7 @@ from checkpointd.cluster.local import volumes
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
 from checkpointd.cluster.local.settings import Drift, drift
+from checkpointd.cluster.local.volume_check import VolumeCheck
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
@@ -193,6 +194,7 @@ class LocalHost:
         self._starting = threading.Lock()  # protects the next two
         self._secondary_stopped: DaemonEntry | None = None  # the last one that was sent SIGTERM
         self._secondary_started: float | None = None  # by _now(); None: it has been seen to run since
+        self._volume_check = VolumeCheck(timeout_factor)
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
         self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
@@ -672,6 +674,9 @@ class LocalHost:
                 return problem
             readiness = ReadinessCheck(self._secondary_configuration(), self.hypervisor, self._replicas.values)
             if problem := readiness.problem_without_blocking(info):
+                return problem
+            # Before the lock, so that a hung volume does not block the other guests.
+            if problem := self._volume_check.problem(info.uuid, self.hypervisor.volume_paths(info).values()):
                 return problem
             with self._preparing:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))

@@ -79,7 +79,8 @@ class Agent(Process):
             self._write(action)
             return
         if isinstance(action, a.PrepareStandby):
-            ready = any(peer.id == action.host.id and peer.uplink for peer in self._reachable_peers())
+            fit = (peer.id for peer in self._reachable_peers() if peer.uplink and peer.storage == "works")
+            ready = action.host.id in fit
             self.after(LATENCY if ready else POLL, lambda: self._completed(action, None if ready else TIMEOUT))
             return
         try:

@@ -1,0 +1,54 @@
+"""Tests a guest's volumes before this host accepts it as the standby. No daemon probes them at that time."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from checkpointd.cluster.local.probes import Probes
+from checkpointd.devices.block.tracking.storage_probe import StorageProbe
+from checkpointd.util.fitness import OK, Evidence
+from checkpointd.util.problem import Problem
+
+TIMEOUT: Final = 5.0  # s for one read of each volume; after that, a daemon's evidence would not be ok either
+HUNG: Final = Problem(
+    "storage-slow", "The guest's volumes do not respond.", "Check the kernel log (`dmesg`), and repair the storage."
+)
+
+
+class VolumeCheck:
+    """Thread-safe. A test that hangs is not repeated, and is waited for only once."""
+
+    def __init__(self, timeout_factor: float) -> None:
+        self._timeout = TIMEOUT * timeout_factor
+        self._lock = threading.Lock()
+        self._probes: dict[str, Probes[str, Evidence]] = {}  # by UUID
+
+    def problem(self, uuid: str, volumes: Collection[Path]) -> Problem | None:
+        """Return why the guest's I/O to these volumes would fail or hang."""
+        with self._lock:
+            probes = self._probes.setdefault(uuid, Probes(self._timeout, lambda: None))
+            probes.invalidate()  # the result of a test that has hung is out of date
+            evidence = probes.run({uuid: partial(_test, volumes)})[uuid]
+        return evidence.problem if evidence else HUNG
+
+
+def _test(volumes: Collection[Path]) -> Evidence:
+    for path in volumes:
+        with suppress(OSError):  # the test cannot run, which is no evidence
+            if not _is_missing(path) and (problem := StorageProbe(str(path), path).test()):
+                return Evidence.of(problem)
+    return OK
+
+
+def _is_missing(path: Path) -> bool:
+    """Return whether the volume has yet to be created. Path.exists() does not tell that from an I/O error."""
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
