@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +19,7 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.requests import AgentPoll
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
@@ -220,9 +221,9 @@ class SecondaryService:
             state_problem=self._state_probe.evidence().problem,
         )
 
-    def agent_poll(self, obstacle: Problem | None, valid_ns: int) -> SecondaryStatus:
+    def agent_poll(self, obstacle: Problem | None, valid_ns: int, guests: Mapping[str, Problem]) -> SecondaryStatus:
         """Handle an AgentPoll."""
-        self._agent.polled(obstacle, valid_ns)
+        self._agent.polled(AgentPoll(obstacle, valid_ns, guests))
         return self.status()
 
     def _guest_statuses(self) -> list[ReplicaStatus]:

@@ -127,6 +127,27 @@ class GuestReport:
     replica: ReplicaReport | None = None
     problem: Problem | None = None  # why the agent cannot run or protect it, for `status`
     split_brain: Problem | None = None  # how this host's copy has diverged
+    overdue: Problem | None = None  # the agent's action for it has not ended, and no other can start until it does
+
+    @property
+    def obstacle(self) -> Problem | None:
+        """Why this host would not change the guest's record now, even if it can change those of other guests."""
+        is_unreadable = self.restored and self.stored is None
+        is_stale = self.problem is not None and self.problem.code == "stale-state"
+        return self.overdue or (self.problem if is_unreadable or is_stale else None)
+
+    @property
+    def is_protecting(self) -> bool:
+        """Whether this host has its part of the evidence for `protected`."""
+        role = self.engine if self.domain is DomainState.RUNNING else self.replica
+        if role is None or role.state not in (EngineState.PROTECTED, ReplicaState.STANDBY):
+            return False
+        return role.guest_state is GuestState.PROTECTED and not self.obstacle
+
+    @property
+    def awaits_unblocking(self) -> bool:
+        """Whether the guest's clients wait until this host's agent has removed the standby."""
+        return self.output_blocked and (self.engine is None or self.engine.state is EngineState.PEER_LOST)
 
 
 @serializable

@@ -283,6 +283,9 @@ class _GuestView:
             cause = (primary and primary.fitness.failure) or detail
             hint = cause.hint if cause else ""
             state, detail = GuestState.BLOCKED, replace(blocked, hint=hint)
+        overdue = next((each for each in self._guest_obstacles() if each.code == "action-overdue"), None)
+        if detail and overdue and detail != overdue:  # a boot that hangs is still a boot
+            detail = replace(detail, message=f"{detail.message} {overdue.message}", hint=detail.hint or overdue.hint)
         return GuestSummary(
             name=self._spec.name,
             uuid=self._uuid,
@@ -300,6 +303,11 @@ class _GuestView:
             primary=self._primary,
             replica=self._secondary,
         )
+
+    def _guest_obstacles(self) -> Iterator[Problem]:
+        for name, report in ((self._owner_name, self._owner), (self._standby_name, self._standby)):
+            if name and report and report.obstacle:
+                yield on_host(name, report.obstacle)
 
     def _split_brains(self) -> Iterator[Problem]:
         for host, report in self._reports.items():
@@ -407,6 +415,7 @@ class _GuestView:
         obstacles = (
             self._obstacle("The guest would not fail over.", self.record.standby),
             self._obstacle(f"The loss of {self._standby_name} would block the guest's output.", self.record.owner),
+            *self._guest_obstacles(),
         )
         roles = combined_verdict(primary.verdict, replica.verdict)
         verdict = worst([*((GuestState.UNPROTECTED, each) for each in obstacles if each), roles])

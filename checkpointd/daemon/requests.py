@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar, get_args
 
 from checkpointd import __version__
@@ -87,6 +87,7 @@ class AgentPoll(Request[Any]):
 
     obstacle: Problem | None  # why it could not
     valid_ns: int  # without another poll in this time, the agent counts as down
+    guests: Mapping[str, Problem] = field(default_factory=dict)  # the obstacles of single guests, by UUID
 
 
 @dataclass(frozen=True)

@@ -27,6 +27,7 @@ ProblemCode: TypeAlias = (
         "engine-restart-timeout", "claimed",
     ], "Standby is waiting for the agent"]
     | Annotated[Literal["agent-unreachable"], "Host is down"]
+    | Annotated[Literal["action-overdue"], "Agent does not complete an action"]
     | Annotated[Literal["no-quorum"], "etcd has no quorum"]
     | Annotated[Literal["etcd-unreachable", "etcd-certificate", "etcd-refused", "cluster-error"], "etcd cannot be used"]
     | Annotated[Literal["etcd-no-space"], "etcd is full"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
+from checkpointd.daemon.requests import AgentPoll
 from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
 
@@ -20,14 +21,15 @@ class AgentContact:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._last: tuple[Problem | None, int] = AGENT_DOWN, 0  # the result of the last poll, and when it expires
+        self._last = AgentPoll(AGENT_DOWN, 0), 0  # the last poll, and when it expires
 
-    def polled(self, obstacle: Problem | None, valid_ns: int) -> None:
-        """Take the arguments of an AgentPoll."""
-        problem = obstacle and replace(obstacle, message=f"The standby could not take over. {obstacle.message}")
-        self._last = problem, self._clock() + valid_ns
+    def polled(self, poll: AgentPoll) -> None:
+        self._last = poll, self._clock() + poll.valid_ns
 
-    def problem(self) -> Problem | None:
-        """Return why the agent is not known to be able to claim a guest now."""
-        problem, expires_ns = self._last
-        return problem if self._clock() < expires_ns else AGENT_DOWN
+    def problem(self, uuid: str) -> Problem | None:
+        """Return why the agent is not known to be able to claim this guest now."""
+        poll, expires_ns = self._last
+        if self._clock() >= expires_ns:
+            return AGENT_DOWN
+        obstacle = poll.obstacle or poll.guests.get(uuid)
+        return obstacle and replace(obstacle, message=f"The standby could not take over. {obstacle.message}")

@@ -305,7 +305,7 @@ class GuestDriver:
         return machine.session.vm_lost or self._monitor.problem() or self._agent_problem()
 
     def _agent_problem(self) -> Problem | None:
-        return self._host.agent.problem() if self.machine.arbiter.needs_agent else None
+        return self._host.agent.problem(self.uuid) if self.machine.arbiter.needs_agent else None
 
     # ------------------------------------------------------------ messages from the primary
 

@@ -21,13 +21,14 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.cluster import etcd, requests
 from checkpointd.cluster.agent import certificate_expiry
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
-from checkpointd.cluster.agent.events import EventLog
+from checkpointd.cluster.agent.events import EventLog, describe_action
 from checkpointd.cluster.agent.handlers import BlockingHandlers
 from checkpointd.cluster.agent.heartbeat import HEARTBEAT_HELD, Conflict, Heartbeat
 from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine.placement import NO_REPORT
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport
@@ -62,6 +63,7 @@ IDLE_POLL_INTERVAL_MAX: Final = 10.0  # s; reached with 16 hosts
 ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
 PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
 # An observation or a reply from etcd counts for this long. An agent whose snapshot has no later observation hangs.
+# An action that takes longer is overdue.
 EVIDENCE_VALID_NS: Final = 10_000_000_000
 _STARTED: Final = "agent.started"  # in the run directory: an agent has read etcd since this host booted
 
@@ -138,6 +140,7 @@ class Agent(Closing):
         self._peers: Mapping[HostId, Peer] = {}
         self._reports: Mapping[HostId, HostReport] = {}
         self._running: Mapping[str, a.Action] = {}  # by UUID
+        self._overdue_ns: dict[str, int] = {}  # by UUID: from when its running action is overdue
         self._unobserved: dict[str, int] = {}  # by UUID: the tick of a completion that no observation has followed
         self._unconfirmed: dict[a.Action, int] = {}  # see _confirmed()
         self._errors: dict[str, str] = {}  # see _log_once()
@@ -200,10 +203,14 @@ class Agent(Closing):
         snapshot = self._snapshot
         return snapshot if self._clock() < snapshot.expires_ns else _Snapshot(snapshot.state)
 
-    def _obstacle(self) -> Problem | None:
-        """Return why this agent could not claim a guest now."""
+    def _agent_poll(self) -> AgentPoll:
+        """Return the request that informs the secondary which guests this agent could not claim now."""
         snapshot = self._current()
-        return (snapshot.own.report.problem or snapshot.state.frozen) if snapshot.own else problems.AGENT_HUNG
+        if snapshot.own is None:
+            return AgentPoll(problems.AGENT_HUNG, self._validity_ns)
+        report, state = snapshot.own.report, snapshot.state
+        guests = {uuid: obstacle for uuid, guest in report.guests.items() if (obstacle := guest.obstacle)}
+        return AgentPoll(report.problem or state.frozen, self._validity_ns, {**guests, **state.frozen_guests})
 
     def _report(self, known: str = "") -> Any:
         published = self._current().own
@@ -250,8 +257,10 @@ class Agent(Closing):
         poll.register(self._signal.fd, select.POLLIN)
         while not self._stopping:
             deadline = self._reconciler.deadline() if self._observed else None
-            timeout_ms = None if deadline is None else self._clock.seconds_until(deadline * self._factor) * 1000
-            ready = dict(poll.poll(timeout_ms))
+            timeout = 2 * POLL_INTERVAL  # evidence must also expire if all pollers hang
+            if deadline is not None:
+                timeout = min(timeout, self._clock.seconds_until(deadline * self._factor))
+            ready = dict(poll.poll(timeout * 1000))
             if wakeups.fileno() in ready:
                 wakeups.drain()
                 self._observer.wake()
@@ -316,15 +325,17 @@ class Agent(Closing):
 
     def _publish(self) -> None:
         """Replace the snapshot. Then wake the hosts that a change concerns, and add the events to the history."""
-        old, new = self._snapshot.own, self._own_report(self._observed) if self._observed else None
-        obstacle = self._obstacle()
+        observed = self._observed if self._clock() < self._observed_expires_ns else None
+        old, new = self._snapshot.own, self._own_report(observed) if observed else None
+        before = self._agent_poll()
         self._snapshot = _Snapshot(
             self._cache.state, self._quorum, new, self._reports, self._running, self._observed_expires_ns
         )
-        if (obstacle is None) != (self._obstacle() is None):
+        after = self._agent_poll()
+        if (before.obstacle is None, before.guests.keys()) != (after.obstacle is None, after.guests.keys()):
             self._observer.wake()  # which passes it to the secondary
-        if new and new is not old:
-            self._notify_change(old.report if old else None, new.report)
+        if new is not old:
+            self._notify_change(old.report if old else None, new.report if new else None)
         for change in self._changes:
             self._record(change)
         self._changes.clear()
@@ -341,6 +352,11 @@ class Agent(Closing):
             self._events.crashes(self._cache.state, uuid, crashes)
             if crashes or problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes)
+        for uuid, action in self._running.items():
+            # A PrepareStandby has its own timeout, and is abandoned when the guest needs the agent.
+            if self._clock() >= self._overdue_ns[uuid] and not isinstance(action, a.PrepareStandby):
+                overdue = problems.action_overdue(describe_action(self._cache.state, action))
+                guests[uuid] = replace(guests.get(uuid, NO_REPORT), overdue=overdue)
         failed_links = tuple(sorted(each for host in self._reports for each in self._peers[host].failed_links))
         old = self._snapshot.own
         new = replace(
@@ -356,8 +372,8 @@ class Agent(Closing):
         encoded = codec.encode(new)
         return _EncodedReport(new, encoded, digest(encoded))
 
-    def _notify_change(self, old: HostReport | None, new: HostReport) -> None:
-        if old is None or (old.secondary_ready, bool(old.problem)) != (new.secondary_ready, bool(new.problem)):
+    def _notify_change(self, old: HostReport | None, new: HostReport | None) -> None:
+        if old is None or new is None or _health_of(old) != _health_of(new):
             self._notify(self._peers)
             return
         for uuid in {*old.guests, *new.guests}:
@@ -533,9 +549,11 @@ class Agent(Closing):
 
     def _observe(self) -> float:
         """Observe this host, in its poller's thread."""
-        began = self._tick()
+        began, poll = self._tick(), self._agent_poll()
+        if poll.obstacle is problems.AGENT_HUNG and self._snapshot.own:  # the agent's thread cannot wake them
+            self._notify(self._peers)
         try:
-            report = self._local.observe(self._cache.state, AgentPoll(self._obstacle(), self._validity_ns))
+            report = self._local.observe(self._cache.state, poll)
         except (CheckpointdError, OSError) as error:
             self._log_once("observe", f"The agent does nothing until it can observe this host. {error}")
             self._post(self._on_observed, began, None)
@@ -550,6 +568,9 @@ class Agent(Closing):
         if report is None:
             return
         self._unobserved = {uuid: ended for uuid, ended in self._unobserved.items() if ended > began}
+        for uuid, action in self._running.items():  # clients must not wait for PREPARE_TIMEOUT
+            if isinstance(action, a.PrepareStandby) and report.guests.get(uuid, NO_REPORT).awaits_unblocking:
+                self._on_completed(action, problems.PREPARATION_ABANDONED)
         if not (old and old.secondary_ready and report.secondary_ready):
             self._secondary.start(self._ensure_secondary)
         for uuid, guest in report.guests.items() if old else ():
@@ -568,6 +589,7 @@ class Agent(Closing):
     def _start(self, action: a.Action) -> None:
         self._events.action_started(self._cache.state, action)
         self._running = {**self._running, action.uuid: action}
+        self._overdue_ns[action.uuid] = self._clock() + self._validity_ns
         if isinstance(action, a.PrepareStandby) and (peer := self._peers.get(action.host.id)):
             peer.poller.wake()  # the host may have failed since its last poll; see _on_peer()
         try:
@@ -617,7 +639,8 @@ class Agent(Closing):
 
     def _on_completed(self, action: a.Action, problem: Problem | None) -> None:
         if self._running.get(action.uuid) is not action:
-            return  # _on_peer() has ended it
+            return  # it was abandoned
+        del self._overdue_ns[action.uuid]
         self._running = {uuid: each for uuid, each in self._running.items() if each is not action}
         self._unobserved[action.uuid] = self._tick()
         self._observer.wake()
@@ -631,6 +654,12 @@ class Agent(Closing):
             self._etcd.wake()  # a write that has failed may have been applied
             if not problem:
                 self._notify(self._peers if isinstance(action, a.Freeze) else self._concerned(action.uuid))
+
+
+def _health_of(report: HostReport) -> object:
+    """Return the part of a report whose change wakes every host, because an idle one polls too rarely."""
+    protecting = {uuid for uuid, guest in report.guests.items() if guest.is_protecting}
+    return report.secondary_ready, bool(report.problem), protecting
 
 
 def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:

@@ -53,7 +53,9 @@ class Placement:
             if host_id == owner or host.drain or report is None or report.problem or not report.secondary_ready:
                 continue
             there = report.guests.get(uuid, NO_REPORT)
-            if there.domain is DomainState.ABSENT:  # a former owner first destroys its stale domain
+            if (
+                there.domain is DomainState.ABSENT and not there.overdue
+            ):  # a former owner first destroys its stale domain
                 free = report.free_memory - self._promised[host_id]
                 ranked.append(((host_id != preferred, not there.has_volumes, -free, host.name), host))
         return [host for _, host in sorted(ranked, key=lambda each: each[0])]

@@ -112,6 +112,15 @@ def engine_failed(host: str) -> Problem:
     )
 
 
+def action_overdue(doing: str) -> Problem:
+    """`doing`: a clause such as "starting its primary"."""
+    return Problem(
+        "action-overdue",
+        f"The agent is still {doing}, and does nothing else for the guest meanwhile.",
+        "If this lasts, see `checkpointd runbook action-overdue`.",
+    )
+
+
 def switchover_failed(cause: Problem) -> Problem:
     return Problem("switchover-failed", f"The switchover has failed, and the guest stays. {cause.message}", cause.hint)
 
@@ -120,6 +129,7 @@ def target_unavailable(host: str) -> Problem:
     return Problem("target-unavailable", f"{host} is down, unfit, drained or not in the cluster.")
 
 
+PREPARATION_ABANDONED: Final = Problem("standby-lost", "It had not replied yet when the guest's replication failed.")
 NOT_RUNNING: Final = Problem("not-running", "The guest is not running.")
 NOT_TAKEN_OVER: Final = Problem(
     "not-taken-over", "The standby has not started the guest.", "See the log of its secondary."

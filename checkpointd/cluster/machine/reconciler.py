@@ -717,7 +717,8 @@ class _GuestStep:
     def _why_no_standby(self) -> Problem:
         failures = (self.memory.standbys.get(host.id) for host in self.step.placement.candidates(self.uuid))
         peers = self.view.peers.items()
-        unfit = (problems.standby_refused(self._name_of(host), peer.problem) for host, peer in peers if peer.problem)
+        faults = ((host, peer.problem or peer.guests.get(self.uuid, NO_REPORT).overdue) for host, peer in peers)
+        unfit = (problems.standby_refused(self._name_of(host), fault) for host, fault in faults if fault)
         refusal = next((backoff.problem for backoff in failures if backoff), None) or next(unfit, None)
         return problems.DRAIN_BLOCKED if self.drain and refusal is None else problems.no_standby(refusal)
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine.placement import NO_REPORT
 from checkpointd.cluster.reports import EngineReport, EngineState, HostReport, ReplicaState
 from checkpointd.daemon.protection import STANDBY_SLOW, fitness_verdicts
 from checkpointd.ha.term import HostId, TermRecord
@@ -27,14 +28,17 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
     """Return the standby's part of the evidence against `protected`, or else that it is slow.
 
     None also while the owner's storage is not known to work. The replica may then be the better copy, and the guest's
-    load may be the cause on both hosts.
+    load may be the cause on both hosts. Likewise while the owner takes no checkpoints, so that no full sync could end.
     """
     if engine is None or not engine.fitness.storage.ok:
         return None
+    if engine.problem and engine.problem.code in ("daemon-unresponsive", "capture-failed"):
+        return None
     if standby is None:
         return problems.STANDBY_UNRESPONSIVE
-    replica = standby.guests[uuid].replica if uuid in standby.guests else None
-    if problem := standby.problem or (replica and replica.fitness.failure):
+    guest = standby.guests.get(uuid, NO_REPORT)
+    replica = guest.replica
+    if problem := standby.problem or guest.obstacle or (replica and replica.fitness.failure):
         return problem
     if replica and replica.state is ReplicaState.UNRESPONSIVE:
         return problems.STANDBY_UNRESPONSIVE

@@ -12,6 +12,7 @@ from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.schema import ClusterState
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
+from checkpointd.daemon.requests import AgentPoll
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process
@@ -47,7 +48,7 @@ class Agent(Process):
             self._receive(world.etcd.read(), world.now)
         if secondary := host.secondary:
             obstacle = host.standby_fitness.state_directory.problem or (self.state.frozen if self.quorum else TIMEOUT)
-            secondary.call(lambda: secondary.agent_contact.polled(obstacle, EVIDENCE_VALID_NS))
+            secondary.call(lambda: secondary.agent_contact.polled(AgentPoll(obstacle, EVIDENCE_VALID_NS)))
         self.peers = {peer.id: peer.observe() for peer in self._reachable_peers()}
         self.step()
 

@@ -92,7 +92,7 @@ class Secondary(Process):
 
     def _not_ready(self) -> Problem | None:
         needs_agent = self.machine.state is SecondaryState.STANDBY and self.machine.arbiter.needs_agent
-        return self.machine.session.resync_reason or (self.agent_contact.problem() if needs_agent else None)
+        return self.machine.session.resync_reason or (self.agent_contact.problem(UUID) if needs_agent else None)
 
     # ------------------------------------------------------------ messages
 

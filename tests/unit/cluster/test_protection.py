@@ -10,9 +10,11 @@ import pytest
 from checkpointd.admin.status import LocalFacts, status_of
 from checkpointd.cli.status_page import page
 from checkpointd.cluster.local.resource_manager import _Daemons
+from checkpointd.cluster.machine import problems
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
+from checkpointd.daemon.requests import AgentPoll
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.status_snapshot import HUNG
@@ -96,6 +98,28 @@ def test_host_that_cannot_change_a_record_is_named(host: Host, state: str, fault
     assert all(each in text_of(summary) for each in ("DEGRADED", f"{host.name} unfit", f"On {host.name}: {FAULT}"))
 
 
+@pytest.mark.parametrize("host", [A, B], ids=["owner", "standby"])
+@pytest.mark.parametrize(
+    "fault",
+    [
+        {"overdue": problems.action_overdue("busy")},
+        {"restored": True, "problem": FAULT},
+        {"problem": problems.stale_state("web", 2)},
+    ],
+    ids=["hung action", "unreadable record", "lost record"],
+)
+def test_host_that_cannot_act_for_one_guest_leaves_it_unprotected(host: Host, fault: dict[str, Any]) -> None:
+    reports = reports_of()
+    reports[host.id] = HostReport(guests={UUID: replace(reports[host.id].guests[UUID], **fault)})
+    (guest,) = summarize(STATE, reports, QUORUM).guests
+    assert (guest.state, str(guest.detail).count(f"On {host.name}: ")) == ("unprotected", 1)
+
+
+def test_boot_that_hangs_is_named() -> None:
+    owner = HostReport(guests={UUID: GuestReport(overdue=problems.action_overdue("booting it"))})
+    assert "Booting on a. On a: The agent is still booting it" in text_of(summarize(STATE, {A.id: owner}, QUORUM))
+
+
 SYNCING = GuestReport(
     stored=StoredRecord(B.id, RECORD), replica=ReplicaReport(state=ReplicaState.SYNCING, term=2, peer_connected=True)
 )
@@ -129,10 +153,11 @@ def test_guest_that_was_never_protected_is_mentioned() -> None:
 def test_secondary_needs_a_recent_poll_of_a_working_agent() -> None:
     now = 1
     contact = AgentContact(Clock(lambda: now))
-    assert contact.problem() == AGENT_DOWN
-    contact.polled(FAULT, 10)
-    assert FAULT.message in str(contact.problem())
-    contact.polled(None, 10)
-    assert contact.problem() is None
+    assert contact.problem(UUID) == AGENT_DOWN
+    contact.polled(AgentPoll(FAULT, 10))
+    assert FAULT.message in str(contact.problem(UUID))
+    contact.polled(AgentPoll(None, 10, {"other": FAULT}))
+    assert FAULT.message in str(contact.problem("other"))
+    assert contact.problem(UUID) is None
     now += 10
-    assert contact.problem() == AGENT_DOWN
+    assert contact.problem(UUID) == AGENT_DOWN

@@ -24,6 +24,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.daemon.protection import STANDBY_SLOW
+from checkpointd.daemon.status_snapshot import HUNG
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence
@@ -463,6 +464,7 @@ UNFIT = {
     "no evidence": replicating(fitness=NO_EVIDENCE),
     "secondary hangs": replicating(state=ReplicaState.UNRESPONSIVE),
     "agent hangs": replace(replicating(), peers={C.id: IDLE}),
+    "action hangs": with_peer(replicating(), B, replica=FIT_REPLICA, overdue=REFUSAL),
     "no etcd": without_etcd(replicating(), B),
     "slow": replicating(replace(FIT_ENGINE, standby_slow=True)),
 }
@@ -470,6 +472,8 @@ KEPT = {
     "fit": replicating(),
     "no other host": drained(UNFIT["not ready"], C),
     "no other fit host": without_etcd(UNFIT["not ready"], C),
+    "the other host's action hangs": with_peer(UNFIT["not ready"], C, overdue=REFUSAL),
+    "owner takes no checkpoints": replicating(replace(FIT_ENGINE, problem=HUNG), not_ready=REFUSAL),
     "no quorum": replace(UNFIT["no etcd"], quorum=False),
     "owner's storage": replicating(replace(FIT_ENGINE, fitness=replace(FIT, storage=UNKNOWN)), not_ready=REFUSAL),
 }

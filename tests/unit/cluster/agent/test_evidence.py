@@ -1,0 +1,131 @@
+"""What an agent reports while a part of it hangs. It has no threads or sockets here: each test makes their calls."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import MagicMock, Mock
+
+import pytest
+
+from checkpointd.cluster.agent import driver, main
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    ReplicaReport,
+    ReplicaState,
+)
+from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
+from checkpointd.daemon.config import AgentOptions
+from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.util.clock import Clock
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.problem import Problem
+from checkpointd.wire.keys import KeyStore
+
+UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
+SPEC = GuestSpec(info=DomainInfo(UUID, 4, "web", 1000, 1000, "embedded", HostIdentity("", 1, 1)))
+B, C = (Host(name=name, key=name, address=name, agent_port=1, control_port=2, bulk_port=3) for name in "bc")
+ENGINE = EngineReport(state=EngineState.PROTECTED, term=2)
+OWNER = GuestReport(domain=DomainState.RUNNING, output_blocked=True, engine=ENGINE)
+STANDBY = GuestReport(replica=ReplicaReport(state=ReplicaState.STANDBY, term=2))
+FAULT = Problem("local-io-error", "It has failed.")
+
+
+class Owner:
+    """The agent of a protected guest's owner. B is the standby, and C has no role."""
+
+    def __init__(self, directory: Path) -> None:
+        self.now = 1
+        self.options = AgentOptions(state_dir=directory, run_dir=directory)
+        host = replace(B, name="a", key=KeyStore(directory / "keys").own().public.decode())
+        guest = Guest(SPEC, TermRecord(2, host.id, B.id, Cause.STANDBY))
+        self.state = ClusterState(hosts={each.id: each for each in (host, B, C)}, guests={UUID: guest})
+        parts: dict[str, Any] = {name: Mock() for name in ("store", "local", "metrics", "record")}
+        self.agent = driver.Agent(self.options, host, self.state, clock=Clock(lambda: self.now), **parts)
+        self.third_host = Mock()
+        self.agent._peers = {B.id: Mock(failed_links=()), C.id: self.third_host}
+        self.agent._reports = {B.id: HostReport(guests={UUID: STANDBY})}
+        assert self.poll() == "protected"
+        self.third_host.reset_mock()
+
+    def poll(self, etcd_problem: Problem | None = None, **guest: Any) -> str:
+        """Complete a poll of etcd and of this host, and return the guest's state."""
+        agent = self.agent
+        agent._on_read(agent._tick(), self.state, etcd_problem)
+        agent._on_observed(agent._tick(), HostReport(secondary_ready=True, guests={UUID: replace(OWNER, **guest)}))
+        agent._publish()
+        return agent.summary().guests[0].state
+
+
+@pytest.fixture
+def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
+    for name in ("RpcClient", "RpcServer", "BackgroundCall", "threading"):
+        monkeypatch.setattr(driver, name, MagicMock())
+    made = Owner(tmp_path)
+    with made.agent:
+        yield made
+
+
+def test_hung_action_leaves_its_guest_unprotected_until_it_ends(owner: Owner) -> None:
+    owner.agent._start(action := a.DropReplica(UUID, 2))
+    owner.now += driver.EVIDENCE_VALID_NS - 1
+    assert owner.poll() == "protected"
+    owner.now += 1
+    assert owner.poll() == "unprotected"
+    assert "still dropping its stale replica" in str(owner.agent._agent_poll().guests[UUID])
+    owner.agent._on_completed(action, None)
+    assert (owner.poll(), owner.agent._agent_poll().guests) == ("protected", {})
+
+
+def test_frozen_guest_is_reported_to_the_secondary(owner: Owner) -> None:
+    owner.state = replace(owner.state, frozen_guests={UUID: FAULT})
+    owner.poll()
+    assert owner.agent._agent_poll().guests == {UUID: FAULT}
+
+
+@pytest.mark.parametrize("engine", [None, replace(ENGINE, state=EngineState.PEER_LOST)])
+def test_slow_candidate_is_abandoned_when_clients_wait(owner: Owner, engine: EngineReport | None) -> None:
+    owner.agent._start(a.PrepareStandby(UUID, SPEC, C))
+    owner.now += driver.EVIDENCE_VALID_NS
+    assert (owner.poll(), owner.agent.status().actions) == ("protected", {UUID: "PrepareStandby"})
+    assert (owner.poll(engine=engine), owner.agent.status().actions) == ("blocked", {})
+
+
+def test_host_without_a_role_is_woken_only_when_protection_changes(owner: Owner) -> None:
+    owner.poll(has_volumes=True)
+    owner.third_host.notify.assert_not_called()
+    owner.poll(domain=DomainState.PAUSED)
+    owner.third_host.notify.assert_called_once()
+
+
+@pytest.mark.parametrize("remaining", ["_publish", "_observe"], ids=["observer hangs", "main thread hangs"])
+def test_expired_report_wakes_every_host(owner: Owner, remaining: str) -> None:
+    getattr(owner.agent, remaining)()
+    owner.third_host.notify.assert_not_called()
+    owner.now += driver.EVIDENCE_VALID_NS
+    getattr(owner.agent, remaining)()
+    owner.third_host.notify.assert_called_once()
+
+
+def test_readyz_follows_the_guests_etcd_and_the_agent(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(main, "serve", serve := Mock())
+    monkeypatch.setattr(main, "stop_on_signal", MagicMock())
+    with ExitStack() as stack:
+        main._Process(owner.options, stack)._agent = owner.agent
+        not_ready = serve.call_args.kwargs["ready"]
+        owner.poll(domain=DomainState.PAUSED)
+        assert "web: blocked: The domain is paused" in not_ready()[0]
+        owner.poll(FAULT)
+        assert "without etcd" in not_ready()[0]
+        owner.poll()
+        assert not_ready() == []
+        owner.now += driver.EVIDENCE_VALID_NS
+        assert not_ready()
