@@ -32,7 +32,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, State
 from checkpointd import __version__
 from checkpointd.daemon.states import RoleState, SecondaryState
 from checkpointd.daemon.status import ColoStatus, PrimaryStatus, ReplicaDiskStatus, ReplicaStatus, ScrubStatus
-from checkpointd.daemon.status_snapshot import Status, StatusSnapshot, is_protected
+from checkpointd.daemon.status_snapshot import ProtectionTimer, Status, StatusSnapshot
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.wire.messages import Divergence
 
@@ -146,6 +146,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         self.alarms = 0  # raised so far; a scrape shows them with the next snapshot
         self._alarms_lock = threading.Lock()
         self._states = states
+        self._protection = ProtectionTimer(clock)
         self._read_snapshot: Callable[[], StatusSnapshot[Status] | None] = lambda: None
         self.registry.register(self)  # first, so that no counter in a scrape is older than its snapshot
         self._commit = self._seconds("epoch_commit", "Time to commit an epoch to the replica.")
@@ -166,7 +167,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         """Yield the series that are derived from the snapshot."""
         snapshot = self._read_snapshot()
         state = snapshot.status.state if snapshot else self._states[0]
-        since = snapshot.protection_since if snapshot else NEVER
+        protected, since = self._protection.observe(snapshot) if snapshot else (None, NEVER)
         yield StateSetMetricFamily(
             "checkpointd_state", "Replication state of the guest.", {str(each): each == state for each in self._states}
         )
@@ -174,13 +175,13 @@ class GuestMetrics(Metrics, Generic[Status]):
         yield _gauge_of("ready", "0 if the guest should be protected, and is not. See `checkpointd status`.", ready)
         yield _gauge_of(
             "protected_timestamp_seconds",
-            "Since when the replica has been current; absent unless the guest is protected.",
-            since if is_protected(state) and ready else NEVER,
+            "Since when the guest has been protected; absent otherwise.",
+            since if protected else NEVER,
         )
         yield _gauge_of(
             "unprotected_timestamp_seconds",
-            "Since when the guest has unexpectedly had no current replica; absent otherwise.",
-            since if is_protected(state) is False else NEVER,
+            "Since when the guest has unexpectedly not been protected; absent otherwise.",
+            since if protected is False else NEVER,
         )
         yield _gauge_of("peer_connected", "1 if the peer is reachable.", bool(snapshot and snapshot.peer_connected))
         yield CounterMetricFamily(

@@ -80,7 +80,7 @@ class GuestStatus:
 
     @property
     def fault(self) -> Problem | None:
-        """Why the verdict is not `protected`, if this role expects it to be. `/ready` and the metrics use this."""
+        """Why the verdict is not `protected`, if this role expects it to be. `/readyz` and the metrics use this."""
         state, problem = self.verdict
         is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
         return problem if is_replicating and state is not GuestState.PROTECTED else self.not_ready

@@ -6,6 +6,8 @@ readiness check and each scrape read one snapshot, so none of them shows a part 
 
 from __future__ import annotations
 
+import threading
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, Generic, Protocol, Self, TypeVar
 
@@ -77,6 +79,33 @@ def protection_since(previous: StatusSnapshot[Status] | None, status: Status) ->
     if previous and is_protected(previous.status.state) is is_protected(status.state):
         return previous.protection_since
     return status.since
+
+
+class ProtectionTimer:
+    """Dates the changes of a guest's protection for the metrics. Thread-safe.
+
+    Evidence expires without an event, and a driver that hangs publishes nothing. So a change that the replication state
+    does not explain is dated by the first scrape that finds it.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()
+        self._protected: bool | None = None
+        self._since = 0.0
+        self._replication_since: float | None = None  # the last snapshot's protection_since
+
+    def observe(self, snapshot: StatusSnapshot[Status]) -> tuple[bool | None, float]:
+        """Return whether the guest is protected, and since which Unix time. None: it is not expected to be."""
+        replicating = is_protected(snapshot.status.state)
+        protected = replicating and not snapshot.status.fault
+        with self._lock:
+            is_explained = protected is replicating and snapshot.protection_since != self._replication_since
+            # A further fault does not restart the time without protection.
+            if protected is not self._protected or (protected and is_explained):
+                self._since = snapshot.protection_since if is_explained else self._clock()
+            self._protected, self._replication_since = protected, snapshot.protection_since
+            return protected, self._since
 
 
 def aged(duration_ns: int | None, age_ns: int) -> int | None:

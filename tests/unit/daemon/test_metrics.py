@@ -2,8 +2,10 @@ from __future__ import annotations
 
 import re
 import threading
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -15,6 +17,7 @@ from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.util.fitness import NO_EVIDENCE
 from tests.support import ROOT
 from tests.support.fakes.driver import publish
 from tests.support.status import READY_PRIMARY, READY_REPLICA
@@ -295,3 +298,21 @@ def test_guest_without_a_snapshot_is_not_reported_as_ready() -> None:
     metrics.domain("guest").internal_error()
     samples = [sample for family in metrics.registry.collect() for sample in family.samples]
     assert [sample.value for sample in samples if sample.name == "checkpointd_ready"] == [0]
+
+
+def test_state_timestamps_follow_missing_evidence() -> None:
+    clock = Mock(return_value=0.0)
+    metrics = PrimaryMetrics("kv", UUID, list(PrimaryState), clock)
+    protected = PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=5, **READY_PRIMARY)
+
+    def scrape(now: float, **changes: Any) -> list[float | None]:
+        clock.return_value = now
+        publish(metrics, replace(protected, **changes))
+        found = values(metrics.registry)
+        return [found.get(f"checkpointd_{what}protected_timestamp_seconds") for what in ("", "un")]
+
+    assert scrape(10) == [5, None]
+    assert scrape(20, standby_ready=False) == scrape(30, fitness=NO_EVIDENCE) == [None, 20]
+    assert scrape(40) == scrape(45) == [40, None]
+    assert scrape(50, standby_ready=False) == scrape(60, state=PrimaryState.DISCONNECTED, since=55) == [None, 50]
+    assert scrape(70, since=65) == [65, None]
