@@ -48,6 +48,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         second = _wait_protected(observer, not_on="alpha")
         failover_wait = _longest_wait(loads)
         output(f"{GUEST} runs on {second}, and is protected again. Clients waited for at most {failover_wait} ms.")
+        output("alpha is shown as unreachable until its heartbeat in etcd expires, and then as down.")
         show(observer, "status", check=False)
 
         output("\n--- alpha boots again, with a stale copy of the disk.")

@@ -22,7 +22,7 @@ def roles(host: ClusterHost) -> tuple[str, str, str | None]:
 
 def protect_in_pair(alpha: ClusterHost, beta: ClusterHost) -> None:
     """Protect `web` with a primary of a pair, check that the cluster refuses the guest, and stop that primary."""
-    beta.wait_for(lambda cluster: all(host["up"] for host in cluster["hosts"]), "both hosts")
+    beta.wait_for(lambda cluster: all(host["reachable"] for host in cluster["hosts"]), "both hosts")
     state = read_copy(Membership.require(Path(beta.rig.environment["CHECKPOINTD_STATE_DIR"])))
     assert state
     hosts = {host.name: host for host in state.hosts.values()}
@@ -46,7 +46,8 @@ def test_life_cycle_of_manual_needs_no_command_after_failure() -> None:
 
         alpha.power_off()
         until(lambda: roles(beta) == ("unprotected", "beta", None), "the failover")
-        assert "Failed over. No other host is ready to be the standby." in beta.call("status").stdout
+        cause = "Failed over. No other host is ready to be the standby."
+        until(lambda: cause in beta.call("status").stdout, "the cause in the status")
         alpha.power_on()
         beta.run("status", "--wait", "protected")
         assert "web: Running again after" in alpha.run("history", "web")

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.simulation import bugs
 from tests.support.simulation.event_loop import ViolationError
-from tests.support.simulation.promise import check_round
+from tests.support.simulation.promise import check_round, play_round
 from tests.support.simulation.schedules import MODES
 
 
@@ -31,8 +31,6 @@ def test_partial_failures_keep_the_promise(mode: str) -> None:
         ("pair", bugs.yield_for_missing_evidence, "needless move"),
         ("pair", bugs.yield_to_an_unfit_standby, "futile move"),
         ("pair", bugs.forget_the_last_yield, "hold-down"),
-        ("cluster", bugs.take_a_read_for_a_write, "promise"),
-        ("cluster", bugs.take_own_quorum_for_that_of_all_hosts, "promise"),
     ],
 )
 def test_planted_bug_is_found_by_partial_failures(
@@ -41,3 +39,19 @@ def test_planted_bug_is_found_by_partial_failures(
     plant(monkeypatch)
     with pytest.raises(ViolationError, match=f"^{violation}:"):
         run_rounds(mode, 300)
+
+
+@pytest.mark.parametrize(
+    ("plant", "fault", "victim"),
+    [
+        (bugs.take_a_read_for_a_write, "etcd-alarm raised", "owner"),
+        (bugs.take_own_quorum_for_that_of_all_hosts, "cut a - all etcd", "standby"),
+    ],
+)
+def test_planted_bug_of_the_cluster_is_found_with_its_fault(
+    monkeypatch: pytest.MonkeyPatch, plant: Callable[[pytest.MonkeyPatch], None], fault: str, victim: str
+) -> None:
+    assert play_round("cluster", 0, victim, fault)[1] == {"not protected": 1}
+    plant(monkeypatch)
+    with pytest.raises(ViolationError, match=f"^promise: the guest does not survive the loss of its {victim}"):
+        play_round("cluster", 0, victim, fault)

@@ -129,8 +129,8 @@ def check_round(mode: str, seed: int) -> Counter[str]:
     return counts
 
 
-def play_round(mode: str, seed: int, victim: str) -> tuple[World, Counter[str]]:
-    """`victim`: "owner" or "standby"."""
+def play_round(mode: str, seed: int, victim: str, faults: str = "") -> tuple[World, Counter[str]]:
+    """`victim`: "owner" or "standby". `faults`: commands that take the place of the random faults."""
     world = MODES[mode].create(seed)
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation promise {mode} {seed}"):
         apply_all(world, world.rng.choice(MODES[mode].configurations))
@@ -138,7 +138,8 @@ def play_round(mode: str, seed: int, victim: str) -> tuple[World, Counter[str]]:
         world.run(2)
         moves = MoveOracle(world)
         _restart_primaries(world)
-        world.run(_inject(world, FAULTS[mode]) + DETECTION)
+        apply_all(world, faults)
+        world.run((0 if faults else _inject(world, FAULTS[mode])) + DETECTION)
         reporters = _await_report(world, REPLACEMENT)
         counts = moves.counts + Counter(["protected" if reporters else "not protected"])
         if reporters:

@@ -66,7 +66,7 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         for host in (alpha, beta):
             host.join(",".join(etcd.urls))
         beta.power_on()
-        until(lambda: 'checkpointd_cluster_host_up{host="beta",role="agent"} 1.0' in scrape(port), "both agents")
+        until(lambda: 'checkpointd_cluster_host_reachable{host="beta",role="agent"} 1.0' in scrape(port), "both agents")
 
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "1MiB")
         alpha.run("protect", "web")
