@@ -11,11 +11,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import timeout_factor
 from checkpointd.util.errors import StateError, UsageError
 
 READ_TIMEOUT: Final = 5.0  # s; the files are small, and normally cached
-KILL_TIMEOUT: Final = 0.5  # s until the child is abandoned
 # Reads the membership and all records, but no journal.
 _READER: Final = ("grep", "--recursive", "--count", "--devices=read", "--include=*.json", "--", "")
 
@@ -30,13 +30,12 @@ def require_responsive(state_dir: Path) -> None:
         child = subprocess.Popen([*_READER, state_dir], stdin=null, stdout=null, stderr=null)
     except OSError:  # the command is also needed on a host that cannot start a process
         return
-    try:
-        child.wait(timeout)
-    except subprocess.TimeoutExpired:
+    waiter = BackgroundCall("state-directory")  # Popen.wait() with a timeout would poll
+    waiter.start(child.wait)
+    waiter.wait(timeout)
+    if waiter.running:
         child.kill()
-        with suppress(subprocess.TimeoutExpired):
-            child.wait(KILL_TIMEOUT)
         raise StateError(
-            f"The state directory {state_dir} has not responded for {timeout:g} s, so no guest of this host is "
-            "protected. Run `checkpointd status` on another host, and see `checkpointd runbook state-directory-failed`."
-        ) from None
+            f"The state directory {state_dir} has not responded for {timeout:g} s, so the guests' state is "
+            "unknown. Run `checkpointd status` on another host, and see `checkpointd runbook state-directory-failed`."
+        )
