@@ -230,10 +230,11 @@ groups:
             {{- else if eq $state "syncing" }}: a sync is in progress
             {{- else if eq $state "disconnected" }}: the secondary is unreachable. Do not save or migrate the guest,
             or reboot its host: the guest could run twice
-            {{- else if eq $state "protected" "standby" }}: `checkpointd status` there shows the cause
+            {{- else if eq $state "protected" "standby" }}, but evidence is missing
             {{- else if eq $state "engine-lost" }}: the primary has died
             {{- else if eq $state "active" }}: the guest runs there after a failover
-            {{- end }}. Run `checkpointd runbook {{ $state }}`.
+            {{- end }}. Run {{ if eq $state "protected" "standby" }}`checkpointd status` there
+            {{- else }}`checkpointd runbook {{ $state }}`{{ end }}.
             {{ end -}}
 
       - alert: CheckpointdOutputDelayed

@@ -197,13 +197,16 @@ def test_failed_resume_stops_the_engine_and_the_host_resumes_the_guest(pair: Pai
 
 @pytest.mark.expiring("hypervisor.embedded.domain.MAP_TIMEOUT")
 def test_suspend_timeout_on_a_stalled_host_loses_no_dirty_pages(pair: Pair) -> None:
-    """The epoch fails, and protection continues without a resync."""
+    """The epoch fails, and protection continues without a resync. A paused Xen guest has the same effect."""
     guest, secondary, engine = pair.protected("dirty:64@20", suspend_timeout=50 * MS)
     stop_process(guest.info.host.pid)
     try:
         until(lambda: _failed(engine) >= 2, "pauses that time out")
+        until(lambda: "Capturing epoch" in str(engine.service.not_ready()), "the cause on the primary")
+        until(lambda: "owner has not confirmed" in str(secondary.service.not_ready()), "its effect on the secondary")
     finally:
         os.kill(guest.info.host.pid, signal.SIGCONT)
+    until(lambda: not (engine.service.not_ready() or secondary.service.not_ready()), "readiness")
     engine.acked_beyond(2)
     guest.wait_step()
     engine.committed()

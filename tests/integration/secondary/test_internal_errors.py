@@ -163,6 +163,8 @@ def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> Non
     guest.secondary.expire(SecondaryState.QUARANTINED)
     reserved = sum(each.reserved_bytes for each in guest.service.status().domains)
     assert reserved == (GUEST.ram_pages + BYSTANDER.ram_pages) * 4096
+    # Admission subtracts this from the reservation, because the free memory already excludes it.
+    assert guest.secondary.domain()["replica_bytes"] == guest.driver.worker.nbytes > 0
 
 
 def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:

@@ -85,7 +85,7 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         etcd.restart(0)
         alpha.power_on()
 
-        until(lambda: is_protected(alpha, info.uuid), "protection")
+        alpha.wait_for(lambda status: status["protected"], "protection")  # both agents must have etcd again
         alpha.run("switchover", "web")
         until(lambda: is_protected(beta, info.uuid), "protection on beta")
         until(lambda: alpha.rig.status("secondary")["domains"][0]["state"] == "standby", "a replica on alpha")

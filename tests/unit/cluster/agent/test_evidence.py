@@ -24,7 +24,9 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.daemon.config import AgentOptions
+from checkpointd.daemon.requests import AgentPoll
 from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
@@ -88,7 +90,7 @@ def test_hung_action_leaves_its_guest_unprotected_until_it_ends(owner: Owner) ->
 def test_frozen_guest_is_reported_to_the_secondary(owner: Owner) -> None:
     owner.state = replace(owner.state, frozen_guests={UUID: FAULT})
     owner.poll()
-    assert owner.agent._agent_poll().guests == {UUID: FAULT}
+    assert codec.decode(AgentPoll, codec.encode(owner.agent._agent_poll())).guests == {UUID: FAULT}
 
 
 @pytest.mark.parametrize("engine", [None, replace(ENGINE, state=EngineState.PEER_LOST)])
