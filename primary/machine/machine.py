@@ -53,7 +53,7 @@ from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
-from checkpointd.primary.machine.switchover import READY_TIMEOUT_NS, PendingHandover, PendingSwitchover, SwitchoverStep
+from checkpointd.primary.machine.switchover import PendingHandover, Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util import failpoints
 from checkpointd.util.errors import (
@@ -63,7 +63,7 @@ from checkpointd.util.errors import (
     SplitBrainError,
     UnsupportedGuestError,
 )
-from checkpointd.util.fitness import NO_EVIDENCE, Fault
+from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -82,7 +82,7 @@ LAST_RETRY_NS = 30_000_000_000
 LAST_WRITES_NS = 30_000_000_000
 
 
-_PendingRequest = PendingInvalidation | PendingShutdown | PendingSwitchover | PendingHandover
+_PendingRequest = PendingInvalidation | PendingShutdown | PendingHandover
 
 
 class PrimaryMachine:
@@ -131,8 +131,7 @@ class PrimaryMachine:
         self._network_disk = NetworkDiskDetector()
         self._invalidation: PendingInvalidation | None = None
         self._shutdown: PendingShutdown | None = None
-        self._switchover: PendingSwitchover | None = None
-        self.switchover_problem: Problem | None = None  # why the last switchover has failed
+        self._switchover = Switchover(self._yield, self._emit)
         self._handover = PendingHandover(handed_over) if handed_over else None
         if handed_over:
             self.state = PrimaryState.HANDED_OVER
@@ -172,17 +171,22 @@ class PrimaryMachine:
     @property
     def switching(self) -> bool:
         """Whether a switchover is in progress."""
-        return self._switchover is not None or self._handover is not None
+        return self._switchover.is_pending or self._handover is not None
+
+    @property
+    def switchover_problem(self) -> Problem | None:
+        """Why the last switchover has failed."""
+        return self._switchover.problem
 
     @property
     def guest_stopped(self) -> bool:
         """Whether the guest is stopped for a switchover."""
-        return self._handover is not None or (self._switchover is not None and self._switchover.guest_stopped)
+        return self._handover is not None or self._switchover.guest_stopped
 
     @property
     def needs_last_checkpoint(self) -> bool:
         """Whether a switchover is in progress for which COLO has to end."""
-        return self._switchover is not None and self._switchover.last_checkpoint
+        return self._switchover.needs_last_checkpoint
 
     @property
     def keeps_replica(self) -> bool:
@@ -221,7 +225,8 @@ class PrimaryMachine:
             self._dispatch_handed_over(event, self._handover)
         if self.state in REPLICATING and (send := self._in_flight.send(now)):
             self._emit(send)
-        self._advance_yield()
+        self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED)
+        self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
         if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
             self._capture_next()
@@ -314,13 +319,13 @@ class PrimaryMachine:
                 self._resize |= resize
                 self._stop(problems.STOP_REQUESTED, ExitStatus(0, problems.STOPPED))
             case e.SwitchoverRequested():
-                self._start_switchover()
+                self._switchover.request(self.state, self._now)
             case e.SwitchoverAnswered(problem):
-                self._on_switchover_answered(problem)
+                self._switchover.answered(problem, self.policy.ack_timeout_ns, self._now)
             case e.HandoverStored(epoch):
                 self._on_handover_stored(epoch)
             case e.HandoverNotStored(problem):
-                self._cancel_switchover(problem)
+                self._switchover.cancel(problem, self._now)
 
     # ------------------------------------------------------------ timers
 
@@ -343,7 +348,7 @@ class PrimaryMachine:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
-        self._tick_switchover()
+        self._switchover.tick(self.policy.retry_interval_ns, self._now)
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
@@ -494,7 +499,7 @@ class PrimaryMachine:
         """
         ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
-        if self._yield.damage or (self._switchover is not None and self._switchover.ends_capture):
+        if self._yield.damage or self._switchover.ends_capture:
             return None
         if self._yield.storage_failed and (self.acked_epoch is None or self._next.starts_resync):
             return None  # a resync from a failed volume would overwrite a consistent copy, and never complete
@@ -522,9 +527,8 @@ class PrimaryMachine:
 
     def _on_staged(self, event: e.Staged) -> None:
         epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT
-        if self._switchover is not None and self._last_epoch_due:
-            self._switchover.step, self._switchover.stopped_ns = SwitchoverStep.SENDING, self._now - event.pause_ns
-            self._switchover.deadline = self._now + self.policy.ack_timeout_ns
+        if self._last_epoch_due:
+            self._switchover.staged(event.pause_ns, self.policy.ack_timeout_ns, self._now)
         self._next.staged(event, self._now)
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
@@ -542,7 +546,7 @@ class PrimaryMachine:
         problem = problems.capture_failed(self.epoch, event.error)
         self._alarm_once(event, problem)
         if self._last_epoch_due:
-            self._cancel_switchover(problem)
+            self._switchover.cancel(problem, self._now)
         if event.output_closed:  # from now on, the rules for a guest with a replica apply
             self.output.assume_replicated()
         self._next.failed(event, self._now)
@@ -555,7 +559,7 @@ class PrimaryMachine:
 
     def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
         if self._last_epoch_due:
-            self._cancel_switchover(problems.last_epoch_too_large(event.dirty, self.policy.arena_pages))
+            self._switchover.cancel(problems.last_epoch_too_large(event.dirty, self.policy.arena_pages), self._now)
         if self.state is PrimaryState.PROTECTED and not self.scheduler.stretched:
             capacity, buffering = self.policy.arena_pages, self.output.buffering
             self._alarm_once(event, problems.arena_overflow(self.epoch, event.dirty, capacity, buffering=buffering))
@@ -582,9 +586,7 @@ class PrimaryMachine:
         self.scheduler.acked(self._now - head.staged_ns, self._now)
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
             self._enter(PrimaryState.PROTECTED, None)
-        if self._switchover is not None and self._switchover.step is SwitchoverStep.SENDING:
-            self._switchover.step = SwitchoverStep.STORING  # the last epoch is the only one in flight
-            self._emit(e.StoreHandover(head.epoch))
+        self._switchover.acked(head.epoch)
         return True
 
     def _on_deferred(self, event: e.Deferred) -> None:
@@ -693,79 +695,16 @@ class PrimaryMachine:
         """The epoch from which the connected secondary could continue the guest, once no part is in flight."""
         return (self.acked_epoch or self._earlier_epoch) if self.state in REPLICATING else None
 
-    def _advance_yield(self) -> None:
-        """Start or cancel a yield, and complete any switchover that takes no last checkpoint."""
-        self._yield.update(self._now, disconnected=self.state is PrimaryState.DISCONNECTED)
-        switchover, epoch = self._switchover, self._replica_epoch
-        due = self._yield.fault if epoch and not self.yield_obstacle else None
-        if switchover is None:
-            if due:
-                self._emit(e.Warn(problems.yielding(due)))
-                self._start_switchover(due)
-        elif switchover.fault and not due:
-            self._switchover = None
-            self._emit(e.Warn(problems.YIELD_CANCELLED))
-        elif not switchover.guest_stopped:
-            switchover.last_checkpoint &= not self.keeps_replica  # the guest may be unable to suspend
-            if switchover.ends_capture and epoch and not self.in_flight:
-                switchover.step, switchover.stopped_ns = SwitchoverStep.STORING, self._now
-                self._emit(e.StoreHandover(epoch, switchover.fault))
-
-    def _start_switchover(self, fault: Fault | None = None) -> None:
-        if self._switchover is not None:
-            return
-        self.switchover_problem = None
-        self._switchover = PendingSwitchover(
-            e.SendSwitchoverRequest(), self._now + READY_TIMEOUT_NS, fault, last_checkpoint=fault is None
-        )
-        if fault or self.state is PrimaryState.PROTECTED:
-            self._send_request(self._switchover)
-        else:
-            self._cancel_switchover(problems.not_protected(self.state))
-
-    def _on_switchover_answered(self, problem: Problem | None) -> None:
-        switchover = self._switchover
-        if switchover is None or switchover.step is not SwitchoverStep.PREPARING:
-            return
-        if problem is not None:
-            self._cancel_switchover(problems.peer_not_ready(problem))
-        else:
-            switchover.step, switchover.deadline = SwitchoverStep.CAPTURING, self._now + self.policy.ack_timeout_ns
-
     @property
     def _last_epoch_due(self) -> bool:
         """Whether the next capture is the last checkpoint of a switchover."""
-        capturing = self._switchover is not None and self._switchover.step is SwitchoverStep.CAPTURING
-        return capturing and self.needs_last_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
-
-    def _tick_switchover(self) -> None:
-        if (switchover := self._switchover) is None:
-            return
-        preparing = switchover.step is SwitchoverStep.PREPARING
-        if self._now >= switchover.deadline:
-            self._cancel_switchover(problems.READINESS_TIMEOUT if preparing else problems.LAST_EPOCH_TIMEOUT)
-        elif preparing:
-            self._repeat_request(switchover)
-
-    def _cancel_switchover(self, cause: Problem) -> None:
-        """End a switchover for which HANDOVER was never sent. Its last epoch becomes an ordinary one."""
-        switchover, self._switchover = self._switchover, None
-        if switchover is not None:
-            if switchover.guest_stopped:
-                self._emit(e.ResumeGuest())
-            self._report_failed_switchover(cause)
-
-    def _report_failed_switchover(self, cause: Problem) -> None:
-        self._yield.failed(cause, self._now)
-        self.switchover_problem = problems.switchover_failed(cause)
-        self._emit(e.SwitchoverFailed(self.switchover_problem))
+        return self._switchover.awaits_checkpoint and self._next.phase is CapturePhase.CHECKPOINT
 
     def _on_handover_stored(self, epoch: int) -> None:
-        switchover, self._switchover = self._switchover, None
-        assert switchover is not None, "the result of StoreHandover is the next event"
-        self._enter(PrimaryState.HANDED_OVER, problems.handed_over(epoch, switchover.fault))
-        self._handover = PendingHandover(e.SendHandover(epoch, switchover.fault), switchover.stopped_ns)
-        self._send_request(self._handover)
+        handover = self._switchover.stored(epoch)
+        self._enter(PrimaryState.HANDED_OVER, problems.handed_over(epoch, handover.request.fault))
+        self._handover = handover
+        self._send_request(handover)
 
     def _dispatch_handed_over(self, event: e.PrimaryEvent, handover: PendingHandover) -> None:
         """Ignore all that ends a session in other states. The secondary may have run the guest and replied to clients,
@@ -802,7 +741,7 @@ class PrimaryMachine:
                 self._emit(e.UnpauseGuest())
                 self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
                 cause = problems.handover_declined(problem)
-                self._report_failed_switchover(cause)
+                self._switchover.report_failure(cause, self._now)
                 self._new_session(cause)
 
     # ------------------------------------------------------------ shutdown
@@ -839,7 +778,7 @@ class PrimaryMachine:
             self._yield.stop_capture()
             return
         reason, exit_code = problems.guest_ended(end), int(end is EndReason.CRASH)
-        self._cancel_switchover(reason)
+        self._switchover.cancel(reason, self._now)
         if end is EndReason.HOST_LOST:
             self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))  # send nothing, so that failover starts
         elif self._no_replica_exists():
@@ -901,7 +840,7 @@ class PrimaryMachine:
     def _enter(self, state: PrimaryState, reason: Problem | None) -> None:
         """Change the state, and reset what the new state does not allow (states.py). No other method changes it."""
         if state is not PrimaryState.PROTECTED and reason is not None:
-            self._cancel_switchover(reason)
+            self._switchover.cancel(reason, self._now)
         self._handover = None
         if state is not self.state:
             self._connecting_ns = self._now
@@ -945,7 +884,7 @@ class PrimaryMachine:
             "replica may exist": self.output.replicated,
             "buffering, no replica": self.output.buffering and not self.output.replicated,
             "shutdown pending": self._shutdown is not None,
-            "switchover pending": self._switchover is not None,
+            "switchover pending": self._switchover.is_pending,
         }
 
     def _check_invariants(self) -> None:

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-if TYPE_CHECKING:
-    from checkpointd.primary.machine.events import SendHandover, SendSwitchoverRequest
-    from checkpointd.util.fitness import Fault
+from checkpointd.daemon.states import PrimaryState
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.yield_policy import YieldPolicy
+from checkpointd.util.fitness import Fault
+from checkpointd.util.problem import Problem
 
 # ns; time limit for the secondary to confirm that it is ready. It replies only after its first readiness check, which
 # runs the toolstack. The guest runs meanwhile.
@@ -23,31 +27,130 @@ class SwitchoverStep(Enum):
 
 
 @dataclass(slots=True)
-class PendingSwitchover:
-    """A switchover that can still be cancelled without the secondary's consent."""
+class PendingHandover:
+    """A stored handover. Only the secondary's reply or an operator's override ends it, and never a timeout."""
 
-    request: SendSwitchoverRequest
-    deadline: int  # of the current step
-    fault: Fault | None = None  # the cause of a yield; None: an operator or the agent has requested it
-    last_checkpoint: bool = True  # False: the secondary continues from what it has acknowledged, as in a failover
-    step: SwitchoverStep = SwitchoverStep.PREPARING
+    request: e.SendHandover
+    stopped_ns: int | None = None  # when the guest was suspended; None: by an earlier engine
     sent_ns: int = 0  # when the request was last sent
-    stopped_ns: int = 0  # from SENDING on: when the guest was stopped
+
+
+class Switchover:
+    """Runs one switchover or yield at a time, for as long as it can be cancelled without the secondary's consent."""
+
+    def __init__(self, yields: YieldPolicy, emit: Callable[[e.Instruction], None]) -> None:
+        """`emit` adds an instruction to the state machine's result."""
+        self.problem: Problem | None = None  # why the last one has failed
+        self._yields = yields
+        self._emit = emit
+        self._step: SwitchoverStep | None = None  # None: none is pending, and the fields below have no meaning
+        self._deadline = 0  # of the step
+        self._fault: Fault | None = None  # the cause of a yield; None: an operator or the agent has requested it
+        self._last_checkpoint = True  # False: the secondary continues from what it has acked, as in a failover
+        self._sent_ns = 0  # when the request was last sent
+        self._stopped_ns = 0  # from SENDING on: when the guest was stopped
+
+    @property
+    def is_pending(self) -> bool:
+        return self._step is not None
+
+    @property
+    def needs_last_checkpoint(self) -> bool:
+        return self._last_checkpoint and self.is_pending
+
+    @property
+    def awaits_checkpoint(self) -> bool:
+        """Whether the next checkpoint is the last one."""
+        return self._last_checkpoint and self._step is SwitchoverStep.CAPTURING
 
     @property
     def guest_stopped(self) -> bool:
-        return self.last_checkpoint and self.step in (SwitchoverStep.SENDING, SwitchoverStep.STORING)
+        return self._last_checkpoint and self._step in (SwitchoverStep.SENDING, SwitchoverStep.STORING)
 
     @property
     def ends_capture(self) -> bool:
         """Whether no further part may be captured."""
-        return self.guest_stopped if self.last_checkpoint else self.step is not SwitchoverStep.PREPARING
+        return self._step not in (None, SwitchoverStep.PREPARING) and not self.awaits_checkpoint
 
+    def request(self, state: PrimaryState, now: int) -> None:
+        """Start a switchover for an operator or the agent, unless one is pending."""
+        if self.is_pending:
+            return
+        if state is PrimaryState.PROTECTED:
+            self._start(None, now)
+        else:
+            self.report_failure(problems.not_protected(state), now)
 
-@dataclass(slots=True)
-class PendingHandover:
-    """A stored handover. Only the secondary's reply or an operator's override ends it, and never a timeout."""
+    def advance(self, epoch: int | None, in_flight: int, now: int, *, keeps_replica: bool) -> None:
+        """Start or cancel a yield, and complete any switchover that takes no last checkpoint. Call this after each
+        event. `epoch`: from which the secondary could continue the guest, once no part is `in_flight`.
+        """
+        due = self._yields.fault if epoch and not self._yields.obstacle(now, has_replica=True) else None
+        if not self.is_pending:
+            if due:
+                self._emit(e.Warn(problems.yielding(due)))
+                self._start(due, now)
+        elif self._fault and not due:
+            self._step = None
+            self._emit(e.Warn(problems.YIELD_CANCELLED))
+        elif not self.guest_stopped:
+            self._last_checkpoint &= not keeps_replica  # the guest may be unable to suspend
+            if self.ends_capture and epoch and not in_flight:
+                self._step, self._stopped_ns = SwitchoverStep.STORING, now
+                self._emit(e.StoreHandover(epoch, self._fault))
 
-    request: SendHandover
-    stopped_ns: int | None = None  # when the guest was suspended; None: by an earlier engine
-    sent_ns: int = 0  # when the request was last sent
+    def tick(self, retry_interval_ns: int, now: int) -> None:
+        """Cancel a step that has timed out, or repeat the request."""
+        preparing = self._step is SwitchoverStep.PREPARING
+        if self.is_pending and now >= self._deadline:
+            self.cancel(problems.READINESS_TIMEOUT if preparing else problems.LAST_EPOCH_TIMEOUT, now)
+        elif preparing and now - self._sent_ns > retry_interval_ns:
+            self._send_request(now)
+
+    def answered(self, problem: Problem | None, timeout_ns: int, now: int) -> None:
+        """Take the secondary's reply. `timeout_ns`: for the next step."""
+        if self._step is not SwitchoverStep.PREPARING:
+            return
+        if problem is not None:
+            self.cancel(problems.peer_not_ready(problem), now)
+        else:
+            self._step, self._deadline = SwitchoverStep.CAPTURING, now + timeout_ns
+
+    def staged(self, pause_ns: int, timeout_ns: int, now: int) -> None:
+        """Record the last checkpoint. `timeout_ns`: for its ack."""
+        self._step, self._stopped_ns, self._deadline = SwitchoverStep.SENDING, now - pause_ns, now + timeout_ns
+
+    def acked(self, epoch: int) -> None:
+        """Record the ack of any epoch. The last one is the only one in flight."""
+        if self._step is SwitchoverStep.SENDING:
+            self._step = SwitchoverStep.STORING
+            self._emit(e.StoreHandover(epoch))
+
+    def stored(self, epoch: int) -> PendingHandover:
+        """End the switchover, and return the handover that follows it."""
+        assert self.is_pending, "the result of StoreHandover is the next event"
+        self._step = None
+        return PendingHandover(e.SendHandover(epoch, self._fault), self._stopped_ns)
+
+    def cancel(self, cause: Problem, now: int) -> None:
+        """End the pending switchover, if any. Its last epoch becomes an ordinary one."""
+        if self.guest_stopped:
+            self._emit(e.ResumeGuest())
+        if self.is_pending:
+            self._step = None
+            self.report_failure(cause, now)
+
+    def report_failure(self, cause: Problem, now: int) -> None:
+        """Report that the guest stays on this host, and delay the next yield."""
+        self._yields.failed(cause, now)
+        self.problem = problems.switchover_failed(cause)
+        self._emit(e.SwitchoverFailed(self.problem))
+
+    def _start(self, fault: Fault | None, now: int) -> None:
+        self._step, self._deadline = SwitchoverStep.PREPARING, now + READY_TIMEOUT_NS
+        self.problem, self._fault, self._last_checkpoint = None, fault, fault is None
+        self._send_request(now)
+
+    def _send_request(self, now: int) -> None:
+        self._sent_ns = now
+        self._emit(e.SendSwitchoverRequest())
