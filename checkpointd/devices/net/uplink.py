@@ -48,7 +48,7 @@ class Uplink:
 def uplinks(interfaces: Mapping[int, Interface], index: int) -> list[Uplink]:
     """Return the paths by which frames leave the host from this interface. A host-only bridge has none."""
     found = list(_paths(interfaces, index, frozenset()))
-    # The veth of a container must not hide the failure of a network card.
+    # A tunnel must not hide the failure of a network card.
     return [each for each in found if each.physical] or found
 
 
@@ -60,6 +60,9 @@ def _paths(interfaces: Mapping[int, Interface], index: int, above: AbstractSet[i
     # The kernel shows all ports of Open vSwitch under one datapath, not under their bridges.
     masters = {at for at, each in interfaces.items() if each.kind == OVS} if this.kind == OVS else {index}
     ports = {at: each for at, each in interfaces.items() if each.master in masters and each.kind not in _LOCAL_PORTS}
+    if this.kind in _SWITCHES and any(not (each.kind or each.is_vif) for each in interfaces.values()):
+        # On a host with a network card, a veth into another namespace leads to a container.
+        ports = {at: each for at, each in ports.items() if each.kind != "veth" or each.peer}
     lower: Iterable[Uplink]
     if this.kind in _SWITCHES or ports:
         lower = (

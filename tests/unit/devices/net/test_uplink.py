@@ -37,10 +37,21 @@ def test_bond_with_failed_port_needs_another_active_one(active: bool, expected: 
     assert condition({2: Interface("bond0", "bond", master=1)} | ports) is expected
 
 
-@pytest.mark.parametrize("kind", ["veth", "tun", "dummy"])
+@pytest.mark.parametrize("kind", ["veth", "tun", "dummy", "vxlan"])
 def test_local_port_does_not_hide_failed_card(kind: str) -> None:
     ports = {2: Interface("eth0", master=1, carrier=False), 3: Interface("other", kind, master=1)}
     assert condition(ports) is Condition.FAILED
+
+
+@pytest.mark.parametrize("carrier", [True, False])
+def test_container_on_host_only_bridge_is_no_uplink(carrier: bool) -> None:
+    check = UplinkCheck(BRIDGE | {2: Interface("eth0"), 3: Interface("veth0", "veth", master=1, carrier=carrier)})
+    assert check.assess(Bridged("br0")).ok
+    assert not check.found, "otherwise the standby needs an uplink there, and stopping the container moves the guest"
+
+
+def test_veth_is_the_uplink_of_a_host_without_a_card() -> None:
+    assert condition({2: Interface("eth0", "veth", master=1, carrier=False)}) is Condition.FAILED
 
 
 def test_veth_pair_is_followed_to_next_bridge() -> None:
