@@ -125,8 +125,9 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
             "This host was removed from the cluster. Nothing was changed. Run `checkpointd cluster join`."
         )
     in_etcd = None if obstacle or uuid not in state.guests else state.guests[uuid].record
-    owns = record.is_owner and record.copy is Copy.CURRENT
-    if owns and record.term_record == in_etcd and uuid not in state.frozen_guests:
+    reports, statuses = client.query(state.hosts.values())
+    owns = record.is_owner and record.copy is Copy.CURRENT and record.term_record == in_etcd
+    if owns and uuid not in state.frozen_guests and not _keeps_replica(reports.get(host), uuid):
         raise OwnershipError(
             f"This host already owns {guest}, and etcd is available, so its agent needs no override. "
             "Nothing was changed. Check `checkpointd status`, and that checkpointd.service is running."
@@ -136,7 +137,6 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
             f"This host has no record of its role for {guest}, so an override needs etcd. Nothing was "
             f"changed. {obstacle or 'Run `checkpointd cluster rebuild`.'}"
         )
-    reports, statuses = client.query(state.hosts.values())
     others = {each: report for each, report in reports.items() if each != host}
     _require_no_other_copy(record, state, others)
     known = [record.term_record, *([state.guests[uuid].record] if uuid in state.guests else [])]
@@ -152,6 +152,12 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
     replied = ", ".join(sorted(state.hosts[each].name for each in others))
     verified = [f"the guest has neither an owner nor a replica of its memory on {replied}"] if replied else []
     return CheckedOverride(client.store, records, record, in_etcd, verified)
+
+
+def _keeps_replica(owner: HostReport | None, uuid: str) -> bool:
+    """Return whether the owner's agent waits for the standby to take over, which no timeout may end."""
+    guest = owner.guests.get(uuid) if owner else None
+    return guest is not None and guest.problem is not None and guest.problem.code == "replica-kept"
 
 
 def _require_no_other_copy(record: Ownership, state: ClusterState, reports: Mapping[HostId, HostReport]) -> None:

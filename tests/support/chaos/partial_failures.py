@@ -304,8 +304,8 @@ class Round:
         if served:  # the owner is alive, so the override must be refused
             first += [advice.Step(name, f"failover {guest} --force") for name in views if name != views[name]["host"]]
         trail = advice.follow(first, guest, [name for name, host in self._hosts.items() if host.on], self._command)
-        if trail.circle:
-            raise ViolationError(f"the advice leads in a circle: {', '.join(map(str, trail.circle))}")
+        if circle := trail.circle or (trail.refused_overrides if self._powered_off and not served else []):
+            raise ViolationError(f"the advice leads in a circle: {', '.join(map(str, circle))}")
         if served and len(self._plan.faults) == 1 and trail.succeeded and "failover" in trail.succeeded.command:
             raise ViolationError(f"accepted while the owner serves its client: {trail.succeeded}")
         return trail.succeeded is not None

@@ -41,6 +41,21 @@ class Trail:
             trapped = [step for step in trapped if step not in free]
         return trapped
 
+    @property
+    def refused_overrides(self) -> list[Step]:
+        """The advised overrides, if each was refused with advice that leads back to it. Unlike `circle`, this accepts
+        no repair that another step offers: an override is for a host that cannot be repaired.
+        """
+        overrides = [step for step in self.advised if "--force" in step.command]
+        trapped = all(step not in self.exits and step in self._reachable(step) for step in overrides)
+        return overrides if trapped and not self.succeeded else []
+
+    def _reachable(self, start: Step) -> set[Step]:
+        found = set(self.advised[start])
+        while further := {each for step in found for each in self.advised.get(step, ())} - found:
+            found |= further
+        return found
+
 
 def follow(first: Iterable[Step], guest: str, hosts: Collection[str], run: Callable[[Step], tuple[int, str]]) -> Trail:
     """Run the `first` steps, and each command that an output advises, until one has changed the state.

@@ -45,3 +45,22 @@ def test_move_needs_a_fault_of_the_host_that_it_leaves(
     plan: Plan, owners: str, powered_off: str | None, count: int
 ) -> None:
     assert len(moves_without_cause(plan, owners.split(), powered_off)) == count
+
+
+@pytest.mark.parametrize(
+    ("result", "refused"),
+    [
+        ((1, "It needs no override. Check `checkpointd status`."), [FORCE]),
+        ((1, "Refused. Power a off, then see `checkpointd status`."), []),
+        ((0, "Done."), []),
+    ],
+)
+def test_repair_in_other_advice_does_not_excuse_a_refused_override(
+    result: tuple[int, str], refused: list[Step]
+) -> None:
+    outputs = {
+        STATUS: (1, "Repair the storage, or see `checkpointd runbook replica-kept`."),
+        Step("b", "runbook replica-kept"): (0, "Repair a, or run `checkpointd failover web --force`."),
+        FORCE: result,
+    }
+    assert follow([STATUS], "web", ("b",), outputs.__getitem__).refused_overrides == refused

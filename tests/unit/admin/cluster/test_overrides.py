@@ -1,0 +1,40 @@
+"""When an owner may override etcd. tests/integration/admin/cluster/test_rebuild.py has the commands."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin.cluster import overrides
+from checkpointd.cluster.machine.problems import REPLICA_KEPT
+from checkpointd.cluster.reports import GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
+from checkpointd.cluster.schema import ClusterState
+from checkpointd.ha.ownership import Ownership
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import OwnershipError
+from tests.support.rigs.etcd import example_guest, example_host
+
+A, B = example_host("alpha", 1), example_host("beta", 2)
+RECORD = Ownership("web", 2, owner=A.id, standby=B.id, host=A.id, arbiter=ArbiterKind.CLUSTER)
+
+
+def check(guests: dict[str, GuestReport]) -> overrides.CheckedOverride:
+    """`guests`: the report of each host that is on."""
+    guest = replace(example_guest(1, A), record=RECORD.term_record)
+    client = Mock(factor=0)
+    client.store.membership.host = A.id
+    client.store.probe.return_value = ClusterState(hosts={A.id: A, B.id: B}, guests={"web": guest}), None
+    client.query.return_value = {host: HostReport(guests={"web": each}) for host, each in guests.items()}, {}
+    return overrides.check(client, Mock(), RECORD)
+
+
+def test_owner_may_override_only_a_kept_replica_whose_host_is_off() -> None:
+    kept = {A.id: GuestReport(problem=REPLICA_KEPT)}
+    assert check(kept).in_etcd == RECORD.term_record
+    with pytest.raises(OwnershipError, match="needs no override"):
+        check({A.id: GuestReport()})
+    replica = ReplicaReport(state=ReplicaState.STANDBY, term=2)
+    with pytest.raises(OwnershipError, match="beta has a replica"):
+        check(kept | {B.id: GuestReport(stored=StoredRecord(B.id, RECORD.term_record), replica=replica)})
