@@ -123,6 +123,7 @@ class GuestReport:
     end: EndReason | None = None  # why its last domain has ended, if that was since the host booted
     recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
+    storage_suspect: bool = False  # on an owner whose engine has died: a test of the volumes has not succeeded
     engine: EngineReport | None = None
     replica: ReplicaReport | None = None
     problem: Problem | None = None  # why the agent cannot run or protect it, for `status`

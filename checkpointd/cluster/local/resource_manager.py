@@ -182,10 +182,11 @@ class LocalHost:
         self.records = self.hypervisor.records(state_dir)
         wake = partial(wake_agent, run_dir)
         self._services = choose_services(run_dir, state_dir, wake)
-        self._observing = threading.Lock()  # protects the next four
+        self._observing = threading.Lock()  # protects the fields up to the next lock
         self._statuses: Probes[DaemonEntry, PrimaryStatus | SecondaryStatus] = Probes(
             STATUS_TIMEOUT * timeout_factor, wake
         )
+        self._volume_tests: Probes[str, bool] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
@@ -238,6 +239,8 @@ class LocalHost:
                         domain.info
                     )
                 guests[uuid] = report
+            for uuid in self._suspect_storage(guests):
+                guests[uuid] = replace(guests[uuid], storage_suspect=True)
             for (uuid, _), info in self._describe(wanted).items():
                 # The guest controls `nr_pfns`. With an invalid value, the other hosts would reject the entire report.
                 if info.nr_pfns and not info.p2m_problem:
@@ -310,6 +313,12 @@ class LocalHost:
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
+
+    def _suspect_storage(self, guests: Mapping[str, GuestReport]) -> list[str]:
+        """Return the guests whose engine has died, and whose volumes fail or have not responded yet."""
+        lost = (uuid for uuid, report in guests.items() if _has_lost_engine(report))
+        tests = {uuid: partial(volumes.have_failed, self.records, self._run_dir, uuid) for uuid in lost}
+        return [uuid for uuid, failed in self._volume_tests.run(tests).items() if failed or failed is None]
 
     def _own_record(self, uuid: str) -> Ownership:
         """Load a record. A foreign one is first taken out of its cluster, because its terms have no meaning in this
@@ -757,6 +766,12 @@ class LocalHost:
 
 def _process_of(entry: DaemonEntry) -> HostIdentity:
     return HostIdentity(boot_id(), entry.pid, entry.start_time)
+
+
+def _has_lost_engine(guest: GuestReport) -> bool:
+    """Return whether this host owns a domain that has no engine, and of which the standby may have a replica."""
+    has_standby = guest.stored is not None and guest.stored.is_owner and guest.stored.record.standby is not None
+    return has_standby and guest.engine is None and (guest.output_blocked or guest.domain is DomainState.ENDED)
 
 
 def _is_restartable(secondary: SecondaryStatus) -> bool:

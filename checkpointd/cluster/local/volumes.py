@@ -1,4 +1,4 @@
-"""Provides the volumes for a guest's replica on this host, and removes them.
+"""Provides and removes the volumes for a guest's replica on this host, and tests those of a guest without an engine.
 
 A new volume is created under a temporary name that contains the guest's UUID, entered in the ownership record, and
 renamed last. So after a crash, a volume at the guest's path is either in the record, or was not created here.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,7 +20,7 @@ from checkpointd.ha.ownership import REPLICAS, Copy, Ownership, VolumeContent, V
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import OwnershipError, VolumeError
+from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 
 
 @contextmanager
@@ -141,3 +141,16 @@ def purge(records: OwnershipStore, uuid: str) -> list[str]:
     if records.path(uuid).exists():
         records.update(uuid, purged)  # under the record's lock, so that no session or boot begins meanwhile
     return removed
+
+
+def have_failed(records: OwnershipStore, run_dir: Path, uuid: str) -> bool:
+    """Return whether a volume of a guest that runs here fails now, or has returned an error to the guest. Blocks while
+    the storage does. A test that cannot run is no failure.
+    """
+    from checkpointd.devices.block.capture.nbd_server import NbdServer  # late, because an idle agent needs neither
+    from checkpointd.devices.block.tracking.storage_probe import StorageProbe
+
+    with suppress(OSError, StateError):
+        used = (each.path for each in records.load(uuid).volumes if each.content is VolumeContent.GUEST)
+        return NbdServer(run_dir, uuid).has_io_error() or any(StorageProbe(each, Path(each)).test() for each in used)
+    return False

@@ -421,6 +421,8 @@ class _GuestStep:
         if self.spec.desired is Desired.UNMANAGED:  # also with a preserved domain, whose shutdown never completes
             return self._unmanage()
         if local.domain is DomainState.ENDED and local.engine is None:
+            if record.standby and self._has_better_copy(record.standby):  # the supervisor has to read why it has ended
+                return self._blocked(problems.REPLICA_KEPT)
             return None if self._is_restart_delayed() else a.CompleteShutdown(self.uuid)
         if local.domain is DomainState.ABSENT:
             return self._without_domain()
@@ -632,7 +634,8 @@ class _GuestStep:
     def _has_better_copy(self, standby: HostId) -> bool:
         """Return whether the standby may have the only sound copy of a guest that is to run. No timeout ends that."""
         engine, report = self.local.engine, self._report_of(standby)
-        if engine is None or not engine.awaits_storage or self.spec.desired is not Desired.RUNNING:
+        awaits_storage = engine.awaits_storage if engine else self.local.storage_suspect
+        if not awaits_storage or self.spec.desired is not Desired.RUNNING:
             return False
         return standby in self.view.cluster.hosts and (report is None or _has_replica(report))
 

@@ -138,6 +138,14 @@ class NbdServer:
         """Return whether a mirror of the guest's disks has had an error, so that the kernel blocks writes."""
         return any(status and status.devices != HEALTHY for status in map(dm.mirror, self._disk_devices()))
 
+    def has_io_error(self) -> bool:
+        """Return whether the guest may have received an I/O error that its replica lacks. Accesses no volume."""
+        if any(status and status.volume_failed for status in map(dm.mirror, self._disk_devices())):
+            return True
+        failed: list[int] = []  # second: an error is in the write log before a table swap removes it from the status
+        self._with_write_log(lambda write_log: failed.extend(write_log.failed))
+        return bool(failed)
+
     # ------------------------------------------------------------ for any process
 
     def configure(self, disks: Mapping[str, int]) -> None:
@@ -226,7 +234,7 @@ class NbdServer:
 
     def _mark_lost(self) -> None:
         """Flag in the write log that writes are missing from it."""
-        self._update_write_log(WriteLog.mark_lost)
+        self._with_write_log(WriteLog.mark_lost)
 
     def _mark_failed(self, device: str) -> None:
         """Flag in the write log that the guest may have received an I/O error from this device."""
@@ -236,16 +244,16 @@ class NbdServer:
                 if dm.device_name(self.uuid, disk) == device:
                     write_log.mark_failed(number)
 
-        self._update_write_log(mark)
+        self._with_write_log(mark)
 
-    def _update_write_log(self, change: Callable[[WriteLog], None]) -> None:
+    def _with_write_log(self, action: Callable[[WriteLog], None]) -> None:
         """No engine can be using a missing or invalid write log, so that is no error."""
         with (
             suppress(FileNotFoundError, NativeError, codec.CodecError),
             self.open_file(_MEMORY) as memory,
             closing(WriteLog(memory)) as write_log,
         ):
-            change(write_log)
+            action(write_log)
 
     def _disk_devices(self) -> list[str]:
         return dm.names(dm.device_name(self.uuid, ""))

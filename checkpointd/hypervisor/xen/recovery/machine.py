@@ -134,6 +134,7 @@ class DomainPolled:
 
     ended: EndReason | None
     suspended: bool  # and not for a save or migration by another tool
+    io_error: bool = False  # it has ended, and may have received an error from a volume before
 
 
 @dataclass(frozen=True, slots=True)
@@ -256,7 +257,8 @@ class SupervisorMachine:
         self._unplug_done = False
         self._done: list[str] = []  # the cleanup steps, for the secondary's log
         self._late_until: float | None = None  # the guest may suspend for the dead engine until then
-        self._ended: tuple[EndReason, float] | None = None  # why the guest has ended, and until when END is sent
+        self._ended: tuple[EndReason, float] | None = None  # why the guest has ended, and until when that is reported
+        self._keeps_replica = False  # an I/O error may have caused that end, so a failover replaces END
         self._final: End | Invalidate | None = None  # FINAL_MESSAGE: what to send
         self._final_until = 0.0
 
@@ -365,8 +367,8 @@ class SupervisorMachine:
                 self._done += done
                 self._late_until = None
                 return [RemoveState()]
-            case DomainPolled(ended, suspended):
-                return self._notify(ended, suspended, now)
+            case DomainPolled():
+                return self._notify(event, now)
             case PeerReply(message):
                 self._last_reply = now
                 return self._on_reply(message)
@@ -394,12 +396,17 @@ class SupervisorMachine:
                 out.append(PollLateSuspend())
         return [*out, PollDomain()]
 
-    def _notify(self, ended: EndReason | None, suspended: bool, now: float) -> list[SupervisorInstruction]:
+    def _notify(self, domain: DomainPolled, now: float) -> list[SupervisorInstruction]:
         """Report to the secondary whether the guest has ended, is stranded, or runs again."""
         out: list[SupervisorInstruction] = []
+        ended, suspended = domain.ended, domain.suspended
         if ended and not self._ended:
-            self._ended = (ended, now + END_TIMEOUT)
+            self._keeps_replica = domain.io_error and ended in (EndReason.CRASH, EndReason.REBOOT)
+            self._ended = (ended, now + (FINAL_MESSAGE_TIMEOUT if self._keeps_replica else END_TIMEOUT))
             out += [LogLine(logging.INFO, f"The guest has ended: {ended}."), Unplug()]
+        if self._keeps_replica:
+            detail = f"{self._cause}, and the guest has ended after an I/O error"
+            return [*out, SendToPeer(EngineLost(self._uuid, GuestCondition.STRANDED, detail))]
         if self._ended:
             return [*out, SendToPeer(End(self._ended[0]))]
         # STRANDED leads to fencing, and a guest can suspend itself at any time. So a suspend counts only while the dead

@@ -307,7 +307,13 @@ class EngineMonitor:
             return m.DomainPolled(None, suspended=not self._is_being_saved())
         if domain is None or domain.uuid != self._uuid:
             return m.DomainPolled(EndReason.DESTROYED, suspended=False)
-        return m.DomainPolled(domain.ended, suspended=domain.suspended and not self._is_being_saved())
+        suspended = domain.suspended and not self._is_being_saved()
+        return m.DomainPolled(domain.ended, suspended, io_error=domain.ended is not None and self._has_io_error())
+
+    def _has_io_error(self) -> bool:
+        with contextlib.suppress(OSError):  # the devices are being removed
+            return NbdServer(self._run_dir, self._uuid).has_io_error()
+        return False
 
     def _is_being_saved(self) -> bool:
         with contextlib.suppress(HypervisorError):

@@ -6,11 +6,13 @@ import json
 import os
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.cluster.local import volumes
 from checkpointd.devices.block import allocation
+from checkpointd.devices.block.capture.nbd_server import NbdServer, WriteLogClient
 from checkpointd.ha.ownership import Copy, Lineage, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
@@ -172,3 +174,16 @@ def test_path_in_dev_names_logical_volume(tmp_path: Path, monkeypatch: pytest.Mo
 def test_other_device_is_not_created(path: str) -> None:
     with pytest.raises(VolumeError, match="neither a logical volume nor a file"):
         allocation.create(Path(path), SIZE)
+
+
+def test_volumes_have_failed_after_an_error_of_the_guest_or_of_the_probe(standby: Standby, tmp_path: Path) -> None:
+    standby.provide()
+    standby.label(VolumeContent.GUEST, VolumeContent.GUEST, copy=Copy.CURRENT)
+    assert not volumes.have_failed(standby.records, tmp_path, UUID)
+    with WriteLogClient(NbdServer(tmp_path, UUID, Mock(find=lambda _: {})), standby.info.disks) as client:
+        client.write_log.mark_failed(1)
+        assert volumes.have_failed(standby.records, tmp_path, UUID)
+        client.write_log.clear_failed()
+    assert not volumes.have_failed(standby.records, tmp_path, UUID)
+    os.truncate(standby.b, 0)
+    assert volumes.have_failed(standby.records, tmp_path, UUID)

@@ -145,6 +145,17 @@ def test_owner_with_failed_storage_keeps_its_standby_until_that_has_no_replica()
     assert reconciler.step(current, 4 * r.FAILOVER_LIMIT) == [a.StoreIntent(UUID, 6)]
 
 
+@pytest.mark.parametrize(
+    ("local", "action"),
+    [({"output_blocked": True}, a.StoreIntent), ({"domain": DomainState.ENDED}, a.CompleteShutdown)],
+)
+def test_replica_of_a_dead_engine_is_kept_until_the_volumes_pass_a_test(local: dict[str, Any], action: type) -> None:
+    reconciler = Reconciler()
+    assert reconciler.step(with_replica(view(PAIRED, storage_suspect=True, **local)), 0) == []
+    assert code(reconciler) == "replica-kept"
+    assert [type(each) for each in reconciler.step(with_replica(view(PAIRED, **local)), 0)] == [action]
+
+
 def test_slow_sync_is_not_a_failure() -> None:
     current = view(PAIRED, engine=engine(EngineState.SYNCING))
     reconciler = Reconciler()

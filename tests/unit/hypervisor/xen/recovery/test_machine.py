@@ -313,3 +313,17 @@ def test_random_events_touch_guest_only_for_dead_engine_without_successor(seed: 
         if before is SupervisorState.DONE:
             assert not steps
             assert machine.state is SupervisorState.DONE
+
+
+@pytest.mark.parametrize("end", [EndReason.CRASH, EndReason.REBOOT])
+def test_guest_that_ends_on_an_io_error_stays_stranded_after_its_domain_is_destroyed(end: EndReason) -> None:
+    machine, later = recovering(), 2 * m.END_TIMEOUT
+    steps = machine.handle(m.DomainPolled(end, suspended=False, io_error=True), 0)
+    machine.handle(m.RetryTick(), later)
+    steps += machine.handle(m.DomainPolled(EndReason.DESTROYED, suspended=False), later)
+    assert [message.guest for message in sent(steps)] == [GuestCondition.STRANDED] * 2
+
+
+@pytest.mark.parametrize(("end", "io_error"), [(EndReason.POWEROFF, True), (EndReason.CRASH, False)])
+def test_end_that_no_io_error_explains_is_reported(end: EndReason, io_error: bool) -> None:
+    assert sent(recovering().handle(m.DomainPolled(end, suspended=False, io_error=io_error), 0)) == [End(end)]
