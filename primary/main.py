@@ -369,7 +369,7 @@ def _destroy_obsolete(hypervisor: Hypervisor, domain: Domain) -> None:
     """
     info = domain.info
     failpoints.point("primary.before-destroy")
-    if domain.ended() is None:
+    if domain.ended() is None or hypervisor.ended(info.uuid):  # a domain that has crashed still holds its volumes
         try:
             hypervisor.destroy(info)
         except HypervisorError as error:

@@ -31,6 +31,7 @@ class ExitStatus:
     decision: LaterTerm | FailedOver | SwitchedOver | None = None  # what has ended the term; None: it continues
     replicated: bool = False  # a replica may still exist
     pause_ns: int | None = None  # how long a switchover has stopped the guest; None: not known
+    yielded: bool = False  # the switchover took no last checkpoint, so this host's volumes may have later writes
     detached: bool = False  # the cluster's agent has ended the engine, and does all that follows
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
     split_brain: Problem | None = None  # as described by the secondary
@@ -59,9 +60,9 @@ class ExitStatus:
         """Return the guest's ownership record, updated with this result."""
         record = replace(record, conflict=self.split_brain or record.conflict, crashed=self.guest is EndReason.CRASH)
         match self.decision:
-            case SwitchedOver():  # the secondary has every write
+            case SwitchedOver() if not self.yielded:  # the secondary has every write
                 return replace(record.superseded(), unbuffered=False)
-            case FailedOver():
+            case SwitchedOver() | FailedOver():
                 return record.superseded()
             case LaterTerm(term):
                 return record.in_term(term) if self.replicated else record.standalone(term, inherit=True)

@@ -501,8 +501,8 @@ class PrimaryMachine:
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
         if self._yield.damage or self._switchover.ends_capture:
             return None
-        if self._yield.storage_failed and (self.acked_epoch is None or self._next.starts_resync):
-            return None  # a resync from a failed volume would overwrite a consistent copy, and never complete
+        if self._yield.storage_failed and (self.acked_epoch is None or self._next.has_resync):
+            return None  # a resync overwrites a consistent copy, and can hide the guest's I/O errors
         if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or awaits_acks:
             return None
         return self._in_flight.free_arena
@@ -693,7 +693,8 @@ class PrimaryMachine:
     @property
     def _replica_epoch(self) -> int | None:
         """The epoch from which the connected secondary could continue the guest, once no part is in flight."""
-        return (self.acked_epoch or self._earlier_epoch) if self.state in REPLICATING else None
+        continues = self.state in REPLICATING and self._next.phase is not CapturePhase.DRAIN
+        return (self.acked_epoch or self._earlier_epoch) if continues else None
 
     @property
     def _last_epoch_due(self) -> bool:
@@ -734,9 +735,7 @@ class PrimaryMachine:
     def _on_handover_reply(self, handover: PendingHandover, problem: Problem | None, *, started: bool) -> None:
         match decision := self._arbiter.on_handover_reply(started=started):
             case SwitchedOver():
-                pause_ns = None if handover.stopped_ns is None else self._now - handover.stopped_ns
-                reason = problems.switched_over(pause_ns, handover.request.fault)
-                self._exit(ExitStatus(0, reason, decision=decision, pause_ns=pause_ns))
+                self._exit(handover.completed(decision, self._now))
             case HandedBack():
                 self._emit(e.UnpauseGuest())
                 self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused

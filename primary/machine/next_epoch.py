@@ -104,6 +104,7 @@ class NextEpoch:
         self.scheduler = Scheduler(policy.interval, now)
         self.stall = StallTimer(now, policy.stall_timeout_ns)
         self.starts_resync = False  # the next capture starts a disk resync
+        self.has_resync = False  # the epoch includes one
         self.drained = False  # in the phase DRAIN: all disk writes are staged
         self._policy = policy
         self._precopy = self._new_budget()
@@ -130,12 +131,13 @@ class NextEpoch:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
         self.part = 0
+        self.has_resync = False
         self._precopy = self._new_budget()
 
     def start_sync(self) -> None:
         """Resync the disks, if there are any, and then pre-copy memory."""
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY
-        self.starts_resync = self._policy.disks
+        self.starts_resync = self.has_resync = self._policy.disks
         self._after_disks = CapturePhase.PRECOPY
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:

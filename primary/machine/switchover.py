@@ -8,8 +8,10 @@ from enum import Enum, auto
 from typing import Final
 
 from checkpointd.daemon.states import PrimaryState
+from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util.fitness import Fault
 from checkpointd.util.problem import Problem
@@ -33,6 +35,12 @@ class PendingHandover:
     request: e.SendHandover
     stopped_ns: int | None = None  # when the guest was suspended; None: by an earlier engine
     sent_ns: int = 0  # when the request was last sent
+
+    def completed(self, decision: SwitchedOver, now: int) -> ExitStatus:
+        """Return the engine's result once the guest runs on the secondary."""
+        pause_ns, fault = None if self.stopped_ns is None else now - self.stopped_ns, self.request.fault
+        reason = problems.switched_over(pause_ns, fault)
+        return ExitStatus(0, reason, decision=decision, pause_ns=pause_ns, yielded=fault is not None)
 
 
 class Switchover:

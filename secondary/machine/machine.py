@@ -309,6 +309,7 @@ class SecondaryMachine(MachineState):
         self.peer.on_new_session()
         self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
+        session.handover = None  # the new engine repeats it, unless it was lost with the run directory
         if (self.state is SecondaryState.STANDBY or self.pending) and not hello.same_guest:
             self._invalidate(problems.GUEST_RESTARTED)
         session.epochs, session.resync_reason = EpochAcceptance.ACCEPTED, None

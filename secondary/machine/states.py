@@ -50,7 +50,7 @@ class SessionState:
     acked: int = 0  # the session's last acked epoch; 0: none
     pending: list[int] = field(default_factory=list)  # acked and not committed, including the previous session's
     committed: int | None = None  # the replica's epoch; None: there is no replica
-    handover: int | None = None  # the epoch of an accepted HANDOVER; ends with the replica
+    handover: int | None = None  # the epoch of an accepted HANDOVER; ends with the session or the replica
     handover_fault: Fault | None = None  # as in that HANDOVER
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
     abandoned: list[int] = field(default_factory=list)

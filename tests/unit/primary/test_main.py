@@ -294,3 +294,10 @@ def test_serve_metrics_address_of_another_host_runs_without_http(tmp_path: Path)
         )
         (daemon,) = registry.running(tmp_path)
         assert daemon.http is None
+
+
+@pytest.mark.parametrize(("end", "remains"), [(EndReason.CRASH, True), (EndReason.DESTROYED, False)])
+def test_domain_that_has_ended_before_a_yield_is_destroyed_if_it_remains(end: EndReason, remains: bool) -> None:
+    hypervisor = Mock(domains=list, ended=lambda _: (guest("xen"), end) if remains else None)
+    main._destroy_obsolete(hypervisor, Mock(info=guest("xen"), ended=lambda: end))
+    assert hypervisor.destroy.called == remains

@@ -150,3 +150,26 @@ def test_resync_from_failed_storage_starts_only_after_its_recovery() -> None:
     assert e.CaptureDisks not in kinds(machine.handle(e.HelloAcked(True, False, has_replica=False), 0))
     assert (tick(machine, HOUR), machine.state) == ([], PrimaryState.SYNCING)
     assert kinds(machine.handle(e.FitnessChanged(FIT, FIT), HOUR)) == [e.CaptureDisks]
+
+
+def test_storage_that_fails_during_a_resync_keeps_that_epoch_from_the_replica() -> None:
+    machine = unfit(FIT)
+    assert e.CaptureDisks in kinds(machine.handle(e.WriteLogOverflow(), 0))
+    machine.handle(e.Staged(0, 0, to_copy=1), 0)
+    machine.handle(e.FitnessChanged(NO_STORAGE, FIT), 0)
+    assert tick(machine, DUE) == [e.Warn, e.SendSwitchoverRequest]
+
+
+def test_guest_that_has_powered_off_is_not_yielded_during_its_last_writes() -> None:
+    machine = unfit(NO_NETWORK)
+    assert kinds(machine.handle(e.GuestEnded(EndReason.POWEROFF), DUE)) == [e.CaptureDisks]
+
+
+def test_yield_leaves_volumes_guarded_whose_writes_may_have_been_confirmed_without_an_ack() -> None:
+    machine = unfit(NO_NETWORK)
+    for event in (e.Tick(DUE), e.SwitchoverAnswered(None), e.HandoverStored(machine.acked_epoch or 0)):
+        machine.handle(event, DUE)
+    (end,) = machine.handle(e.HandoverCompleted(), DUE)
+    assert isinstance(end, e.Exit)
+    record = Ownership("", unbuffered=True)
+    assert end.status.apply_to(record) == record.superseded()

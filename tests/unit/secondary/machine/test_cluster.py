@@ -291,8 +291,6 @@ class ColoModel(Model):
         vm = self.vm
         if isinstance(event, ev.OverrideRequested) and self.machine.can_force:
             vm.loss_accepted = vm.loss_reported
-        elif isinstance(event, ev.HandoverReceived) and event.in_session and event.epoch == vm.acked:
-            vm.supersede()  # the primary has paused the guest at that checkpoint
         elif isinstance(event, ev.GuestStarted) and self.machine.state is SecondaryState.PROMOTING:
             vm.started()
         super().handle(event)

@@ -610,8 +610,6 @@ class ColoModel(Model):
         process = self.process
         if isinstance(step, ev.SendOutputAck):
             assert not any((process.needs_resync, process.invalidated, process.fencing, process.fenced))
-        if isinstance(step, ev.StoreClaim) and step.handover:
-            self.vm.supersede()  # the primary has paused the guest at that checkpoint
         self.vm.check(step)
         super().check(step)
 

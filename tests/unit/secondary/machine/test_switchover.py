@@ -220,3 +220,9 @@ def test_handover_after_the_loss_of_the_copy_to_promote_ends_the_replica() -> No
     secondary.handle(ev.SecondaryVmEnded("It has crashed."))
     secondary.handle(HANDOVER)
     assert (secondary.state, outcome(secondary)) == (SecondaryState.INVALIDATED, None)
+
+
+def test_handover_replaces_the_fence_only_if_the_next_engine_repeats_it() -> None:
+    secondary, last = in_standby(pending=True), replace(HANDOVER, epoch=2)
+    assert not of_kind(ev.StoreClaim, feed(secondary, last, replace(hello(), session=2, first_epoch=9), committed(2)))
+    assert of_kind(ev.StoreClaim, feed(secondary, last))
