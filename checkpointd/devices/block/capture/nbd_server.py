@@ -139,7 +139,7 @@ class NbdServer:
         return any(status and status.devices != HEALTHY for status in map(dm.mirror, self._disk_devices()))
 
     def has_io_error(self) -> bool:
-        """Return whether the guest may have received an I/O error that its replica lacks. Accesses no volume."""
+        """Return whether the guest may have received an I/O error since its replica's epoch. Accesses no volume."""
         if any(status and status.volume_failed for status in map(dm.mirror, self._disk_devices())):
             return True
         failed: list[int] = []  # second: an error is in the write log before a table swap removes it from the status

@@ -578,9 +578,25 @@ class ColoModel(Model):
         else:
             self.vm.finish_job(good=what == "job")
 
+    @precondition(lambda self: self.process.session is not None and self.process.engines)
+    @rule()
+    def primary_hands_over_after_a_last_checkpoint(self) -> None:
+        self.part(final=True, stale=False)
+        self.primary_hands_over(stale=False, in_session=True)
+        self.finish_all()
+
     @rule(jobs=st.integers(0, 4), noticed=st.booleans())
     def vm_ends_during_failover(self, jobs: int, noticed: bool) -> None:
         self.timeout(2 * RESTART)
+        self.end_vm_after(jobs, noticed)
+
+    @precondition(lambda self: self.process.session is not None and self.process.engines)
+    @rule(jobs=st.integers(0, 2), noticed=st.booleans())
+    def vm_ends_during_yield(self, jobs: int, noticed: bool) -> None:
+        self.primary_hands_over(stale=False, in_session=True)
+        self.end_vm_after(jobs, noticed)
+
+    def end_vm_after(self, jobs: int, noticed: bool) -> None:
         for _ in range(jobs):
             if self.process.jobs:
                 self.job_done(which=0, good=True, view=(False, False))
