@@ -167,9 +167,17 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
     send_signal(promoted.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
     wait_exited(promoted.host)  # it keeps its disk locked until then
-    state = str(pair.directory / "state")
     process, booted = toolstack.create(
-        BootConfig(str(hypervisor.namespace), LOAD, 2 << 20, domid=9, uuid=guest.info.uuid, disk=SIZE, state_dir=state)
+        BootConfig(
+            str(hypervisor.namespace),
+            LOAD,
+            2 << 20,
+            domid=9,
+            uuid=guest.info.uuid,
+            disk=SIZE,
+            state_dir=str(pair.directory / "state"),
+            address=guest.address,
+        )
     )
     until(lambda: process.poll() is not None or toolstack.query(booted).step > 1000, "a guest that has read its disk")
     assert process.poll() is None
