@@ -132,21 +132,20 @@ class Guest:
             assert time.monotonic() < deadline
         return sent + self.epoch()
 
-    def copy_what_differs(self) -> int:
-        """Start a session with a shadow of unknown content. Returns how many bytes were sent."""
+    def copy_what_differs(self) -> None:
+        """Start a session with a shadow of unknown content."""
         comparison = FakeComparison(self.disks, KEY)
         copy = DiskResync(self.disks, comparison, lambda _: None)
         self.disks.write_log.start()
         copy.start(0)
-        sent = 0
         deadline = time.monotonic() + 60
         while copy.left:
             comparison.answer([self.shadow.path.read_bytes()])
             comparison.read_some()
             copy.advance()
-            sent += self.epoch()
+            self.epoch()
             assert time.monotonic() < deadline
-        return sent + self.epoch()
+        self.epoch()
 
     def require_equal(self) -> None:
         """Compare the shadow with the volume, which must be idle."""

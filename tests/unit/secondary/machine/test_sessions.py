@@ -8,7 +8,7 @@ from typing import Any
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
@@ -16,7 +16,6 @@ from tests.support.rigs.secondary_machine import (
     DEAD,
     FENCED,
     NOT_FENCED,
-    POLICY,
     RESTART,
     SECOND,
     UUID,
@@ -325,7 +324,7 @@ def test_storage_stall_ends_session_only_if_it_blocks_and_refuses_next_hello() -
 
 def test_first_epoch_that_arrives_after_a_permitted_boot_is_not_acked() -> None:
     """A failover to that epoch would fence the booted guest, and revoke its replies."""
-    machine = SecondaryMachine(POLICY, Ownership(UUID))
-    feed(machine, hello(), timeout())
-    assert state(machine) is SecondaryState.SYNCING
-    assert not of_kind(ev.SendAck, feed(machine, ev.BootPermitted(Sender(ArbiterKind.PAIR, "key", 1)), final(1)))
+    secondary = machine()
+    feed(secondary, hello(), timeout())
+    assert state(secondary) is SecondaryState.SYNCING
+    assert not of_kind(ev.SendAck, feed(secondary, ev.BootPermitted(Sender(ArbiterKind.PAIR, "key", 1)), final(1)))
