@@ -11,14 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from checkpointd import native
-from checkpointd.daemon import logs, malloc, requests, systemd
+from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE, PrimaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.states import PrimaryState
-from checkpointd.ha import start_gate
+from checkpointd.ha import requests, start_gate
 from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
@@ -380,6 +380,7 @@ def _run_engine(
         metrics=metrics.text,
         ready=engine.not_ready,
         commands={
+            requests.Metrics: metrics.text,
             requests.Status: engine.status,
             requests.Standalone: engine.standalone,
             requests.Resize: engine.resize,

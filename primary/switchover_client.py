@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import PrimaryStatus
+from checkpointd.ha import requests
 from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.util import codec
 from checkpointd.util.errors import OwnershipError
@@ -21,19 +21,26 @@ _ENGINE_REPLACED: Final = Problem(
 )
 
 
-def hand_over(primary: DaemonEntry) -> None:
-    """Start a switchover, and return once the primary has handed the guest over. The primary limits each step.
+class Handover:
+    """A switchover that was requested from a primary. Every switchover begins here, in a pair and in a cluster.
 
-    Raises OwnershipError if the guest stays on this host, and DaemonError if the primary exits or does not respond.
+    Each method raises OwnershipError if the guest stays on this host, and DaemonError if the primary exits or does not
+    respond.
     """
-    send_command(primary, requests.Switchover())
-    while switchover_status(primary).state != PrimaryState.HANDED_OVER:
-        time.sleep(POLL)
 
+    def __init__(self, primary: DaemonEntry) -> None:
+        """Send the request."""
+        self._primary = primary
+        send_command(primary, requests.Switchover())
 
-def switchover_status(primary: DaemonEntry) -> PrimaryStatus:
-    """Query a primary during a switchover. Raises as hand_over() does."""
-    status = codec.decode(PrimaryStatus, send_command(primary, requests.Status()), lenient=True)
-    if status.switching or (status.state == PrimaryState.STOPPED and not status.switchover_problem):
-        return status
-    raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))
+    def status(self) -> PrimaryStatus:
+        """Query the primary."""
+        status = codec.decode(PrimaryStatus, send_command(self._primary, requests.Status()), lenient=True)
+        if status.switching or (status.state == PrimaryState.STOPPED and not status.switchover_problem):
+            return status
+        raise OwnershipError(str(status.switchover_problem or problems.switchover_failed(_ENGINE_REPLACED)))
+
+    def wait(self) -> None:
+        """Return once the primary has handed the guest over. The primary limits each step."""
+        while self.status().state != PrimaryState.HANDED_OVER:
+            time.sleep(POLL)

@@ -1,4 +1,4 @@
-"""Executes the requests of the control socket that change a guest (daemon/requests.py).
+"""Executes the requests of the control socket that change a guest (ha/requests.py).
 
 The control thread queues each request as an event, and waits for the reply of the server thread.
 """
@@ -12,9 +12,9 @@ from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import Any
 
-from checkpointd.daemon import requests
+from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.states import CLAIMS, SecondaryState
-from checkpointd.ha import permits
+from checkpointd.ha import permits, requests
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import TermRecord
 from checkpointd.secondary.disk import quiesce
@@ -23,17 +23,9 @@ from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import events as ev
-from checkpointd.util import codec, failpoints
+from checkpointd.util import failpoints
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import (
-    CheckpointdError,
-    DaemonError,
-    FenceError,
-    OwnershipError,
-    StateError,
-    UsageError,
-    VolumeError,
-)
+from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, VolumeError
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import sentence
 
@@ -73,7 +65,7 @@ class CommandHandler:
         self._guests = guests
         self._events = EventQueue[Command](host.server, self._on_command)
 
-    def handlers(self) -> requests.Handlers:
+    def handlers(self) -> Handlers:
         """Return the handlers of the control socket, by request. A bug in one raises its guest's alarm."""
 
         def reported(handler: Callable[..., Any]) -> Callable[..., Any]:
@@ -88,7 +80,7 @@ class CommandHandler:
 
             return run
 
-        handlers: requests.Handlers = {
+        handlers: Handlers = {
             requests.Failover: self.failover,
             requests.Evict: self.evict,
             requests.Claim: self.claim,
@@ -127,15 +119,11 @@ class CommandHandler:
         """
         self._run(requests.Claim(guest, term))
 
-    def promote(self, guest: str, record: Any) -> None:
-        """Adopt `record`, an encoded TermRecord with which this host's claim has won, and begin to start the guest.
+    def promote(self, guest: str, record: TermRecord) -> None:
+        """Adopt `record`, with which this host's claim has won, and begin to start the guest.
         The state is then `promoting`, `active` or `failed`. Idempotent. Raises OwnershipError and StateError.
         """
-        try:
-            won = codec.decode(TermRecord, record)
-        except codec.CodecError as error:
-            raise UsageError(f"The record for {guest} is invalid: {error}. Nothing was changed.") from None
-        self._run(requests.Promote(guest, won))
+        self._run(requests.Promote(guest, record))
 
     def cancel_promotion(self, guest: str) -> None:
         """Make sure that `guest` is never started from its replica, and withdraw its permit. Idempotent. Raises
@@ -143,18 +131,18 @@ class CommandHandler:
         """
         self._drop(requests.CancelPromotion(guest), DROP_TIMEOUT)
 
-    def drop_replica(self, guest: str, term: int) -> None:
+    def drop_replica(self, guest: str, arbiter: ArbiterKind, term: int) -> None:
         """Drop a replica of `guest` from before `term`. Raises OwnershipError unless this host has adopted that term,
-        or the guest has left the cluster: until then the replica may belong to a claim that has won.
+        or the guest has another arbiter: until then the replica may belong to a claim that has won.
         """
         record = self._records.load(guest)
-        if not record.is_past(ArbiterKind.CLUSTER, term - 1):  # only an agent sends this, so `term` is a cluster's
+        if not record.is_past(arbiter, term - 1):
             raise OwnershipError(
                 f"The replica of {record.display_name} is not dropped, because this host has not adopted term {term}. "
                 "Check `checkpointd status`."
             )
         if guest in self._guests.drivers:
-            self._drop(requests.DropReplica(guest, term), DROP_TIMEOUT)
+            self._drop(requests.DropReplica(guest, arbiter, term), DROP_TIMEOUT)
 
     def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:
         """Return the reply of VolumeQuiescer.quiesce() for `guest`, a UUID. Raises StateError and UsageError."""

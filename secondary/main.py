@@ -5,11 +5,12 @@ from __future__ import annotations
 from contextlib import ExitStack
 
 from checkpointd import native
-from checkpointd.daemon import logs, malloc, requests, systemd
+from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
+from checkpointd.ha import requests
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -60,7 +61,7 @@ def run_secondary(options: SecondaryOptions) -> int:
             domid=None,
             metrics=metrics.text,
             ready=service.not_ready,
-            commands={requests.Status: service.status, **service.commands.handlers()},
+            commands={requests.Metrics: metrics.text, requests.Status: service.status, **service.commands.handlers()},
         )
         stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
         history = stack.enter_context(HistoryWriter(options.state_dir))

@@ -12,9 +12,10 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.ha import requests
 from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable

@@ -16,12 +16,12 @@ from checkpointd.admin.cluster import overrides as cluster_overrides
 from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
-from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError

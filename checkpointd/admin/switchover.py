@@ -10,29 +10,53 @@ import shlex
 import socket
 import time
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from checkpointd.admin import daemons
 from checkpointd.admin.cluster.client import ClusterClient
-from checkpointd.admin.cluster.guest_commands import Operations, Output
+from checkpointd.admin.cluster.guest_commands import Operations
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
-from checkpointd.daemon import history, requests
-from checkpointd.daemon.control import send_command
-from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.daemon import history
 from checkpointd.daemon.status import PrimaryStatus
-from checkpointd.daemon.units import SECOND, format_duration
+from checkpointd.daemon.units import SECOND
+from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.primary.machine import problems
-from checkpointd.primary.switchover_client import POLL, switchover_status
+from checkpointd.primary.switchover_client import POLL, Handover
 from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, UsageError
+from checkpointd.util.errors import ClusterError, DaemonError, NoSuchDomainError, UsageError
 
 # ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a warm
 # domain, in which the toolstack reads all of the guest's memory.
 PAIR_TIMEOUT: Final = 300 * SECOND
+
+
+@dataclass(frozen=True, slots=True)
+class _Moved:
+    """The guest runs on `host`. The other fields continue that sentence, and may be empty."""
+
+    host: str
+    pause: str
+    remark: str = ""
+
+
+class _Move(Protocol):
+    """A switchover that has been requested."""
+
+    name: str  # of the guest
+    interval: float  # s between two polls
+
+    def poll(self) -> _Moved | str | None:
+        """Return the result, or else the current step if it is known. Raises a CheckpointdError if the guest has not
+        moved, or the result cannot be determined.
+        """
+
+    def report_protection(self) -> None:
+        """Report how the guest is protected after the move."""
 
 
 def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, output: Output, timeout: int | None) -> None:
@@ -42,9 +66,18 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     """
     if membership := _cluster_of(run_dir, state_dir, guest):
         with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
-            Operations(client, output, timeout).switchover(guest, to)
+            deadline = Deadline(timeout)
+            _follow(_AgentMove(client, guest, to, output, deadline), output, deadline)
     else:
-        _request_from_primary(run_dir, guest, to, output, PAIR_TIMEOUT if timeout is None else timeout)
+        _follow(_DirectMove(run_dir, guest, to, output), output, Deadline(PAIR_TIMEOUT if timeout is None else timeout))
+
+
+def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
+    while not isinstance(step := move.poll(), _Moved):
+        output.progress(f"{move.name}: {step or 'Preparing the switchover.'}")
+        deadline.sleep(move.interval, f"The switchover of {move.name} continues. {step or 'See `checkpointd status`.'}")
+    output.line(f"{move.name} now runs on {step.host}{step.pause}.{step.remark}")
+    move.report_protection()
 
 
 def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None:
@@ -59,50 +92,77 @@ def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None
     return membership
 
 
-def _request_from_primary(run_dir: Path, guest: str, to: str | None, output: Output, timeout: int) -> None:
-    found = daemons.find(run_dir, PrimaryStatus, guest)
-    if found is None:
-        raise NoSuchDomainError(
-            f"No primary on this host protects {guest}. Nothing was changed. Run this command on the guest's host, "
-            "when `checkpointd status` shows the guest as protected."
-        )
-    primary, status = found
-    peer, state_dir = status.peer or "", Path(primary.state_dir)
-    if to is not None and not _is_same_host(to, peer):
-        raise UsageError(
-            f"The secondary of {status.name} is {peer}, not {to}. Nothing was changed. Omit --to, or protect the guest "
-            f"to {to} first."
-        )
-    began = time.time()
-    send_command(primary, requests.Switchover())
-    _await_exit(primary, status, output, timeout)
-    last = history.last_of("primary", state_dir).get(status.uuid)
-    if last is None or last.time < began or last.code != problems.switched_over(None).code:
-        raise DaemonError(
-            f"The primary of {status.name} has exited during the switchover. Run `checkpointd status` on {peer}. If "
-            "the guest is still on this host, start its primary again, which completes or cancels the switchover."
-        )
-    pause = "" if last.duration_ns is None else f" (paused for {last.duration_ns / 1e6:.0f} ms)"
-    name, here = shlex.quote(status.name), socket.gethostname()
-    namespace = " --namespace NAMESPACE_OF_THAT_SECONDARY" if status.hypervisor == "embedded" else ""
-    output.line(f"{status.name} now runs on {peer}{pause}. It is not protected.")
-    output.line(f"To protect it, start `checkpointd secondary` here unless it is running, and run on {peer}:")
-    output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
+class _DirectMove:
+    """The command starts the Handover. The result is in the history of the primary, which exits after the move."""
 
+    interval = POLL
 
-def _await_exit(primary: DaemonEntry, status: PrimaryStatus, output: Output, timeout: int) -> None:
-    """Wait until the primary has exited, which it does after it has destroyed the old domain."""
-    began = time.monotonic_ns()
-    while has_primary(Path(primary.state_dir), status.uuid):
-        with suppress(DaemonError):  # it is exiting
-            status = switchover_status(primary)
-        if time.monotonic_ns() - began >= timeout:
-            raise ProtectionLostError(
-                f"Timed out after {format_duration(timeout)}. The switchover of {status.name} continues. "
-                f"{status.reason or 'See `checkpointd status`.'}"
+    def __init__(self, run_dir: Path, guest: str, to: str | None, output: Output) -> None:
+        found = daemons.find(run_dir, PrimaryStatus, guest)
+        if found is None:
+            raise NoSuchDomainError(
+                f"No primary on this host protects {guest}. Nothing was changed. Run this command on the guest's host, "
+                "when `checkpointd status` shows the guest as protected."
             )
-        output.progress(f"{status.name}: {status.reason or 'Preparing the switchover.'}")
-        time.sleep(POLL)
+        primary, status = found
+        self.name, self._peer = status.name, status.peer or ""
+        if to is not None and not _is_same_host(to, self._peer):
+            raise UsageError(
+                f"The secondary of {self.name} is {self._peer}, not {to}. Nothing was changed. Omit --to, or protect "
+                f"the guest to {to} first."
+            )
+        self._status, self._state_dir, self._output = status, Path(primary.state_dir), output
+        self._began = time.time()
+        self._handover = Handover(primary)
+
+    def poll(self) -> _Moved | str | None:
+        if has_primary(self._state_dir, self._status.uuid):
+            with suppress(DaemonError):  # it is exiting
+                self._status = self._handover.status()
+            return str(self._status.reason) if self._status.reason else None
+        last = history.last_of("primary", self._state_dir).get(self._status.uuid)
+        if last is None or last.time < self._began or last.code != problems.switched_over(None).code:
+            raise DaemonError(
+                f"The primary of {self.name} has exited during the switchover. Run `checkpointd status` on "
+                f"{self._peer}. If the guest is still on this host, start its primary again, which completes or "
+                "cancels the switchover."
+            )
+        pause = "" if last.duration_ns is None else f" (paused for {last.duration_ns / 1e6:.0f} ms)"
+        return _Moved(self._peer, pause, " It is not protected.")
+
+    def report_protection(self) -> None:
+        name, here = shlex.quote(self.name), socket.gethostname()
+        namespace = " --namespace NAMESPACE_OF_THAT_SECONDARY" if self._status.hypervisor == "embedded" else ""
+        self._output.line(
+            f"To protect it, start `checkpointd secondary` here unless it is running, and run on {self._peer}:"
+        )
+        self._output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
+
+
+class _AgentMove:
+    """The owner's agent starts the Handover, on a request in etcd. The result is in the record and the reports."""
+
+    def __init__(self, client: ClusterClient, guest: str, to: str | None, output: Output, deadline: Deadline) -> None:
+        self._client, self._cluster = client, Operations(client, output, deadline)
+        info, self._owner, self._target = self._cluster.request_move(guest, to)
+        self.name, self._uuid, self.interval = info.name, info.uuid, self._cluster.interval
+
+    def poll(self) -> _Moved | str | None:
+        uuid, target = self._uuid, self._target
+        if (survey := self._cluster.poll(f"{self.name} has not moved yet")) is None:
+            return None
+        now, stored = survey.guest(uuid), survey.state.guests[uuid]
+        if stored.record.owner == target.id and survey.is_running(uuid):
+            return _Moved(target.name, self._cluster.pause_of(target, uuid))
+        ended = stored.spec.move_to is None and stored.record.owner != target.id
+        if ended or self._cluster.is_stuck(survey, uuid):
+            latest = self._client.survey()  # the owner's report may be older than the spec
+            reason = latest.report(self._owner.id, uuid).problem or now.detail or "See `checkpointd history`."
+            raise ClusterError(f"{self.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
+        return now.detail.message if now.detail else None
+
+    def report_protection(self) -> None:
+        self._cluster.report_protection(self._uuid)
 
 
 def _is_same_host(first: str, second: str) -> bool:

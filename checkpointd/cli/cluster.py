@@ -16,10 +16,10 @@ from checkpointd.cluster import etcd, rpc
 from checkpointd.cluster.local import services
 from checkpointd.cluster.local.services import AGENT_UNIT
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.schema import Desired
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import paths
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
+from checkpointd.ha.schema import Desired
 from checkpointd.util.errors import DaemonError
 
 DESCRIPTION = """\

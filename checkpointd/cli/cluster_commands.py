@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.cli import arguments
 from checkpointd.cli.stdio import printable
 from checkpointd.daemon.units import parse_duration
+from checkpointd.daemon.waiting import Deadline
 
 if TYPE_CHECKING:
     from checkpointd.admin.cluster.guest_commands import Operations
@@ -44,7 +45,7 @@ def operations(args: argparse.Namespace) -> Iterator[Operations]:
     console = Console()
     with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
         try:
-            yield Operations(client, console, args.timeout)
+            yield Operations(client, console, Deadline(args.timeout))
         finally:
             console.erase()
 

@@ -26,9 +26,10 @@ from checkpointd import __version__
 from checkpointd.admin import daemons
 from checkpointd.cli import arguments
 from checkpointd.cli.status import reader
-from checkpointd.daemon import fence_tables, history, paths, registry, requests
+from checkpointd.daemon import fence_tables, history, paths, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.units import BadValueError, format_size
+from checkpointd.ha import requests
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import is_trusted

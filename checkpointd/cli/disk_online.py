@@ -11,10 +11,11 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.admin import daemons
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.ha import requests
 from checkpointd.hypervisor.factory import choose_backend, choose_hypervisor
 from checkpointd.util import codec, selector
 from checkpointd.util.errors import (

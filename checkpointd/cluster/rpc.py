@@ -1,6 +1,6 @@
 """Requests between the hosts of a cluster: JSON over ZeroMQ CURVE, to the agent's port.
 
-A connection carries one request at a time. Each request and each reply is one message (daemon/requests.py).
+A connection carries one request at a time. Each request and each reply is one message (daemon/dispatch.py).
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import zmq
 
-from checkpointd.cluster import requests
 from checkpointd.cluster.reports import HostReport
-from checkpointd.cluster.schema import Host
-from checkpointd.daemon.requests import Dispatcher, Handlers, Reply, Request, decode_reply, encode, encode_error
+from checkpointd.daemon.dispatch import Dispatcher, Handlers, Reply, Request, decode_reply, encode, encode_error
+from checkpointd.ha import requests
+from checkpointd.ha.schema import Host
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing

@@ -1,4 +1,4 @@
-"""Reads and writes the cluster's values in etcd (schema.py), and keeps a copy of them on this host's disk.
+"""Reads and writes the cluster's values in etcd (ha/schema.py), and keeps a copy of them on this host's disk.
 
 Writes compare values, not revisions, because a restored etcd uses its revisions again. For the same reason every write
 also stores a random value in LAST_WRITE. A read transfers only the keys that have changed since the previous read,
@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 from checkpointd.cluster import etcd
 from checkpointd.cluster.etcd import Clause, EtcdClient, EtcdError, ForeignClusterError, MemberHealth
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host, Identity
+from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host, Identity
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing

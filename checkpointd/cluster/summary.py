@@ -12,9 +12,9 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaReport, ReplicaState
-from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, Verdict, worst
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind

@@ -1,6 +1,6 @@
 """The control socket: a Unix socket in the run directory through which the CLI sends commands to a daemon.
 
-A connection carries one request and one reply (requests.py). After each, the sender closes its half.
+A connection carries one request and one reply (dispatch.py). After each, the sender closes its half.
 Only the daemon's user and root are served. File permissions and SO_PEERCRED both enforce this.
 """
 
@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
-from checkpointd.daemon.requests import Dispatcher, Handlers, Reply, Request, decode_reply, encode, encode_error
+from checkpointd.daemon.dispatch import Dispatcher, Handlers, Reply, Request, decode_reply, encode, encode_error
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import DaemonError, StateError, UsageError
 from checkpointd.util.fs import short_socket_path

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon import requests, signals
+from checkpointd.daemon import signals
 from checkpointd.daemon.control import ControlServer
+from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.daemon.registry import Registration
-from checkpointd.daemon.requests import Handlers
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import DaemonOptions
@@ -72,7 +72,6 @@ def serve(
         url = stack.enter_context(server).url
         log.info("Serving metrics at %s", url)
         break
-    commands = {**commands, requests.Metrics: metrics}
     socket = stack.enter_context(ControlServer(options.run_dir, f"{role}-{ident}", commands)).path
     state_dir = str(options.state_dir.absolute())
     stack.enter_context(

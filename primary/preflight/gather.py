@@ -14,12 +14,12 @@ from pathlib import Path
 
 import checkpointd
 from checkpointd import native
-from checkpointd.daemon import control, registry, requests
+from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net import shared_link
-from checkpointd.ha import start_gate
+from checkpointd.ha import requests, start_gate
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import PeerAddress

@@ -19,11 +19,12 @@ from typing import Any
 from checkpointd.admin.bench.host_info import HostInfo
 from checkpointd.admin.bench.results import Goal, Measurement, Spread
 from checkpointd.admin.bench.runner import Size
-from checkpointd.cluster.schema import Guest, Host
 from checkpointd.cluster.store import ClusterStore
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.control import send_command
+from checkpointd.ha import requests
+from checkpointd.ha.schema import Guest, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.errors import DaemonError
 from checkpointd.wire.keys import KeyStore

@@ -11,13 +11,14 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon import requests
 from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
-from checkpointd.ha import permits
+from checkpointd.daemon.dispatch import Request
+from checkpointd.ha import permits, requests
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.rig import PATIENCE, Daemon, Rig
@@ -55,7 +56,7 @@ class Member(Host):
         options = "--no-metrics", "--interval=20ms", "--heartbeat=50ms"
         return self.start("primary", "primary", *selection, *options, *arguments)
 
-    def command(self, role: str, request: requests.Request[Any]) -> Any:
+    def command(self, role: str, request: Request[Any]) -> Any:
         return send_command(self.entries(role)[0], request)
 
     def replica(self) -> dict[str, Any]:
@@ -316,6 +317,6 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     alpha.await_replica("failed")
     alpha.command("secondary", requests.CancelPromotion(guest=UUID))
     alpha.adopt(cluster.compare_and_swap(alpha, None, Cause.BOOT))
-    alpha.command("secondary", requests.DropReplica(guest=UUID, term=cluster.record.term))
+    alpha.command("secondary", requests.DropReplica(UUID, ArbiterKind.CLUSTER, cluster.record.term))
     alpha.boot()
     assert alpha.read() == "two"

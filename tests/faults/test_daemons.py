@@ -18,8 +18,9 @@ import pytest
 
 from checkpointd.admin.daemons import blocked_guests
 from checkpointd.cluster.agent.metrics import AgentMetrics
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
+from checkpointd.ha import requests
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor

@@ -12,9 +12,10 @@ import pytest
 
 from checkpointd.admin.daemons import guests_of, query_all
 from checkpointd.cli.main import main
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.capture import resize
+from checkpointd.ha import requests
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, VolumeSizeError
 from deploy.demos.rig import Rig

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from tests.support.processes import until

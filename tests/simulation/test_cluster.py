@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from checkpointd.cluster.reports import EngineState, ReplicaState, StoredRecord
-from checkpointd.cluster.schema import Desired, Drain
+from checkpointd.ha.schema import Desired, Drain
 from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import EndReason
 from tests.support import ROOT

@@ -12,15 +12,16 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from checkpointd.cluster import etcd, requests, rpc
+from checkpointd.cluster import etcd, rpc
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
-from checkpointd.cluster.schema import ClusterState, Desired, Host
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, host_name, summarize
 from checkpointd.daemon.config import timeout_factor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatus
+from checkpointd.ha import requests
+from checkpointd.ha.schema import ClusterState, Desired, Host
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec, selector
 from checkpointd.util.closing import Closing

@@ -1,4 +1,4 @@
-"""The operator's commands for a cluster: protect, unprotect, start, switchover, drain and undrain.
+"""The operator's commands for a cluster: protect, unprotect, start, drain, undrain, and the request of switchover.
 
 A command validates its input, changes one spec or host in etcd, wakes the agents, and then watches their reports. The
 agents do the work, so interrupting a command changes nothing. An error that is raised before any change includes
@@ -11,17 +11,18 @@ import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
-from typing import Final, Protocol, TypeAlias
+from typing import Final, TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
-from checkpointd.cluster import requests
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.reports import DomainState
-from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.daemon.states import GuestState
-from checkpointd.daemon.units import SECOND, format_duration
+from checkpointd.daemon.units import SECOND
+from checkpointd.daemon.waiting import Deadline, Output
+from checkpointd.ha import requests
+from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import selector
 from checkpointd.util.domain_info import DomainInfo
@@ -46,25 +47,12 @@ _QUEUED: Final = ("awaiting-standby", problems.SYNC_QUEUED.code, problems.AWAITI
 Options: TypeAlias = Mapping[str, str]  # of a guest's primary, as in GuestSpec
 
 
-class Output(Protocol):
-    """Where a command reports to the operator."""
-
-    def line(self, text: str) -> None:
-        """Report a result."""
-
-    def progress(self, text: str) -> None:
-        """Report what the command is waiting for. Called at every poll."""
-
-
 class Operations:
-    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal.
+    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
 
-    `timeout`: ns from now after which it stops waiting; None: no limit.
-    """
-
-    def __init__(self, client: ClusterClient, output: Output, timeout: int | None = None) -> None:
-        self._client, self._output, self._timeout = client, output, timeout
-        self._started = time.monotonic()
+    def __init__(self, client: ClusterClient, output: Output, deadline: Deadline) -> None:
+        self._client, self._output, self._deadline = client, output, deadline
+        self.interval = POLL * client.factor  # s between two polls
         self._true_since: dict[str, float] = {}  # see _has_lasted()
 
     # ------------------------------------------------------------ protect
@@ -104,7 +92,7 @@ class Operations:
             if enough or self._has_lasted("secondaries", True):
                 return survey
             self._output.progress("Waiting for the secondaries to start.")
-            time.sleep(POLL * self._client.factor)
+            time.sleep(self.interval)
 
     def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, *, overwrite: bool) -> str:
         owner, info = self._locate(survey, name)
@@ -149,7 +137,7 @@ class Operations:
             self._output.line(f"Options of {spec.name}: {flags or 'none'}.")
             if wait and guest.record.standby:  # the primary restarts in a new term
                 for now in self._surveys(f"{spec.name} still has its old options"):
-                    if now.guest(uuid).term > guest.record.term or self._is_stuck(now, uuid):
+                    if now.guest(uuid).term > guest.record.term or self.is_stuck(now, uuid):
                         break
 
     def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
@@ -227,7 +215,7 @@ class Operations:
             if guest.state is GuestState.PROTECTED:
                 self._output.line(f"{guest.name} is protected by {guest.standby}.")
                 break
-            if self._is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
+            if self.is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
                 return f"{guest.name} is {guest.state}. {guest.detail}"
             self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
         return None
@@ -300,23 +288,26 @@ class Operations:
             if survey.is_running(uuid):
                 self._output.line(f"{spec.name} runs on {now.host}.")
                 break
-            if self._is_stuck(survey, uuid) or now.state is GuestState.STOPPED:
+            if self.is_stuck(survey, uuid) or now.state is GuestState.STOPPED:
                 raise ClusterError(f"{spec.name} has not started on {owner.name}. {now.detail}")
-        self._report_protection(uuid)
+        self.report_protection(uuid)
 
-    def _report_protection(self, uuid: str) -> None:
+    def report_protection(self, uuid: str) -> None:
+        """Wait until the guest is protected or cannot be, and report which."""
         if problem := self._await_protection(uuid):
             self._output.line(problem)
 
     # ------------------------------------------------------------ switchover and drain
 
-    def switchover(self, guest: str, to: str | None = None) -> None:
-        """Move a running guest to the host `to`, by default its standby. Then wait until it is protected again."""
+    def request_move(self, guest: str, to: str | None) -> tuple[DomainInfo, Host, Host]:
+        """Request that the owner's agent hands a guest over to the host `to`, by default its standby. The agent first
+        makes `to` the standby. Return the guest, its owner and the target, without waiting for the move.
+        """
         survey = self._begin()
         uuid = self._select(survey, guest)
         target = survey.host(to) if to else None
         while self._may_become_protected(survey, uuid):
-            time.sleep(POLL * self._client.factor)
+            time.sleep(self.interval)
             survey = self._begin()
         before, spec, record = survey.guest(uuid), survey.state.guests[uuid].spec, survey.state.guests[uuid].record
         if not before.can_move or record.standby is None:
@@ -327,18 +318,7 @@ class Operations:
         self._require_available(survey, target, owner, spec.name)
         prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
         self._update(survey, uuid, replace(spec, move_to=target.id), prepared)
-        for survey in self._surveys(f"{spec.name} has not moved yet"):
-            now, stored = survey.guest(uuid), survey.state.guests[uuid]
-            if stored.record.owner == target.id and survey.is_running(uuid):
-                break
-            ended = stored.spec.move_to is None and stored.record.owner != target.id
-            if ended or self._is_stuck(survey, uuid):
-                latest = self._client.survey()  # the owner's report may be older than the spec
-                reason = latest.report(owner.id, uuid).problem or now.detail or "See `checkpointd history`."
-                raise ClusterError(f"{spec.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
-            self._output.progress(f"{spec.name}: {now.detail.message if now.detail else 'Preparing the switchover.'}")
-        self._output.line(f"{spec.name} now runs on {target.name}{self._pause_of(target, uuid)}.")
-        self._report_protection(uuid)
+        return spec.info, owner, target
 
     def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
         """Return whether to wait for a guest that has a standby and is not protected. On a busy host, one late
@@ -388,9 +368,9 @@ class Operations:
                 elif left and uuid not in owned:
                     self._output.line(f"{guest.name}: {host.name} is no longer its standby.")
                 elif left and survey.is_running(uuid) and survey.report(host.id, uuid).domain is DomainState.ABSENT:
-                    pause = self._pause_of(survey.host(guest.host), uuid)
+                    pause = self.pause_of(survey.host(guest.host), uuid)
                     self._output.line(f"{guest.name} -> {guest.host}{pause}.")
-                elif self._is_stuck(survey, uuid):
+                elif self.is_stuck(survey, uuid):
                     failures.append(f"{guest.name}: {guest.detail}")
                 else:
                     continue
@@ -422,14 +402,14 @@ class Operations:
             ]
             if not pending:
                 break
-            stuck = [each for each in pending if self._is_stuck(survey, each.uuid)]
+            stuck = [each for each in pending if self.is_stuck(survey, each.uuid)]
             if stuck == pending:
                 reasons = (f"{each.name}: {each.detail}" for each in stuck)
                 raise ProtectionLostError("\n  ".join(["Not all guests are protected.", *reasons]))
             self._output.progress(f"Waiting for {', '.join(each.name for each in pending)}.")
         self._output.line("All guests are protected.")
 
-    def _pause_of(self, host: Host, uuid: str) -> str:
+    def pause_of(self, host: Host, uuid: str) -> str:
         """Format how long the guest's last move to `host` has taken; empty if that is not known."""
         events = self._client.history([host], uuid).events
         last = next((change.duration_ns for _, change in reversed(events) if change.role == "secondary"), None)
@@ -480,20 +460,21 @@ class Operations:
     def _surveys(self, incomplete: str) -> Iterator[Survey]:
         """Yield the current state at every poll. Raises at the timeout, or if etcd is lost or frozen meanwhile."""
         while True:
-            survey = self._client.survey()
-            obstacle = survey.state.frozen or survey.summary.etcd.error
-            if self._has_lasted("etcd", bool(obstacle)):
-                raise ClusterError(f"{incomplete}. The agents continue when they can. {obstacle}")
-            if not obstacle:
+            if survey := self.poll(incomplete):
                 yield survey
-            if self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND:
-                raise ProtectionLostError(
-                    f"Timed out after {format_duration(self._timeout)}. {incomplete}. The agents continue. See "
-                    "`checkpointd status`."
-                )
-            time.sleep(POLL * self._client.factor)
+            self._deadline.sleep(self.interval, f"{incomplete}. The agents continue. See `checkpointd status`.")
 
-    def _is_stuck(self, survey: Survey, uuid: str) -> bool:
+    def poll(self, incomplete: str) -> Survey | None:
+        """Return the current state, or None while etcd is lost or frozen. After PATIENCE, that raises ClusterError with
+        the text `incomplete`.
+        """
+        survey = self._client.survey()
+        obstacle = survey.state.frozen or survey.summary.etcd.error
+        if self._has_lasted("etcd", bool(obstacle)):
+            raise ClusterError(f"{incomplete}. The agents continue when they can. {obstacle}")
+        return None if obstacle else survey
+
+    def is_stuck(self, survey: Survey, uuid: str) -> bool:
         """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
         guest = survey.guest(uuid)
         has_problem = guest.detail is not None and guest.detail.code not in _QUEUED

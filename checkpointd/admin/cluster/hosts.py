@@ -20,10 +20,10 @@ from urllib.parse import urlsplit
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
-from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
 from checkpointd.ha import permits
+from checkpointd.ha.schema import ClusterState, Desired, Host, Identity
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import HostId, host_id
 from checkpointd.util import atomic, codec

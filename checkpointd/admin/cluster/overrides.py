@@ -19,11 +19,11 @@ from checkpointd.cluster import rpc
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport, ReplicaState
-from checkpointd.cluster.schema import ClusterState, Desired
 from checkpointd.cluster.store import ClusterStore, read_copy
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership
+from checkpointd.ha.schema import ClusterState, Desired
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.hypervisor.factory import choose_hypervisor

@@ -14,11 +14,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
-from checkpointd.cluster import etcd, requests, rpc, store
+from checkpointd.cluster import etcd, rpc, store
 from checkpointd.cluster.reports import GuestReport, HostReport
-from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host, Identity
 from checkpointd.cluster.store import ClusterStore
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP
+from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host, Identity
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError, ClusterError

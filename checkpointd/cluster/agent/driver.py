@@ -18,7 +18,6 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.cluster import requests
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.agent.events import EventLog
 from checkpointd.cluster.agent.handlers import BlockingHandlers
@@ -29,11 +28,12 @@ from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
-from checkpointd.cluster.schema import ClusterState, Drain, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.requests import Handlers
+from checkpointd.ha import requests
+from checkpointd.ha.schema import ClusterState, Drain, Host
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock

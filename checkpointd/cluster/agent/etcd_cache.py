@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from checkpointd.cluster.machine.actions import CompareAndSwap, UpdateSpec
-from checkpointd.cluster.schema import ClusterState, GuestSpec
+from checkpointd.ha.schema import ClusterState, GuestSpec
 from checkpointd.ha.term import TermRecord
 
 

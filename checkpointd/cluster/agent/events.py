@@ -7,9 +7,9 @@ from collections.abc import Callable
 from typing import assert_never
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.schema import ClusterState, Host
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import StateChange
+from checkpointd.ha.schema import ClusterState, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.problem import Problem
 

@@ -7,13 +7,14 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.cluster import requests
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.local.probes import Probes
-from checkpointd.cluster.schema import ClusterState
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
-from checkpointd.daemon.requests import Handlers, Status
+from checkpointd.daemon.dispatch import Handlers
+from checkpointd.ha import requests
+from checkpointd.ha.requests import Status
+from checkpointd.ha.schema import ClusterState
 from checkpointd.util.errors import CheckpointdError, StateError
 
 if TYPE_CHECKING:

@@ -10,11 +10,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.schema import ClusterState
-from checkpointd.daemon import logs, requests, systemd
+from checkpointd.daemon import logs, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
+from checkpointd.ha import requests
+from checkpointd.ha.schema import ClusterState
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util.clock import Clock
@@ -55,6 +56,7 @@ class _Process:
         self._stop.serving(partial(wake_agent, options.run_dir))
         self.metrics = AgentMetrics()
         self.metrics.blocked_guests = lambda: [(guest.name, guest.uuid) for guest in blocked_outputs(options.run_dir)]
+        host_metrics = partial(metrics_of_host, options.run_dir, self.metrics)
         serve(
             stack,
             options,
@@ -62,9 +64,9 @@ class _Process:
             (options.metrics.host, options.metrics.port or 0),
             role="agent",
             domid=None,
-            metrics=partial(metrics_of_host, options.run_dir, self.metrics),
+            metrics=host_metrics,
             ready=list,
-            commands={requests.Status: self._status},
+            commands={requests.Metrics: host_metrics, requests.Status: self._status},
         )
 
     def _status(self) -> Any:

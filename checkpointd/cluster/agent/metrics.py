@@ -17,10 +17,11 @@ from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
 from checkpointd.cluster.summary import ClusterSummary
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import Metrics
 from checkpointd.daemon.states import GuestState
+from checkpointd.ha import requests
 from checkpointd.ha.term import Cause
 from checkpointd.util.errors import CheckpointdError
 

@@ -6,11 +6,11 @@ import hashlib
 import json
 from collections.abc import Callable
 
-from checkpointd.cluster import requests
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient
-from checkpointd.cluster.schema import Host
+from checkpointd.ha import requests
+from checkpointd.ha.schema import Host
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError

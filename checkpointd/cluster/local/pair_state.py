@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import shlex
 
-from checkpointd.cluster.requests import PairState
 from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.requests import PairState
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 

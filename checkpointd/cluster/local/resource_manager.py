@@ -29,21 +29,22 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host
-from checkpointd.daemon import options, paths, registry, requests
+from checkpointd.daemon import options, paths, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
-from checkpointd.ha import permits, start_gate
+from checkpointd.ha import permits, requests, start_gate
 from checkpointd.ha.ownership import TRACKED, Copy, PeerAddress
+from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.primary.switchover_client import hand_over
+from checkpointd.primary.switchover_client import Handover
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -350,7 +351,7 @@ class LocalHost:
         entries = registry.running(self._run_dir)
         return next((entry for entry in entries if entry.role == role and service.uuid in (None, entry.id)), None)
 
-    def _command(self, request: requests.Request[None]) -> None:
+    def _command(self, request: Request[None]) -> None:
         """Send the secondary a command for one guest. Raises CheckpointdError."""
         entry = self._daemon(SECONDARY)
         if entry is None:
@@ -411,7 +412,7 @@ class LocalHost:
             case a.CancelPromotion():
                 self._command(requests.CancelPromotion(uuid))
             case a.DropReplica(term=term):
-                self._command(requests.DropReplica(uuid, term=term))
+                self._command(requests.DropReplica(uuid, ArbiterKind.CLUSTER, term))
             case a.PauseGuest():
                 info = self._domain(uuid)
                 self._hold(info)
@@ -482,7 +483,7 @@ class LocalHost:
             raise DaemonError("The guest's primary is not running. Retry when `checkpointd status` shows `protected`.")
         self._hold(self._domain(uuid))  # the engine pauses the domain
         try:
-            hand_over(entry)
+            Handover(entry).wait()
         except OwnershipError:  # the guest runs on
             self._release_hold(uuid)
             raise

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from checkpointd.cluster.reports import HostReport
-from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.problem import Problem
 

@@ -11,7 +11,7 @@ from typing import Final
 
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaState
-from checkpointd.cluster.schema import GuestSpec, Host
+from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.ha.term import HostId
 
 FIRST_COPIES_MAX: Final = 2  # to one host at a time; more would share its link and disks, and all finish later

@@ -20,7 +20,7 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
-from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem

@@ -13,11 +13,12 @@ from typing import Any, cast
 import pytest
 import zmq
 
-from checkpointd.cluster import requests, rpc
+from checkpointd.cluster import rpc
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
-from checkpointd.cluster.schema import Host
-from checkpointd.daemon.requests import Handlers, Request
+from checkpointd.daemon.dispatch import Handlers, Request
+from checkpointd.ha import requests
+from checkpointd.ha.schema import Host
 from checkpointd.util import codec
 from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
 from checkpointd.wire import sockets

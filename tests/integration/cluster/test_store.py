@@ -14,8 +14,8 @@ import pytest
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.schema import Desired, Drain
 from checkpointd.cluster.store import ClusterStore
+from checkpointd.ha.schema import Desired, Drain
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError

@@ -16,7 +16,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.daemon import control, registry, requests
+from checkpointd.daemon import control, registry
+from checkpointd.ha import requests
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
 from deploy.demos import scenario

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon import requests
+from checkpointd.ha import requests
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.ownership import FailoverRecord

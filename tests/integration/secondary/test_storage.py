@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon import requests
 from checkpointd.devices.block import io_stall
+from checkpointd.ha import requests
 from checkpointd.secondary.disk import monitor, quiesce
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState

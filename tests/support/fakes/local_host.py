@@ -17,7 +17,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
 from checkpointd.util.problem import Problem
 

@@ -339,7 +339,7 @@ _WAIT_PROTECTED = """
 import json, os, pathlib, sys, time
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
-from checkpointd.daemon.requests import Status
+from checkpointd.ha.requests import Status
 from checkpointd.util.errors import CheckpointdError
 deadline = time.monotonic() + {limit}
 status = None

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
+from checkpointd.ha import requests
 from deploy.demos.rig import Daemon, Rig
 
 HTTP_TIMEOUT = 60.0  # s; a response takes a millisecond

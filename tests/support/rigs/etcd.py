@@ -10,7 +10,7 @@ from pathlib import Path
 from checkpointd.admin.cluster import certificates
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.membership import CLIENT_FILES, Membership
-from checkpointd.cluster.schema import Guest, GuestSpec, Host, Identity
+from checkpointd.ha.schema import Guest, GuestSpec, Host, Identity
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
-from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack

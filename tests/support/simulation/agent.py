@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport
-from checkpointd.cluster.schema import ClusterState
+from checkpointd.ha.schema import ClusterState
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process

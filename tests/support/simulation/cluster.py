@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeAlias
 
-from checkpointd.cluster import schema
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import (
     DomainState,
@@ -19,9 +18,9 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, Desired, Drain, GuestSpec
-from checkpointd.ha import permits, start_rules
+from checkpointd.ha import permits, schema, start_rules
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
+from checkpointd.ha.schema import ClusterState, Desired, Drain, GuestSpec
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e

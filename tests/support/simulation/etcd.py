@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
+from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, EventLoop

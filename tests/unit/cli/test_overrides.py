@@ -15,9 +15,11 @@ import pytest
 
 from checkpointd.admin import ownership_overrides, switchover
 from checkpointd.cli import main
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
+from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.registry import Registration
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, VolumeContent
 from checkpointd.util.errors import DaemonError, OwnershipError, ProtectionLostError, UsageError
 from tests.support.rigs.owned_host import WEB, OwnedHost
@@ -53,7 +55,7 @@ class Shell(OwnedHost):
             return 8_000_000_000 if command == "standalone" else None
 
         listed = [domain | {"host_dir": str(self.state_dir)} for domain in domains]
-        handlers: requests.Handlers = {
+        handlers: Handlers = {
             requests.Status: lambda: (
                 {"domains": listed, "unsafe": []} if role == "secondary" else listed[0] | {"state": "disconnected"}
             ),

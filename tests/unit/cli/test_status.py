@@ -21,8 +21,9 @@ import pytest
 from checkpointd.admin import daemons
 from checkpointd.admin.status import ENDED_LISTED_FOR, SCHEMA
 from checkpointd.cli import main, tables
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
+from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.registry import Registration
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
@@ -33,6 +34,7 @@ from checkpointd.daemon.status import (
     SecondaryStatus,
     unsafe_settings,
 )
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.guest.status import primary_stuck
@@ -79,7 +81,7 @@ class FakeDaemons:
 
     def reply(self, role: str, reply: object) -> None:
         if role not in self._replies:
-            handlers: requests.Handlers = {requests.Status: lambda: self._replies[role]}
+            handlers: Handlers = {requests.Status: lambda: self._replies[role]}
             path = self._stack.enter_context(ControlServer(self._directory, f"{role}-4", handlers)).path
             entry = Registration(
                 self._directory,

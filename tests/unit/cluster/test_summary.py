@@ -22,7 +22,6 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import EtcdSummary, summarize
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
@@ -34,6 +33,7 @@ from checkpointd.daemon.status import (
     SecondaryVmStatus,
 )
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.colo import problems as colo_problems
 from checkpointd.secondary.guest.monitor import CHECK_PENDING

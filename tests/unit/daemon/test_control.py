@@ -16,10 +16,11 @@ from typing import Any, cast
 
 import pytest
 
-from checkpointd.daemon import control, requests
+from checkpointd.daemon import control
 from checkpointd.daemon.control import ControlServer, send_command
+from checkpointd.daemon.dispatch import Handlers, Request
 from checkpointd.daemon.registry import DaemonEntry
-from checkpointd.daemon.requests import Handlers, Request
+from checkpointd.ha import requests
 from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
 from checkpointd.util.fs import short_socket_path
 from tests.support.processes import TIMEOUT

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from checkpointd.daemon import control, requests
+from checkpointd.daemon import control, dispatch
+from checkpointd.ha import requests
 from checkpointd.hypervisor.embedded import incoming
 from tests.support import ROOT
 from tests.support.clock import FIXED_TIMEOUTS
@@ -49,8 +50,8 @@ def test_class_attribute_and_derived_constant_are_lengthened() -> None:
     assert incoming.START_TIMEOUT > LONG
 
 
-@pytest.mark.expiring("daemon.requests.TIMEOUT")
+@pytest.mark.expiring("daemon.dispatch.TIMEOUT")
 def test_expiring_shortens_only_the_named_timeout_until_its_end() -> None:
     with expiring("daemon.control.REQUEST_TIMEOUT", after=0.25):
-        assert (requests.TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, 0.25)
-    assert (requests.TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, LONG)
+        assert (dispatch.TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, 0.25)
+    assert (dispatch.TIMEOUT, control.REQUEST_TIMEOUT) == (5.0, LONG)

@@ -13,10 +13,11 @@ from urllib.request import urlopen
 
 import pytest
 
-from checkpointd.daemon import lifecycle, registry, requests
+from checkpointd.daemon import lifecycle, registry
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.options import SecondaryAddress
+from checkpointd.ha import requests
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore

@@ -137,7 +137,6 @@ def test_roles_do_not_distinguish_a_pair_from_a_cluster() -> None:
     found = {module_name(each) for each in (*sources("primary"), *sources("secondary")) if mode.search(code(each))}
     assert {name.removeprefix("checkpointd.") for name in found} == {
         "primary.preflight.gather",  # `check` finds the standby that the agent has chosen
-        "secondary.commands",  # the term in an agent's request is the cluster's
         "secondary.machine.events",  # a default value
     }
 

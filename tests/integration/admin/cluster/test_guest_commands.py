@@ -14,7 +14,7 @@ import pytest
 
 from checkpointd.admin.cluster import guest_commands
 from checkpointd.cli import main
-from checkpointd.cluster import requests, store, summary
+from checkpointd.cluster import store, summary
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import problems
@@ -30,13 +30,15 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.rpc import RpcServer
-from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, Host
 from checkpointd.cluster.store import frozen_key
+from checkpointd.daemon import waiting
+from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.requests import Handlers
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, Host
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
@@ -204,6 +206,7 @@ def cluster(
     with ExitStack() as stack:
         fake = FakeCluster(etcd, tmp_path, stack, capsys)
         monkeypatch.setattr(guest_commands, "time", fake)
+        monkeypatch.setattr(waiting, "time", fake)
         yield fake
 
 
@@ -392,6 +395,12 @@ def test_switchover_waits_for_a_late_checkpoint_but_not_for_a_long_sync(protecte
     protected.late_until = protected.monotonic() + 1
     code, output = protected.run("switchover web")
     assert (code, "web now runs on beta" in output) == (0, True), output
+
+
+def test_switchover_continues_after_the_timeout(protected: FakeCluster) -> None:
+    code, output = protected.run("switchover web --to gamma --timeout 1s")
+    assert (code, "The switchover of web continues" in output) == (14, True), output
+    assert protected.web.spec.move_to == protected.gamma.host.id
 
 
 def test_switchover_that_fails_prints_reason(protected: FakeCluster) -> None:

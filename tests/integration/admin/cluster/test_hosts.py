@@ -13,9 +13,9 @@ from checkpointd.cli import cluster as command
 from checkpointd.cli.main import main
 from checkpointd.cluster import store
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.schema import Desired, Drain, Host
 from checkpointd.daemon import paths
 from checkpointd.ha import permits
+from checkpointd.ha.schema import Desired, Drain, Host
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import ArbiterKind

@@ -13,13 +13,13 @@ from pathlib import Path
 import pytest
 
 from checkpointd.cli.main import main
-from checkpointd.cluster import requests, store
+from checkpointd.cluster import store
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import GuestReport, HostReport, StoredRecord
 from checkpointd.cluster.rpc import RpcServer
-from checkpointd.cluster.schema import ClusterState
-from checkpointd.daemon.requests import Handlers
-from checkpointd.ha import permits
+from checkpointd.daemon.dispatch import Handlers
+from checkpointd.ha import permits, requests
+from checkpointd.ha.schema import ClusterState
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem

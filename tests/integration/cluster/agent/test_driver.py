@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pytest
 
-from checkpointd.cluster import etcd, requests, store
+from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import driver
 from checkpointd.cluster.agent.driver import Agent
 from checkpointd.cluster.agent.metrics import AgentMetrics
@@ -24,11 +24,12 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.reports import DomainState, EngineState, HostReport, StoredRecord
 from checkpointd.cluster.rpc import RpcClient
-from checkpointd.cluster.schema import ClusterState, Drain, Guest, Host
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
 from checkpointd.daemon.config import AgentOptions
+from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.requests import Request
+from checkpointd.ha import requests
+from checkpointd.ha.schema import ClusterState, Drain, Guest, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore

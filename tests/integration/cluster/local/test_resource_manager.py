@@ -18,8 +18,8 @@ from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_secondary
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
-from checkpointd.cluster.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.daemon import registry
+from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.cluster.local import resource_manager
-from checkpointd.cluster.schema import GuestSpec, Host
+from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.secondary.guest import monitor
 from checkpointd.util.check_result import first_refusal

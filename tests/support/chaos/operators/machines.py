@@ -20,8 +20,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from checkpointd.daemon import control, requests
+from checkpointd.daemon import control
 from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.ha import requests
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command

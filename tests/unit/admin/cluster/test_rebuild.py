@@ -9,7 +9,7 @@ import pytest
 from checkpointd.admin.cluster import rebuild
 from checkpointd.admin.cluster.rebuild import Evidence, GuestPlan
 from checkpointd.cluster.reports import GuestReport, HostReport, StoredRecord
-from checkpointd.cluster.schema import ClusterState, Desired, Guest, Host
+from checkpointd.ha.schema import ClusterState, Desired, Guest, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from tests.support.rigs.etcd import example_guest, example_host

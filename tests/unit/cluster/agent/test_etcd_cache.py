@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.machine.actions import CompareAndSwap, UpdateSpec
-from checkpointd.cluster.schema import ClusterState, Desired, Guest
+from checkpointd.ha.schema import ClusterState, Desired, Guest
 from tests.support.rigs.etcd import example_guest, example_host
 
 ALPHA = example_host("alpha", 1)

@@ -10,11 +10,11 @@ from unittest.mock import Mock
 from prometheus_client.parser import text_string_to_metric_families
 
 from checkpointd.cluster.agent.metrics import AgentMetrics, joined, metrics_of_host
-from checkpointd.daemon import requests
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.registry import Registration
 from checkpointd.daemon.states import PrimaryState
+from checkpointd.ha import requests
 
 STATES = (PrimaryState.CONNECTING, PrimaryState.PROTECTED)
 

@@ -15,8 +15,8 @@ from checkpointd.cluster.local import resource_manager
 from checkpointd.cluster.local.resource_manager import LocalHost
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
-from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
 from checkpointd.devices.net import state as output_state
+from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors

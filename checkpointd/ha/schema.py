@@ -2,11 +2,11 @@
 
     /checkpointd/hosts/ID            Host
     /checkpointd/guests/UUID/spec    GuestSpec
-    /checkpointd/guests/UUID/record  TermRecord (ha/term.py)
+    /checkpointd/guests/UUID/record  TermRecord (term.py)
     /checkpointd/guests/UUID/frozen  Problem: why this record may not change
     /checkpointd/frozen              Problem: why no record may change
     /checkpointd/identity            Identity
-    /checkpointd/last-write          a random value that every write replaces (store.py)
+    /checkpointd/last-write          a random value that every write replaces (cluster/store.py)
 
 Hosts of adjacent releases share these values, so decoding is lenient and a new field needs a default.
 """

@@ -1,5 +1,4 @@
-"""The table of requests, their encoding, and the dispatcher. cluster/requests.py continues the table with the requests
-whose types belong to the cluster.
+"""The encoding of requests, and the dispatcher. The table of requests is ha/requests.py.
 
 A request is a dataclass. Its fields are the arguments, and its type parameter is the reply. Both transports, the
 control socket (control.py) and the agent's port (cluster/rpc.py), carry the same JSON:
@@ -16,7 +15,6 @@ from __future__ import annotations
 import json
 import logging
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar, get_args
 
 from checkpointd import __version__
@@ -31,124 +29,10 @@ TIMEOUT: Final = 5.0  # s; allows for an overloaded host, or for one slow client
 
 
 class Request(Generic[Reply]):
-    """A request to a daemon. An argument `guest` is a UUID, unless noted."""
+    """A request to a daemon."""
 
     timeout: ClassVar[float] = TIMEOUT  # s that the caller waits for the reply
 
-
-# -------------------------------------------------------------------- to any daemon
-
-
-@dataclass(frozen=True)
-class Status(Request[Any]):
-    """Return the PrimaryStatus, SecondaryStatus or AgentStatus as JSON values, which callers may pass on unchanged."""
-
-
-@dataclass(frozen=True)
-class Metrics(Request[str]):
-    """Return the metrics in Prometheus's text format."""
-
-
-# -------------------------------------------------------------------- to a primary
-
-
-@dataclass(frozen=True)
-class Standalone(Request[int]):
-    """Continue without the secondary, whose host is off. Return the ns since its last message; 0: there was none."""
-
-    guest: str
-
-
-@dataclass(frozen=True)
-class Switchover(Request[None]):
-    """Begin to move the guest to the secondary's host."""
-
-
-@dataclass(frozen=True)
-class Resize(Request[None]):
-    """Pause protection, and grow the guest's disks."""
-
-
-@dataclass(frozen=True)
-class Detach(Request[None]):
-    """Exit at once, without a message to the secondary. Blocked output stays blocked."""
-
-
-# -------------------------------------------------------------------- to the secondary
-
-
-@dataclass(frozen=True)
-class Failover(Request[None]):
-    """Promote the replica without a fence, because the primary's host is off."""
-
-    guest: str
-
-
-@dataclass(frozen=True)
-class Evict(Request[None]):
-    """Close the guest's volumes, and drop its memory."""
-
-    guest: str
-    reason: str
-    replica: bool  # even a complete replica
-
-
-@dataclass(frozen=True)
-class Claim(Request[None]):
-    """Begin to claim a guest whose primary is lost in `term`."""
-
-    guest: str
-    term: int
-
-
-@dataclass(frozen=True)
-class Promote(Request[None]):
-    """Adopt the record with which the claim has won, and begin to start the guest."""
-
-    guest: str
-    record: Any  # a TermRecord, which the handler decodes
-
-
-@dataclass(frozen=True)
-class CancelPromotion(Request[None]):
-    """Make sure that the guest is never started from its replica."""
-
-    guest: str
-
-
-@dataclass(frozen=True)
-class DropReplica(Request[None]):
-    """Drop a replica from before `term`."""
-
-    guest: str
-    term: int
-
-
-@dataclass(frozen=True)
-class Quiesce(Request[dict[str, Any]]):
-    """Hold the volumes at one epoch. Return the "token" of the lease, that "epoch", and its "time"."""
-
-    guest: str
-    timeout_ns: int
-
-
-@dataclass(frozen=True)
-class RenewQuiesce(Request[None]):
-    """Renew the lease of Quiesce."""
-
-    guest: str
-    token: str
-
-
-@dataclass(frozen=True)
-class Unquiesce(Request[None]):
-    """End the lease of Quiesce."""
-
-    guest: str
-    token: str
-
-
-# -------------------------------------------------------------------- encoding and dispatching
 
 # A handler gets the arguments as keywords, and returns the reply. Its CheckpointdError is passed to the caller.
 Handlers: TypeAlias = Mapping[type[Request[Any]], Callable[..., Any]]

@@ -1,0 +1,32 @@
+"""The output and the timeout of a command that waits for the daemons."""
+
+from __future__ import annotations
+
+import time
+from typing import Protocol
+
+from checkpointd.daemon.units import SECOND, format_duration
+from checkpointd.util.errors import ProtectionLostError
+
+
+class Output(Protocol):
+    """Where a command reports to the operator."""
+
+    def line(self, text: str) -> None:
+        """Report a result."""
+
+    def progress(self, text: str) -> None:
+        """Report what the command is waiting for. Called at every poll."""
+
+
+class Deadline:
+    """A command's --timeout, in ns from now. None: no limit."""
+
+    def __init__(self, timeout: int | None) -> None:
+        self._timeout, self._started = timeout, time.monotonic()
+
+    def sleep(self, seconds: float, consequence: str) -> None:
+        """Sleep until the next poll. Raises ProtectionLostError with `consequence` if the timeout has expired."""
+        if self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND:
+            raise ProtectionLostError(f"Timed out after {format_duration(self._timeout)}. {consequence}")
+        time.sleep(seconds)

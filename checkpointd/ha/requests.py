@@ -1,0 +1,222 @@
+"""The table of all requests to a primary, a secondary and an agent.
+
+The fields of a request are its arguments, and its type parameter is the reply. An argument `guest` is a UUID, unless
+noted. daemon/dispatch.py has the encoding, and the rules for a change.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from checkpointd.daemon.dispatch import Request
+from checkpointd.daemon.history import StateChange
+from checkpointd.ha.schema import ClusterState, GuestSpec, Host
+from checkpointd.ha.term import TermRecord
+from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo
+from checkpointd.util.problem import Problem
+
+WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd
+PREPARE_TIMEOUT: Final = 60.0  # s to check a guest and create its volumes
+TOOLSTACK_TIMEOUT: Final = 120.0  # s for a request that runs the toolstack or LVM
+
+
+# -------------------------------------------------------------------- to any daemon
+
+
+@dataclass(frozen=True)
+class Status(Request[Any]):
+    """Return the PrimaryStatus, SecondaryStatus or AgentStatus as JSON values, which callers may pass on unchanged."""
+
+
+@dataclass(frozen=True)
+class Metrics(Request[str]):
+    """Return the metrics in Prometheus's text format."""
+
+
+# -------------------------------------------------------------------- to a primary
+
+
+@dataclass(frozen=True)
+class Standalone(Request[int]):
+    """Continue without the secondary, whose host is off. Return the ns since its last message; 0: there was none."""
+
+    guest: str
+
+
+@dataclass(frozen=True)
+class Switchover(Request[None]):
+    """Begin to move the guest to the secondary's host."""
+
+
+@dataclass(frozen=True)
+class Resize(Request[None]):
+    """Pause protection, and grow the guest's disks."""
+
+
+@dataclass(frozen=True)
+class Detach(Request[None]):
+    """Exit at once, without a message to the secondary. Blocked output stays blocked."""
+
+
+# -------------------------------------------------------------------- to the secondary
+
+
+@dataclass(frozen=True)
+class Failover(Request[None]):
+    """Promote the replica without a fence, because the primary's host is off."""
+
+    guest: str
+
+
+@dataclass(frozen=True)
+class Evict(Request[None]):
+    """Close the guest's volumes, and drop its memory."""
+
+    guest: str
+    reason: str
+    replica: bool  # even a complete replica
+
+
+@dataclass(frozen=True)
+class Claim(Request[None]):
+    """Begin to claim a guest whose primary is lost in `term`."""
+
+    guest: str
+    term: int
+
+
+@dataclass(frozen=True)
+class Promote(Request[None]):
+    """Adopt the record with which the claim has won, and begin to start the guest."""
+
+    guest: str
+    record: TermRecord
+
+
+@dataclass(frozen=True)
+class CancelPromotion(Request[None]):
+    """Make sure that the guest is never started from its replica."""
+
+    guest: str
+
+
+@dataclass(frozen=True)
+class DropReplica(Request[None]):
+    """Drop a replica from before this `term` of this `arbiter`."""
+
+    guest: str
+    arbiter: ArbiterKind
+    term: int
+
+
+@dataclass(frozen=True)
+class Quiesce(Request[dict[str, Any]]):
+    """Hold the volumes at one epoch. Return the "token" of the lease, that "epoch", and its "time"."""
+
+    guest: str
+    timeout_ns: int
+
+
+@dataclass(frozen=True)
+class RenewQuiesce(Request[None]):
+    """Renew the lease of Quiesce."""
+
+    guest: str
+    token: str
+
+
+@dataclass(frozen=True)
+class Unquiesce(Request[None]):
+    """End the lease of Quiesce."""
+
+    guest: str
+    token: str
+
+
+# -------------------------------------------------------------------- to an agent's port
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PairState:
+    """The reply to ReadPairState."""
+
+    term: int = 0  # the cluster's first term must be higher
+    managed: bool = False  # this host has not completed an earlier `unprotect`
+    obstacle: Problem | None = None  # why the cluster cannot take this host for the guest's only owner
+
+
+@dataclass(frozen=True)
+class Report(Request[Any]):
+    """Return the HostReport as JSON values, from which its digest is computed. None: that digest is `known`."""
+
+    known: str = ""
+
+
+@dataclass(frozen=True)
+class Wake(Request[None]):
+    """Read etcd and the caller's report now."""
+
+    caller: str = ""  # the ID of the agent whose report has changed; "": a command has changed etcd
+    timeout = WAKE_TIMEOUT
+
+
+@dataclass(frozen=True)
+class DaemonStatuses(Request[dict[str, list[Any]]]):
+    """Return under "daemons" the reply to Status of each daemon that responds."""
+
+
+@dataclass(frozen=True)
+class History(Request[list[StateChange]]):
+    """Return the host's events, oldest first."""
+
+    guest: str | None = None  # only those of this name or UUID
+
+
+@dataclass(frozen=True)
+class CachedState(Request[ClusterState | None]):
+    """Return the agent's copy of etcd."""
+
+
+@dataclass(frozen=True)
+class PrepareStandby(Request[Problem | None]):
+    """Check that the host can be the guest's standby, and create its volumes. Return why it cannot."""
+
+    spec: GuestSpec
+    owner: Host
+    overwrite: bool = False
+    timeout = PREPARE_TIMEOUT
+
+
+@dataclass(frozen=True)
+class DescribeGuest(Request[DomainInfo]):
+    """Describe a guest that runs on the host."""
+
+    name: str  # or its UUID or domain ID
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class CheckColo(Request[Problem | None]):
+    """Return why the host cannot protect the guest in COLO mode."""
+
+    info: DomainInfo
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class ReadPairState(Request[PairState]):
+    """Describe the host's record of a guest that is about to join the cluster."""
+
+    uuid: str
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class PurgeVolumes(Request[list[str]]):
+    """Remove the volumes of the guest's replica, and return their paths."""
+
+    uuid: str
+    timeout = TOOLSTACK_TIMEOUT
