@@ -19,13 +19,13 @@ from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.requests import AgentPoll
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
+from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.start_rules import RefusalCode

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from checkpointd.cluster.reports import GuestReport, HostReport
-from checkpointd.cluster.schema import ClusterState
+from checkpointd.ha.schema import ClusterState
 from checkpointd.ha.term import HostId
 
 

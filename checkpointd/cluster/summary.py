@@ -21,10 +21,10 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
-from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind

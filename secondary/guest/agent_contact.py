@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final
 
-from checkpointd.daemon.requests import AgentPoll
+from checkpointd.ha.requests import AgentPoll
 from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
 

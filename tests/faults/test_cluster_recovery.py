@@ -13,8 +13,9 @@ import pytest
 
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.membership import Membership
-from checkpointd.daemon import registry, requests
+from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
+from checkpointd.ha import requests
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig

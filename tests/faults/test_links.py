@@ -13,9 +13,8 @@ from typing import Any
 import pytest
 
 from checkpointd.admin.status import Health, LocalFacts, status_of
-from checkpointd.daemon import requests
 from checkpointd.daemon.control import send_command
-from checkpointd.ha import start_gate
+from checkpointd.ha import requests, start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.proc import is_stopped

@@ -25,7 +25,6 @@ from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.fingerprint import Fingerprint
 from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
-from checkpointd.cluster.schema import ClusterState, Desired, Host, Identity
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import owner_replaced
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
@@ -33,6 +32,7 @@ from checkpointd.daemon.options import parse_hosts
 from checkpointd.daemon.units import BadValueError
 from checkpointd.ha import permits
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.schema import ClusterState, Desired, Host, Identity
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import HostId, host_id
 from checkpointd.util import atomic, codec

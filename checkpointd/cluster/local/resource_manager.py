@@ -33,22 +33,23 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, Desired, GuestSpec, Host
-from checkpointd.daemon import options, paths, registry, requests
+from checkpointd.daemon import options, paths, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
-from checkpointd.ha import permits, start_gate
+from checkpointd.ha import permits, requests, start_gate
 from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress
+from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.primary.switchover_client import hand_over
+from checkpointd.primary.switchover_client import Handover
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -467,7 +468,7 @@ class LocalHost:
         entries = registry.running(self._run_dir)
         return next((entry for entry in entries if entry.role == role and service.uuid in (None, entry.id)), None)
 
-    def _command(self, request: requests.Request[None]) -> None:
+    def _command(self, request: Request[None]) -> None:
         """Send the secondary a command for one guest. Raises CheckpointdError."""
         entry = self._daemon(SECONDARY)
         if entry is None:
@@ -532,7 +533,7 @@ class LocalHost:
             case a.CancelPromotion():
                 self._command(requests.CancelPromotion(uuid))
             case a.DropReplica(term=term):
-                self._command(requests.DropReplica(uuid, term=term))
+                self._command(requests.DropReplica(uuid, ArbiterKind.CLUSTER, term))
             case a.PauseGuest():
                 info = self._domain(uuid)
                 self._hold(info)
@@ -604,7 +605,7 @@ class LocalHost:
         entry = self._daemon(Service(uuid))
         if entry is None:
             raise DaemonError("The guest's primary is not running. Retry when `checkpointd status` shows `protected`.")
-        hand_over(entry)
+        Handover(entry).wait()
 
     # ------------------------------------------------------------ domains
 

@@ -22,8 +22,8 @@ from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.replacement import Replacement, standby_fault
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
-from checkpointd.cluster.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.daemon.states import GuestState
+from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, DomainInfo, EndReason
 from checkpointd.util.problem import Problem

@@ -17,8 +17,8 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, GuestSpec, Host
-from checkpointd.daemon.requests import AgentPoll
+from checkpointd.ha.requests import AgentPoll
+from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
 from checkpointd.util.problem import Problem
 

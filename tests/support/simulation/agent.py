@@ -10,9 +10,9 @@ from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport
-from checkpointd.cluster.schema import ClusterState
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
-from checkpointd.daemon.requests import AgentPoll
+from checkpointd.ha.requests import AgentPoll
+from checkpointd.ha.schema import ClusterState
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process

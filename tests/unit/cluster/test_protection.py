@@ -12,12 +12,12 @@ from checkpointd.cli.status_page import page
 from checkpointd.cluster.local.resource_manager import _Daemons
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
-from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
-from checkpointd.daemon.requests import AgentPoll
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.status_snapshot import HUNG
+from checkpointd.ha.requests import AgentPoll
+from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.secondary.guest.agent_contact import AGENT_DOWN, AgentContact
 from checkpointd.util.clock import Clock

@@ -16,10 +16,10 @@ from checkpointd.cli.main import main
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.schema import Desired, Drain, Host
 from checkpointd.daemon import paths
 from checkpointd.ha import permits
 from checkpointd.ha.ownership import Copy
+from checkpointd.ha.schema import Desired, Drain, Host
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import ArbiterKind

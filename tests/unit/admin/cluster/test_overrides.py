@@ -10,8 +10,8 @@ import pytest
 from checkpointd.admin.cluster import overrides
 from checkpointd.cluster.machine.problems import REPLICA_KEPT
 from checkpointd.cluster.reports import GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
-from checkpointd.cluster.schema import ClusterState
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.schema import ClusterState
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
 from tests.support.rigs.etcd import example_guest, example_host

@@ -22,9 +22,9 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
-from checkpointd.cluster.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.daemon.config import AgentOptions
-from checkpointd.daemon.requests import AgentPoll
+from checkpointd.ha.requests import AgentPoll
+from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock

@@ -12,9 +12,9 @@ import pytest
 
 from checkpointd.cluster.local import admission, volume_check
 from checkpointd.cluster.local.resource_manager import LocalHost
-from checkpointd.cluster.schema import GuestSpec, Host
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.net.uplink import Bridged
+from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.support.processes import until
 

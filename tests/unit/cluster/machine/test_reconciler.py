@@ -22,9 +22,9 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.cluster.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.status_snapshot import HUNG
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence
