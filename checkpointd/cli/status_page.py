@@ -67,7 +67,7 @@ def _heading(status: Status) -> Iterator[Field]:
 
 
 def _host(host: HostSummary) -> str:
-    state = {True: "up", False: "down", None: "not connected"}[host.up]
+    state = {True: "up", False: "down", None: "unknown" if host.id else "not connected"}[host.up]
     if host.problem:
         state = "unfit" if host.reachable else "unreachable"
     return f"{host.name} {state}{' (drained)' if host.drain else ''}"

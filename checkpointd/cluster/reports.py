@@ -121,6 +121,7 @@ class GuestReport:
     held: bool = False  # PauseGuest, a handover or a refused engine has stopped the domain; an operator has not
     info: DomainInfo | None = None  # of the domain, on the owner
     end: EndReason | None = None  # why its last domain has ended, if that was since the host booted
+    device_model_lost: bool = False  # as in LocalGuest
     recent_crashes: int = 0  # on the owner: see RestartPolicy
     output_blocked: bool = False  # the domain's output may be buffered
     storage_suspect: bool = False  # on an owner whose engine has died: a test of the volumes has not succeeded
@@ -166,6 +167,7 @@ class HostReport:
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
     etcd_problem: Problem | None = None  # why its last write to etcd has failed
     state_problem: Problem | None = None  # why its secondary cannot write to the state directory
+    secondary_problem: Problem | None = None  # `secondary_ready` has been false for longer than a restart takes
 
     @property
     def problem(self) -> Problem | None:

@@ -56,7 +56,7 @@ class HostSummary:
     name: str  # as given to `cluster join`; in a pair, this host's name or the peer's address
     id: str | None = None  # derived from its key; null in a pair
     address: str | None = None  # at which the other hosts reach it
-    up: bool | None  # whether it is alive by any path; for a peer, true while it is connected and otherwise null
+    up: bool | None  # whether it is alive by any path; null: unknown, without etcd or for a peer that is disconnected
     reachable: bool | None = None  # whether its agent reports to this host; null in a pair
     problem: Problem | None = None  # why a host that is up sends no report, or could not take part in a failover
     drain: Drain | None = None  # why it is drained: `operator` or `shutdown`; null if it is not
@@ -166,7 +166,7 @@ def summarize(
             name=host.name,
             id=id_,
             address=host.address,
-            up=id_ in alive,
+            up=True if id_ in alive else False if _has_heartbeats(state, etcd) else None,
             reachable=id_ in reports,
             problem=_host_problem(host.name, reports.get(id_), alive.get(id_)),
             other_guests=reports[id_].other_guests if id_ in reports else (),
@@ -187,10 +187,16 @@ def summarize(
     )
 
 
+def _has_heartbeats(state: ClusterState, etcd: EtcdSummary) -> bool:
+    """Return whether a missing heartbeat shows that its host is down. Otherwise the reader may be the isolated one."""
+    return etcd.quorum and not state.frozen
+
+
 def _host_problem(name: str, report: HostReport | None, alive: str | None) -> Problem | None:
     """Return HostSummary.problem. `alive`: the result of evidence_of_life()."""
     if report:
-        return report.problem and on_host(name, report.problem)
+        problem = report.problem or report.secondary_problem
+        return problem and on_host(name, problem)
     message = f"The agent on {name} sends no report. The host counts as up, because {alive}."
     return Problem("agent-unreachable", message, _agent_hint(name)) if alive else None
 
@@ -259,7 +265,7 @@ class _GuestView:
         self.record = record = newest_record(uuid, guest.record, reports)
         self._uuid, self._spec, self._state, self._quorum = uuid, guest.spec, state, etcd.quorum
         self._reports, self._alive = reports, alive
-        self._has_statuses = statuses is not None
+        self._has_statuses, self._has_heartbeats = statuses is not None, _has_heartbeats(state, etcd)
         self._owner_name = host_name(state, record.owner)
         self._standby_name = host_name(state, record.standby) if record.standby else None
 
@@ -351,7 +357,7 @@ class _GuestView:
         if alive := self._alive.get(self.record.owner):
             message = f"{owner} sends no report, but {alive}. The guest may be running there."
             return GuestState.UNKNOWN, Problem("owner-partitioned", message, _agent_hint(owner))
-        return GuestState.BLOCKED, Problem(
+        return GuestState.BLOCKED if self._has_heartbeats else GuestState.UNKNOWN, Problem(
             "owner-unreachable",
             f"{owner} is unreachable, and no reachable host has a current replica.",
             f"Start {owner} or its agent. If it is lost or reinstalled, see `checkpointd runbook owner-unreachable`.",

@@ -63,10 +63,10 @@ class StatusSnapshot(Generic[Status]):
         status = replace(self.source.add_measurements(self.status, age_ns), peer_connected=self.peer_connected)
         if age_ns < OVERDUE_NS:
             return replace(self, status=status)
-        not_ready = (
-            self.source.unpublished_problem() or status.not_ready or (HUNG if now_ns > self.expires_ns else None)
-        )
-        return replace(self, status=replace(status, not_ready=not_ready), alarms=alarms)
+        is_hung = now_ns > self.expires_ns
+        not_ready = self.source.unpublished_problem() or status.not_ready or (HUNG if is_hung else None)
+        status = replace(status, not_ready=not_ready, peer_connected=self.peer_connected and not is_hung)
+        return replace(self, status=status, alarms=alarms, peer_connected=status.peer_connected)
 
 
 def is_protected(state: RoleState) -> bool | None:

@@ -90,6 +90,7 @@ class LocalGuest:
     end: EndReason | None = None  # with ENDED and ABSENT: why its last domain has ended, if that is known
     output_blocked: bool = False  # the domain's output may be buffered
     abandoned: bool = False  # it is PAUSED because a dead engine has left it suspended
+    device_model_lost: bool = False  # it is RUNNING, and its device model has exited
 
 
 class EngineSupervisor(Protocol):
@@ -429,6 +430,10 @@ class Hypervisor(Protocol):
 
     def clear_end(self, uuid: str) -> None:
         """Delete the record of why the guest's last domain has ended."""
+        ...
+
+    def crash_if_device_model_lost(self, uuid: str) -> None:
+        """End the guest's domain with the reason CRASH if `device_model_lost` is still true. Raises HypervisorError."""
         ...
 
     def pause(self, info: DomainInfo) -> None:

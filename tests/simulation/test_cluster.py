@@ -344,6 +344,56 @@ def test_guest_crashes_during_another_fault_and_is_protected_again(world: Cluste
     world.settle()
 
 
+@pytest.mark.parametrize(
+    ("commands", "owner"),
+    [
+        ("power-off b", "a"),
+        ("power-off a; wait 4", "b"),
+        ("switchover-to c; wait 0.1", "a"),
+        ("drain a; drain b; drain c; wait 5", "a"),
+        ("freeze b secondary", "a"),
+        ("guest a poweroff; wait 20; start-guest; wait 5", "a"),
+        ("guest a poweroff; wait 20; kill a agent; xl-create a; wait 1", "a"),
+    ],
+)
+def test_guest_that_crashes_during_a_transition_serves_again(world: Cluster, commands: str, owner: str) -> None:
+    for command in commands.split("; "):
+        world.apply(command)
+    assert world.host(owner).end_guest(EndReason.CRASH)
+    world.host(owner).start_agent()
+    world.run(20)
+    assert world.serving(1)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "storage b hangs",
+        "state-dir b on-reserve",
+        "uplink b down; wait 20; kill a agent; start-agent a",
+        "uplink b down; uplink c down; wait 40; uplink c up",
+        "uplink b down; wait 5; switchover-to b",
+        "cut b - all etcd; wait 15; drain a",
+        "uplink b down; wait 20; guest a reboot",
+        "freeze b agent; wait 20; guest a crash",
+    ],
+)
+def test_unfit_standby_is_replaced_despite_a_second_event(world: Cluster, commands: str) -> None:
+    for command in commands.split("; "):
+        world.apply(command)
+    world.run(50)
+    record = world.etcd.record
+    assert world.host("b").id not in (record.owner, record.standby)
+    assert world.host("c").id in (record.owner, record.standby)
+    assert world.serving(1)
+
+
+def test_owner_with_a_full_state_directory_serves_after_the_loss_of_its_standby(world: Cluster) -> None:
+    for command in ("state-dir a on-reserve", "power-off b", "power-off c", "wait 10"):
+        world.apply(command)
+    assert world.serving(1) == [world.host("a")]
+
+
 def test_crash_loop_delays_the_boot_and_keeps_the_guest_desired(world: Cluster) -> None:
     a = world.hosts[0]
     for _ in range(6):

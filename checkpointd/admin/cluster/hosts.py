@@ -348,6 +348,8 @@ def withdraw(cluster: ClusterStore) -> bool:
     state = cluster.read()
     if membership.host not in state.hosts and not state.frozen:
         return False
+    if heartbeat.is_foreign(cluster.heartbeat(), machine_boot()):
+        raise ClusterError(f"Nothing was changed. {heartbeat.HEARTBEAT_HELD}")
     _delete(cluster, membership.host, check)
     return True
 
@@ -374,7 +376,11 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> N
     if name == cluster.membership.name:
         raise UsageError(f"{name} is this host. Run `checkpointd cluster leave`.")
     host = _named(cluster.read(), name)
-    _delete(cluster, host.id, lambda state: _require_no_role(state, host.id, name, is_up=lambda: is_up(host)))
+
+    def check(state: ClusterState) -> None:
+        _require_no_role(state, host.id, name, is_up=lambda: host.id in state.heartbeats or is_up(host))
+
+    _delete(cluster, host.id, check)
 
 
 def _delete(cluster: ClusterStore, host: HostId, check: Callable[[ClusterState], None]) -> None:

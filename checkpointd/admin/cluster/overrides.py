@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.admin.cluster.client import ClusterClient
-from checkpointd.cluster.agent.heartbeat import LEASE_TTL
+from checkpointd.cluster.agent.heartbeat import HEARTBEAT_HELD, LEASE_TTL, is_foreign
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.liveness import evidence_of_life
 from checkpointd.cluster.membership import Membership
@@ -31,6 +31,7 @@ from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError
+from checkpointd.util.proc import machine_boot
 
 _STORE_LIMIT: Final = 120.0  # s for a daemon to store the override; a secondary syncs the guest's disks first
 _POLL: Final = 0.02  # s
@@ -112,11 +113,13 @@ def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> 
 
 
 class _HostAliveError(OwnershipError):
-    """The guest's other host sends no report, and was alive within the last seconds."""
+    """The guest's other host, or another holder of this host's key, sends no report and was recently alive."""
 
 
 def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride:
     state, obstacle = client.store.probe()
+    if state and is_foreign(client.store.heartbeat(), machine_boot()):
+        raise _HostAliveError(f"Nothing was changed. {HEARTBEAT_HELD}")
     state = state or replace(client.store.cached() or ClusterState(), heartbeats=())
     obstacle = obstacle or state.frozen
     host, uuid, guest = client.store.membership.host, record.uuid, shlex.quote(record.display_name)

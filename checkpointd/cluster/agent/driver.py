@@ -134,6 +134,7 @@ class Agent(Closing):
         self._heartbeat = Heartbeat(store, clock, options.timeout_factor, machine_boot())
         self._etcd_problem: Problem | None = problems.ETCD_UNRESPONSIVE  # of the last write
         self._etcd_expires_ns = self._observed_expires_ns = 0  # see EVIDENCE_VALID_NS
+        self._secondary_expires_ns = clock() + self._validity_ns  # from when a secondary that is not ready is reported
         self._read_began = 0  # the tick of the last read
         self._observed: HostReport | None = None  # None: this host cannot be observed, so nothing is decided
         self._snapshot = _Snapshot(state)
@@ -201,7 +202,7 @@ class Agent(Closing):
     def _current(self) -> _Snapshot:
         """Return the snapshot. If the agent's thread or the observer hangs, it has no evidence about any host."""
         snapshot = self._snapshot
-        return snapshot if self._clock() < snapshot.expires_ns else _Snapshot(snapshot.state)
+        return snapshot if self._clock() < snapshot.expires_ns else _Snapshot(replace(snapshot.state, heartbeats=()))
 
     def _agent_poll(self) -> AgentPoll:
         """Return the request that informs the secondary which guests this agent could not claim now."""
@@ -271,6 +272,7 @@ class Agent(Closing):
                 self._inbox.get()()
             if self._clock() >= self._etcd_expires_ns:
                 self._etcd_problem = self._etcd_problem or problems.ETCD_UNRESPONSIVE
+                self._cache.read_failed()
             if self._observed and not self._stopping:
                 self._step(self._observed)
             self._publish()
@@ -366,6 +368,7 @@ class Agent(Closing):
             certificates=self._expiries,
             peers=tuple(sorted(self._reports)),
             etcd_problem=self._etcd_problem,
+            secondary_problem=problems.SECONDARY_DOWN if self._clock() >= self._secondary_expires_ns else None,
         )
         if old and old.report == new:
             return old
@@ -408,7 +411,8 @@ class Agent(Closing):
         with self._metrics.etcd_request():
             state, problem = self._store.probe()
         if state and (conflict := self._heartbeat.check()):
-            if conflict is Conflict.CONFIRMED:
+            # A machine that has acted as the member since its boot came first. It continues when the other one is off.
+            if conflict is Conflict.CONFIRMED and not (self._options.run_dir / _STARTED).exists():
                 self._exit_as_clone()
             state, problem = None, HEARTBEAT_HELD
         if state is None:
@@ -567,6 +571,8 @@ class Agent(Closing):
         self._observed_expires_ns = self._clock() + self._validity_ns
         if report is None:
             return
+        if report.secondary_ready:
+            self._secondary_expires_ns = self._observed_expires_ns
         self._unobserved = {uuid: ended for uuid, ended in self._unobserved.items() if ended > began}
         for uuid, action in self._running.items():  # clients must not wait for PREPARE_TIMEOUT
             if isinstance(action, a.PrepareStandby) and report.guests.get(uuid, NO_REPORT).awaits_unblocking:

@@ -48,6 +48,8 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = "handing it over to its standby"
         case a.BootGuest():
             text = "booting it from its disks"
+        case a.CrashGuest():
+            text = "marking its domain as crashed, because its device model has exited"
         case a.CompleteShutdown():
             text = "completing the shutdown or reboot of its domain"
         case a.ResumeGuest():

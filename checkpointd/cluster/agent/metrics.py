@@ -123,9 +123,10 @@ class AgentMetrics(Metrics):
         )
         yield _gauges(
             "cluster_host_up",
-            "1 if the host is alive by any path: its agent, its heartbeat in etcd, replication, or a third host.",
+            "1 if the host is alive by any path: its agent, its heartbeat in etcd, replication, or a third host. "
+            "Absent while that is unknown.",
             ["host"],
-            (([host.name], bool(host.up)) for host in hosts),
+            (([host.name], host.up) for host in hosts if host.up is not None),
         )
         yield _gauges(
             "cluster_host_reachable",
@@ -135,7 +136,7 @@ class AgentMetrics(Metrics):
         )
         yield _gauges(
             "cluster_host_fit",
-            "1 if the host reports that it can write to etcd and to its state directory.",
+            "1 if the host reports that it can write to etcd and to its state directory, and that its secondary runs.",
             ["host"],
             (([host.name], bool(host.reachable and not host.problem)) for host in hosts),
         )

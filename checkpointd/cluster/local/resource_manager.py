@@ -296,6 +296,7 @@ class LocalHost:
             domain=domain.state,
             held=self._is_held(uuid, domain),
             end=domain.end,
+            device_model_lost=domain.device_model_lost,
             output_blocked=domain.output_blocked,
             engine=engine,
             replica=replica,
@@ -518,6 +519,8 @@ class LocalHost:
                 self._start_switchover(uuid)
             case a.BootGuest(spec=spec):
                 self._boot(spec.info)
+            case a.CrashGuest():
+                self.hypervisor.crash_if_device_model_lost(uuid)
             case a.CompleteShutdown():
                 self._complete_shutdown(uuid)
             case a.ResumeGuest():

@@ -145,6 +145,13 @@ class BootGuest:
 
 
 @dataclass(frozen=True, slots=True)
+class CrashGuest:
+    """End a domain whose device model has exited, with the reason `crash`."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
 class CompleteShutdown:
     """Restart or destroy an ENDED domain, according to its configuration."""
 
@@ -224,6 +231,7 @@ Action: TypeAlias = (
     | UnblockOutput
     | StartSwitchover
     | BootGuest
+    | CrashGuest
     | CompleteShutdown
     | ResumeGuest
     | Claim

@@ -22,6 +22,16 @@ AGENT_HUNG: Final = Problem(
     "agent-unreachable", "The agent is starting or hangs.", "If this lasts, run `systemctl restart checkpointd` there."
 )
 STANDBY_UNRESPONSIVE: Final = Problem("agent-unreachable", "Its agent or its secondary does not respond.")
+SECONDARY_DOWN: Final = Problem(
+    "secondary-failed",
+    "The secondary does not respond, or has other settings than the cluster. The host cannot become a standby.",
+    "See the agent's log there: `journalctl -u checkpointd`.",
+)
+ORIGINAL_RUNNING: Final = Problem(
+    "host-cloned",
+    "Another machine with the owner's key is replicating the guest, so it is not booted.",
+    "Power the clone off. See `checkpointd runbook host-cloned`.",
+)
 NOT_A_MEMBER: Final = Problem(
     "not-a-member",
     "This host was removed from the cluster, so it changes no guest's owner or standby.",

@@ -420,6 +420,8 @@ class _GuestStep:
             return self._standby_failed(record.standby, problems.standby_lost(self._name_of(record.standby)))
         if self.spec.desired is Desired.UNMANAGED:  # also with a preserved domain, whose shutdown never completes
             return self._unmanage()
+        if action := self._record_crash():
+            return action
         if local.domain is DomainState.ENDED and local.engine is None:
             if record.standby and self._has_better_copy(record.standby):  # the supervisor has to read why it has ended
                 return self._blocked(problems.REPLICA_KEPT)
@@ -430,6 +432,16 @@ class _GuestStep:
         if action or self.in_term.standby_failed or self.memory.problem is problems.REPLICA_KEPT:
             return action
         return self._update_spec() or self._place() or self._switch_over() or self._drop_replica()
+
+    def _record_crash(self) -> a.Action | None:
+        """Record a crash that the hypervisor or the spec does not reflect yet, so that the guest is booted again."""
+        local, spec = self.local, self.spec
+        # The guest may still serve through its PV drivers, so it is left running until it can boot.
+        if local.device_model_lost and self.record.standby is None and not self.obstacle:
+            return a.CrashGuest(self.uuid)
+        if local.end is EndReason.CRASH and spec.ended:  # it was started, and has crashed before it was observed
+            return self._write_spec(replace(spec, desired=Desired.RUNNING, ended=None))
+        return None
 
     def _unmanage(self) -> a.Action | None:
         if not self.view.quorum:
@@ -514,9 +526,18 @@ class _GuestStep:
             return self._remove_standby() if self.record.standby else None
         if local.engine:
             return a.StopEngine(self.uuid)
+        if self._is_replicated_from_elsewhere():  # also after a fast reboot, until the standby's peer timeout
+            is_clone = self._has_lasted("replicated from elsewhere", PROCESS_LIMIT)
+            return self._blocked(problems.ORIGINAL_RUNNING if is_clone else self.obstacle or problems.AWAITING_FAILOVER)
         if (self.in_term.unfit or not ended) and self._may_fail_over():
             return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
         return None if self._is_restart_delayed() else self._boot()
+
+    def _is_replicated_from_elsewhere(self) -> bool:
+        """Return whether the standby receives heartbeats in a term that has begun before this machine booted."""
+        report = self._report_of(self.record.standby) if self.record.standby and not self.local.permitted else None
+        replica = report.replica if report else None
+        return replica is not None and replica.term == self.record.term and replica.peer_connected
 
     def _is_restart_delayed(self) -> bool:
         """Return whether the guest has crashed, and its back-off has not passed."""

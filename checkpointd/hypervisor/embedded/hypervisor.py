@@ -253,6 +253,9 @@ class EmbeddedHypervisor:
         if last is not None and not is_alive(last.host):
             last_domain_file(self.namespace, uuid).unlink(missing_ok=True)
 
+    def crash_if_device_model_lost(self, uuid: str) -> None:
+        """See Hypervisor. The device model is part of the guest's process, so it is never lost separately."""
+
     def pause(self, info: DomainInfo) -> None:
         toolstack.isolate(info)
 

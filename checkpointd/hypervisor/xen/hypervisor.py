@@ -49,7 +49,7 @@ from checkpointd.util.check_result import CheckResult
 from checkpointd.util.domain_info import MAX_PAGES
 from checkpointd.util.errors import CheckpointdError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import HostIdentity, is_this_boot, machine_boot
+from checkpointd.util.proc import HostIdentity, is_exiting, is_this_boot, machine_boot
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
@@ -187,13 +187,13 @@ class XenHypervisor:
             with closing(Xenstore(self._libs)) as store:
                 for domain in each_domain(self._libs):
                     info = self._describe(domain, store)
-                    guest = self._state(domain, info)
+                    guest = self._state(domain, info, store)
                     # A dying domain may linger beside the guest's next one.
                     if guest and (info.uuid not in found or not domain.flags & lib.XEN_STATE_DYING):
                         found[info.uuid] = guest
             return self._last.complete(found)
 
-    def _state(self, domain: Any, info: DomainInfo) -> LocalGuest | None:
+    def _state(self, domain: Any, info: DomainInfo, store: Xenstore) -> LocalGuest | None:
         """Return the state of the domain with this `struct xen_dominfo *`; None: it is only a copy of a guest."""
         paused, dying = domain.flags & lib.XEN_STATE_PAUSED, domain.flags & lib.XEN_STATE_DYING
         unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
@@ -217,10 +217,16 @@ class XenHypervisor:
         output = output_state.load(output_state.path_of(self._run_dir, info.domid))
         blocked = output is not None and output.uuid == info.uuid and bool(output.links)
         state = DomainState.PAUSED if paused else DomainState.RUNNING
-        return LocalGuest(state, info, output_blocked=blocked, abandoned=abandoned)
+        lost = not paused and _has_lost_device_model(domain, store)  # `xl destroy` pauses before it kills that process
+        return LocalGuest(state, info, output_blocked=blocked, abandoned=abandoned, device_model_lost=lost)
 
     def clear_end(self, uuid: str) -> None:
         self._last.clear(uuid)
+
+    def crash_if_device_model_lost(self, uuid: str) -> None:
+        guest = self.guests().get(uuid)
+        if guest and guest.info and guest.device_model_lost:
+            check(lib.xen_crash(self._libs, guest.info.domid), f"Cannot shut down domain {guest.info.domid}")
 
     def pause(self, info: DomainInfo) -> None:
         if not self._is_paused(info):  # Xen counts pauses
@@ -432,6 +438,14 @@ class XenHypervisor:
         state = ffi.new("struct xen_dominfo *")
         check(lib.xen_domain_state(self._libs, domid, state), f"Cannot query domain {domid}")
         return bool(lib.xen_is_suspended(state))
+
+
+def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:
+    """Return whether the QEMU that libxl has started for this `struct xen_dominfo *` is known to have exited."""
+    if not lib.xen_has_emulator(domain):
+        return False
+    pid = store.read(f"/local/domain/{domain.domain}/image/device-model-pid") or ""
+    return pid.isdecimal() and is_exiting(int(pid))
 
 
 def _is_secondary_vm(info: DomainInfo) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -17,7 +18,7 @@ from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.requests import AgentPoll
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
-from checkpointd.daemon.status_snapshot import HUNG
+from checkpointd.daemon.status_snapshot import HUNG, StatusSnapshot
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.secondary.guest.agent_contact import AGENT_DOWN, AgentContact
 from checkpointd.util.clock import Clock
@@ -39,10 +40,11 @@ REPLICA = ReplicaStatus(state=SecondaryState.STANDBY, owner_ready=True, **COMMON
 
 def reports_of(primary: PrimaryStatus = PRIMARY, replica: ReplicaStatus = REPLICA) -> dict[str, HostReport]:
     daemons = _Daemons(primaries={UUID: primary}, replicas={UUID: replica}, is_secondary_unresponsive=False)
+    owner = GuestReport(domain=DomainState.RUNNING, engine=daemons.engine(UUID))
     return {
-        A.id: HostReport(guests={UUID: GuestReport(domain=DomainState.RUNNING, engine=daemons.engine(UUID))}),
-        B.id: HostReport(guests={UUID: GuestReport(replica=daemons.replica(UUID))}),
-        C.id: HostReport(),
+        A.id: HostReport(secondary_ready=True, guests={UUID: owner}),
+        B.id: HostReport(secondary_ready=True, guests={UUID: GuestReport(replica=daemons.replica(UUID))}),
+        C.id: HostReport(secondary_ready=True),
     }
 
 
@@ -137,6 +139,46 @@ def test_owner_that_is_alive_by_one_path_is_not_down(path: str) -> None:
     assert (summary.hosts[0].up, summary.hosts[0].reachable, summary.guests[0].state) == (True, False, "unknown")
     assert "a unreachable" in text_of(summary)
     assert "runbook owner-unreachable" not in text_of(summary)
+
+
+IDLE = HostReport(secondary_ready=True)
+WITHOUT_HEARTBEATS = {
+    "isolated": summarize(STATE, {C.id: IDLE}, EtcdSummary(quorum=False)),
+    "minority": summarize(STATE, {B.id: IDLE, C.id: IDLE}, EtcdSummary(quorum=False)),
+    "restored etcd": summarize(replace(STATE, frozen=Problem("etcd-restored", "")), {C.id: IDLE}, QUORUM),
+}
+
+
+@pytest.mark.parametrize("reader", WITHOUT_HEARTBEATS)
+def test_host_is_down_only_if_etcd_shows_that_its_heartbeat_has_expired(reader: str) -> None:
+    summary = WITHOUT_HEARTBEATS[reader]
+    assert (summary.hosts[0].up, summary.guests[0].state) == (None, "unknown")
+    assert all(each in text_of(summary) for each in ("CRITICAL", "a unknown", "runbook owner-unreachable"))
+    assert "a down" in text_of(summarize(STATE, {C.id: IDLE}, QUORUM))
+
+
+def test_idle_host_without_a_secondary_is_unfit() -> None:
+    assert "HEALTHY" in text_of(summarize(STATE, reports_of(), QUORUM))
+    text = text_of(
+        summarize(STATE, reports_of() | {C.id: HostReport(secondary_problem=problems.SECONDARY_DOWN)}, QUORUM)
+    )
+    assert all(each in text for each in ("DEGRADED", "1 protected", "c unfit", "On c: The secondary"))
+
+
+def test_hung_daemon_is_no_evidence_that_its_peer_is_alive() -> None:
+    source = Mock(add_measurements=lambda status, _: status)
+    snapshot = StatusSnapshot(
+        status=REPLICA,
+        alarms=0,
+        peer_connected=True,
+        protection_since=0,
+        published_ns=0,
+        peer_timeout_ns=1,
+        source=source,
+    )
+    for late, connected in ((0, True), (1, False)):
+        read = snapshot.read(snapshot.expires_ns + late, 0)
+        assert read.peer_connected is read.status.peer_connected is connected
 
 
 def test_split_brain_on_a_former_standby_is_critical_on_every_host() -> None:

@@ -223,6 +223,11 @@ int xen_unpause(struct xen_libs *libs, uint32_t domid)
     return outcome(libs->xc_domain_unpause(libs->ctrl, domid));
 }
 
+int xen_crash(struct xen_libs *libs, uint32_t domid)
+{
+    return outcome(libs->xc_domain_shutdown(libs->ctrl, domid, XEN_SHUTDOWN_CRASH));
+}
+
 int xen_log_enable(struct xen_libs *libs, uint32_t domid)
 {
     return outcome(libs->xc_shadow_control(libs->ctrl, domid, XEN_LOG_ENABLE, NULL, 0));

@@ -244,6 +244,7 @@ static inline bool xen_has_emulator(const struct xen_dominfo *info)
 /* Operations on a domain that need no attach. Each returns 0 or a negative errno. */
 int xen_pause(struct xen_libs *libs, uint32_t domid);
 int xen_unpause(struct xen_libs *libs, uint32_t domid);
+int xen_crash(struct xen_libs *libs, uint32_t domid); /* unlike a suspend, it does not wait for the device model */
 int xen_log_enable(struct xen_libs *libs, uint32_t domid); /* -EINVAL: it is already enabled */
 int xen_log_off(struct xen_libs *libs, uint32_t domid);
 /* Wake the vCPUs that are blocked on this server of a dead engine, and destroy it (invalidation.c). -ENOENT: the server

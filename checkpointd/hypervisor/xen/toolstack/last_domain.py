@@ -71,6 +71,8 @@ class LastDomains:
             last, now = known[uuid], self._clock()
             if last.missing_since is None:
                 end = last.end or xl_log.last_end(last.name, self._written_at(uuid))
+                if end is None and xl_log.is_truncated(last.name):  # nothing shows that an operator has requested it
+                    end = EndReason.CRASH
                 self._write(uuid, replace(last, end=end, missing_since=now))
             if last.missing_since is None or now - last.missing_since < RECREATE_TIMEOUT:
                 guests[uuid] = LocalGuest(DomainState.UNKNOWN)

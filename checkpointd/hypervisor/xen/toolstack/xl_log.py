@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -14,16 +15,32 @@ DIRECTORY: Final = Path("/var/log/xen")
 
 # From create_domain() in Xen's tools/xl/xl_vmcontrol.c. A monitor that restarts its domain continues the same log.
 _EVENT: Final = re.compile(rb"^(?:Waiting for domain |Domain \d+ has shut down, reason code (\d+) )", re.MULTILINE)
+_END: Final = re.compile(rb"^Domain \d+ has (?:shut down, reason code \d+ |been destroyed)", re.MULTILINE)
+
+
+def _paths(name: str) -> tuple[Path, Path]:
+    """Return the logs of `xl create` and of `xl migrate-receive`."""
+    return DIRECTORY / f"xl-{name}.log", DIRECTORY / f"xl-{name}--incoming.log"
 
 
 def last_end(name: str, since: float) -> EndReason | None:
     """Return why the guest `name` has shut down, if that is its last event and was logged after the Unix time `since`.
     REBOOT thus means that xl has not created the next domain.
     """
-    for file in (f"xl-{name}.log", f"xl-{name}--incoming.log"):  # of `xl create`, and of `xl migrate-receive`
+    for path in _paths(name):
         with suppress(OSError):
-            path = DIRECTORY / file
             codes = _EVENT.findall(path.read_bytes()) if path.stat().st_mtime >= since else []
             if codes and codes[-1] and (reason := shutdown_reason(int(codes[-1]))):
                 return reason
     return None
+
+
+def is_truncated(name: str) -> bool:
+    """Return whether the file system is full, and the end of the last domain is missing from a log of `name`."""
+    for path in _paths(name):
+        with suppress(OSError):
+            if not os.statvfs(path).f_bavail and not _END.search(
+                path.read_bytes().rpartition(b"Waiting for domain ")[2]
+            ):
+                return True
+    return False

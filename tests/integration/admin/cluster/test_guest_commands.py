@@ -483,7 +483,7 @@ def test_status_without_etcd_and_local_agent_shows_newest_records(protected: Fak
     protected.state = replace(protected.state, guests={WEB.uuid: replace(protected.web, record=moved)})
     code, output = protected.run("status --json")
     shown = json.loads(output)
-    assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, False])
+    assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, None])
     assert [(guest["host"], guest["state"]) for guest in shown["guests"]] == [("beta", "unprotected")]
     assert protected.run("status --wait protected --timeout 1ms")[0] == 14
 

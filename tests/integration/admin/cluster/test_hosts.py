@@ -311,3 +311,34 @@ def test_new_cluster_with_the_same_etcd_id_is_not_frozen_and_a_claim_does_not_pr
 def test_force_does_not_override_a_working_etcd(site: Site) -> None:
     site.add_guest("alpha", "beta")
     assert "alpha owns web1" in site.run("alpha", "leave", "--force")[1]
+
+
+def test_leave_on_an_exact_clone_keeps_the_entry_of_the_original(site: Site) -> None:
+    with site.store("alpha") as alpha:
+        alpha.swap_heartbeat(None, b"another boot", alpha.client.renew_lease(None, 3600))
+    assert "heartbeat-held" in site.run("alpha", "leave", "--run-dir", str(site.directory / "run"))[1]
+    assert "alpha" in site.hosts()
+
+
+def test_clone_with_a_corrupt_membership_cannot_repair_it(site: Site) -> None:
+    before = site.values()
+    shutil.copytree(site.directory / "alpha", site.directory / "gamma")
+    (site.directory / "gamma/cluster/membership.json").write_bytes(b"")
+    assert "copy of the key of alpha" in site.join("gamma")[1]
+    assert site.values() == before
+
+
+def test_owner_that_is_reinstalled_twice_keeps_its_guest(site: Site) -> None:
+    site.add_guest("alpha", None)
+    for machine in ("second", "third"):
+        assert "failover web1 --force` on alpha" in site.join(machine, "--name", "alpha", "--replace")[1]
+    assert "alpha owns web1" in site.run("beta", "remove", "alpha")[1]
+
+
+@pytest.mark.parametrize(("owner", "standby"), [("alpha", "beta"), ("beta", "alpha")])
+def test_remove_counts_a_host_with_only_a_heartbeat_as_alive(site: Site, owner: str, standby: str) -> None:
+    site.add_guest(owner, standby)
+    with site.store("alpha") as alpha:
+        alpha.swap_heartbeat(None, b"boot", alpha.client.renew_lease(None, 3600))
+    with site.store("beta") as beta, pytest.raises(ClusterError, match="drain alpha"):
+        hosts.remove(beta, "alpha", lambda _: False)

@@ -20,12 +20,13 @@ A, B = example_host("alpha", 1), example_host("beta", 2)
 RECORD = Ownership("web", 2, owner=A.id, standby=B.id, host=A.id, arbiter=ArbiterKind.CLUSTER)
 
 
-def check(guests: dict[str, GuestReport]) -> overrides.CheckedOverride:
-    """`guests`: the report of each host that is on."""
+def check(guests: dict[str, GuestReport], heartbeat: bytes | None = None) -> overrides.CheckedOverride:
+    """`guests`: the report of each host that is on. `heartbeat`: that of this host."""
     guest = replace(example_guest(1, A), record=RECORD.term_record)
     client = Mock(factor=0)
     client.store.membership.host = A.id
     client.store.probe.return_value = ClusterState(hosts={A.id: A, B.id: B}, guests={"web": guest}), None
+    client.store.heartbeat.return_value = heartbeat
     client.query.return_value = {host: HostReport(guests={"web": each}) for host, each in guests.items()}, {}
     return overrides.check(client, Mock(), RECORD)
 
@@ -38,3 +39,8 @@ def test_owner_may_override_only_a_kept_replica_whose_host_is_off() -> None:
     replica = ReplicaReport(state=ReplicaState.STANDBY, term=2)
     with pytest.raises(OwnershipError, match="beta has a replica"):
         check(kept | {B.id: GuestReport(stored=StoredRecord(B.id, RECORD.term_record), replica=replica)})
+
+
+def test_override_on_an_exact_clone_is_refused() -> None:
+    with pytest.raises(OwnershipError, match="heartbeat-held"):
+        check({A.id: GuestReport(problem=REPLICA_KEPT)}, b"another boot")

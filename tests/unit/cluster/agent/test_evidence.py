@@ -12,7 +12,9 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from checkpointd.cluster.agent import driver, main
+from checkpointd.cluster.agent.heartbeat import Conflict
 from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -29,6 +31,7 @@ from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 
@@ -131,3 +134,40 @@ def test_readyz_follows_the_guests_etcd_and_the_agent(owner: Owner, monkeypatch:
         assert not_ready() == []
         owner.now += driver.EVIDENCE_VALID_NS
         assert not_ready()
+
+
+def test_hung_agent_does_not_count_old_heartbeats(owner: Owner) -> None:
+    owner.state = replace(owner.state, heartbeats=(C.id,))
+    owner.poll()
+    assert owner.agent.summary().hosts[2].up
+    owner.now += driver.EVIDENCE_VALID_NS
+    assert owner.agent.summary().hosts[2].up is None
+
+
+@pytest.mark.parametrize("is_original", [True, False])
+def test_only_the_later_of_two_exact_clones_is_refused_permanently(owner: Owner, is_original: bool) -> None:
+    agent, directory = owner.agent, owner.options.state_dir
+    membership = Membership(state_dir=directory, host="a", name="a", endpoints=(), cluster_id="1")
+    membership.save()
+    agent._store = Mock(membership=membership, probe=lambda: (owner.state, None))
+    agent._metrics, agent._trusted = MagicMock(), owner.state.hosts
+    agent._heartbeat = Mock(check=Mock(side_effect=[None] * is_original + [Conflict.CONFIRMED, None]))
+    if is_original:
+        for state in ("protected", "unprotected", "protected"):
+            agent._read()
+            agent._inbox.get_nowait()()
+            agent._publish()
+            assert agent.summary().guests[0].state == state
+    else:
+        with pytest.raises(ClusterError, match="already running"):
+            agent._read()
+    assert Membership.require(directory).is_duplicate is not is_original
+
+
+def test_secondary_that_stays_down_makes_its_host_unfit(owner: Owner) -> None:
+    agent = owner.agent
+    for elapsed, ready, fit in ((driver.EVIDENCE_VALID_NS - 1, False, True), (1, False, False), (0, True, True)):
+        owner.now += elapsed
+        agent._on_observed(agent._tick(), HostReport(secondary_ready=ready))
+        agent._publish()
+        assert (agent.summary().hosts[0].problem is None) is fit

@@ -286,6 +286,25 @@ def test_boot_waits_for_a_standby_that_can_fail_over(standby: dict[str, Any], wa
     assert first_action(current) == (a.StoreIntent(UUID, 6), wait)
 
 
+@pytest.mark.parametrize("state", [ReplicaState.SYNCING, ReplicaState.STANDBY])
+def test_exact_clone_does_not_boot_a_guest_that_the_original_replicates(state: ReplicaState) -> None:
+    reconciler, replica = Reconciler(), ReplicaReport(state=state, term=5, peer_connected=True)
+    clone = view(PAIRED, domain=DomainState.ABSENT, permitted=False)
+    assert not any(reconciler.step(with_peer(clone, B, replica=replica), n * r.FAILOVER_LIMIT) for n in range(3))
+    assert code(reconciler) == "host-cloned"
+    rebooted = with_peer(clone, B, replica=replace(replica, peer_connected=False))
+    assert first_action(rebooted)[0] == a.StoreIntent(UUID, 6)
+
+
+def test_guest_without_its_device_model_is_crashed_only_if_it_can_boot_again() -> None:
+    current = view(ALONE, device_model_lost=True)
+    assert first_action(current) == (a.CrashGuest(UUID), 0)
+    assert Reconciler().step(replace(current, quorum=False), 0) == []
+    assert first_action(view(PAIRED, device_model_lost=True, output_blocked=True)) == (a.StoreIntent(UUID, 6), 0)
+    unmanaged = view(ALONE, replace(SPEC, desired=Desired.UNMANAGED), device_model_lost=True)
+    assert first_action(unmanaged) == (a.Unmanage(UUID), 0)
+
+
 def test_unmanaged_guest_still_completes_its_shutdown() -> None:
     current = view(ALONE, replace(SPEC, desired=Desired.UNMANAGED), stored=None, domain=DomainState.ENDED)
     assert first_action(current) == (a.CompleteShutdown(UUID), 0)

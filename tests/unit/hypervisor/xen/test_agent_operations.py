@@ -227,6 +227,37 @@ def test_end_that_only_xl_has_handled_is_read_from_its_log(
     assert settled(hypervisor, clock) == LocalGuest(end=end)
 
 
+@pytest.mark.parametrize(
+    ("text", "free", "end"),
+    [
+        ("", 0, EndReason.CRASH),
+        (f"{XL_WAITS}Domain 4 has sh", 0, EndReason.CRASH),
+        (XL_WAITS, 1, EndReason.DESTROYED),
+        (f"{XL_WAITS}Domain 4 has been destroyed.\n", 0, EndReason.DESTROYED),
+        (XL_CRASH.replace("3", "2"), 0, EndReason.DESTROYED),
+        (XL_CRASH.replace("3", "0"), 0, EndReason.POWEROFF),
+    ],
+    ids=["empty", "truncated", "monitor killed", "destroyed", "checkpoint", "poweroff"],
+)
+def test_end_that_xl_had_no_space_to_log_counts_as_a_crash(
+    dom0: Dom0,
+    hypervisor: XenHypervisor,
+    clock: SimpleNamespace,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    text: str,
+    free: int,
+    end: EndReason,
+) -> None:
+    monkeypatch.setattr(xl_log, "DIRECTORY", tmp_path)
+    monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(f_bavail=free))
+    dom0.put(NAME, "web")
+    hypervisor.guests()
+    (tmp_path / "xl-web.log").write_text(text)
+    dom0.guest.gone = True
+    assert settled(hypervisor, clock) == LocalGuest(end=end)
+
+
 def test_next_domain_resets_end(dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace) -> None:
     dom0.stop(REBOOT)
     hypervisor.guests()
@@ -342,6 +373,22 @@ def test_domain_that_dead_engine_left_suspended_is_held_and_resumed(
     assert guest(local).held
     assert local.execute(a.ResumeGuest(UUID)) is None
     assert not dom0.suspended
+
+
+DEVICE_MODEL = f"/local/domain/{DOMID}/image/device-model-pid"
+NO_PROCESS = str(1 << 23)  # above Linux's PID_MAX_LIMIT
+
+
+@pytest.mark.parametrize("condition", ["dead", "alive", "no pid", "pvh", "being destroyed"])
+def test_only_a_running_hvm_domain_whose_device_model_has_exited_is_crashed(
+    dom0: Dom0, local: LocalHost, condition: str
+) -> None:
+    own(local)
+    dom0.guest.emulated, dom0.guest.flags = condition != "pvh", PAUSED if condition == "being destroyed" else 0
+    dom0.put(DEVICE_MODEL, {"alive": str(os.getpid()), "no pid": ""}.get(condition, NO_PROCESS))
+    assert guest(local).device_model_lost is (condition == "dead")
+    assert local.execute(a.CrashGuest(UUID)) is None
+    assert guest(local).end is (EndReason.CRASH if condition == "dead" else None)
 
 
 def test_hypervisor_error_makes_domain_unknown(
