@@ -1,7 +1,7 @@
 """What the cluster keeps in etcd.
 
     /checkpointd/hosts/ID            Host
-    /checkpointd/heartbeats/ID       a boot ID; exists while that host's agent renews its lease (agent/heartbeat.py)
+    /checkpointd/heartbeats/ID       a boot ID; exists while that agent renews its lease (cluster/agent/heartbeat.py)
     /checkpointd/guests/UUID/spec    GuestSpec
     /checkpointd/guests/UUID/record  TermRecord (term.py)
     /checkpointd/guests/UUID/frozen  Problem: why this record may not change
@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from checkpointd.cluster.fingerprint import Fingerprint
+from checkpointd.ha.fingerprint import Fingerprint
 from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import DomainInfo, EndReason

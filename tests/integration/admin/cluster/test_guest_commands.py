@@ -455,7 +455,7 @@ def test_commands_with_unknown_name_or_unreachable_owner_change_nothing(protecte
         protected.refuses(f"{command} delta", 2, "no host delta")
     protected.alpha.server.close()
     protected.refuses("unprotect web", 22, "alpha, the host of web, is unreachable")
-    protected.refuses("switchover web", 14, "the agent on alpha does not respond")
+    protected.refuses("switchover web", 14, "The agent on alpha does not respond")
 
 
 def test_commands_when_frozen_or_without_etcd_change_nothing(protected: FakeCluster) -> None:
@@ -492,7 +492,7 @@ def test_status_without_etcd_and_local_agent_shows_newest_records(protected: Fak
     protected.state = replace(protected.state, guests={WEB.uuid: replace(protected.web, record=moved)})
     code, output = protected.run("status --json")
     shown = json.loads(output)
-    assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, False])
+    assert (code, shown["etcd"]["quorum"], [host["up"] for host in shown["hosts"]]) == (1, False, [True, True, None])
     assert [(guest["host"], guest["state"]) for guest in shown["guests"]] == [("beta", "unprotected")]
     assert protected.run("status --wait protected --timeout 1ms")[0] == 14
 

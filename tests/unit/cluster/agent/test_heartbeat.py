@@ -58,7 +58,8 @@ def test_rebooted_host_is_no_clone_however_long_its_old_lease_lasts() -> None:
         key.writable = writable
         assert {rebooted.poll() for _ in range(100)} == {Conflict.POSSIBLE}
     key.value = None
-    assert (rebooted.poll(), key.value) == (None, b"b")
+    assert rebooted.poll() is None
+    assert key.value == b"b"
 
 
 def test_one_of_two_clones_that_start_together_acts() -> None:

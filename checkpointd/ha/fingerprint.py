@@ -1,7 +1,7 @@
 """Distinguishes a host from a clone of its disks, by what no disk image contains.
 
 The comparison is local. So a clone is refused before it contacts etcd or a host, also while the original is off. One
-with an equal fingerprint is detected by the heartbeat (agent/heartbeat.py).
+with an equal fingerprint is detected by the heartbeat (cluster/agent/heartbeat.py).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.cluster.fingerprint import Fingerprint
+from checkpointd.ha.fingerprint import Fingerprint
 
 
 @pytest.mark.parametrize(
