@@ -23,19 +23,19 @@ PIDFD_GETFD = 438  # system call number, the same on every architecture
 
 def block_epoch_loop(engine: Engine) -> tuple[threading.Event, threading.Event]:
     """Block the epoch loop after it has polled the guest, with no epoch in flight. Return two events: the loop sets the
-    first when it blocks, and the second unblocks it.
+    first when it blocks, and the second unblocks it. No further epoch starts.
     """
     blocked, unblock = threading.Event(), threading.Event()
-    service, observe, next_arena = engine.service, engine.service._observe, engine.machine._next_arena
+    service, observe = engine.service, engine.service._observe
 
     def held() -> None:
         observe()
         if service._events.empty() and service._stats.committed == engine.epoch - 1:
-            engine.machine._next_arena = next_arena  # type: ignore[method-assign]
             blocked.set()
             assert unblock.wait(LIMIT)
 
-    # On a slow machine, the next epoch would always start before the previous one is committed.
+    # On a slow machine, the next epoch would always start before the previous one is committed. And any late event
+    # would start one after the block, which would wait for a dead guest until the suspend timeout.
     engine.machine._next_arena = lambda: None  # type: ignore[method-assign]
     engine.service._observe = held  # type: ignore[method-assign]  # the tap
     return blocked, unblock

@@ -387,14 +387,14 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     engine.stop()
     sent = engine.service._sender.sent_bytes
     assert sent > 1500 * PAGE
-    toolstack.pause(guest.info)  # its memory no longer changes
+    toolstack.pause(guest.info)  # its memory no longer changes, after the step in progress
     step = toolstack.query(guest.info).step
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
     found = secondary.replica(guest)
     assert found.equal
-    assert found.step == step
+    assert step <= found.step == toolstack.query(guest.info).step <= step + 1
     assert 0 < engine.service._sender.sent_bytes < sent
 
 

@@ -158,7 +158,9 @@ def next_era(info: DomainInfo) -> int:
 
 
 def pause(info: DomainInfo) -> None:
-    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it."""
+    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it.
+    This does not wait for the step in progress, which may be blocked by storage.
+    """
     _request(info, {"op": "pause"}, protocol.TIMEOUT)
 
 
