@@ -179,7 +179,9 @@ def await_writes(info: DomainInfo) -> None:
 
 
 def pause(info: DomainInfo) -> None:
-    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it."""
+    """Pause the guest until unpause(). An engine that attaches or detaches in the meantime does not unpause it.
+    This does not wait for the step in progress, which may be blocked by storage.
+    """
     _request(info, {"op": "pause"}, protocol.TIMEOUT)
 
 
