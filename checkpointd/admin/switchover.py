@@ -26,7 +26,7 @@ from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.primary.machine import problems
+from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.primary.switchover_client import POLL, Handover
 from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
@@ -39,11 +39,9 @@ PAIR_TIMEOUT: Final = 300 * SECOND
 
 @dataclass(frozen=True, slots=True)
 class _Moved:
-    """The guest runs on `host`. The other fields continue that sentence, and may be empty."""
+    """The guest has left its host."""
 
-    host: str
-    pause: str
-    remark: str = ""
+    message: str
 
 
 class _Move(Protocol):
@@ -69,8 +67,7 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     if (membership := _cluster_of(run_dir, state_dir, guest)) is None:
         _follow(_DirectMove(run_dir, guest, to, output), output, Deadline(PAIR_TIMEOUT if timeout is None else timeout))
     elif to is None and (primary := _unfit_primary(run_dir, guest)):
-        Handover(primary).wait()  # the fault may also affect the agent, or its path to etcd
-        output.line(f"{guest} was handed over to its standby. Check `checkpointd status` there.")
+        _follow(_UnfitOwnerMove(primary, guest, output), output, Deadline(timeout))
     else:
         with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
             deadline = Deadline(timeout)
@@ -81,7 +78,7 @@ def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
     while not isinstance(step := move.poll(), _Moved):
         output.progress(f"{move.name}: {step or 'Preparing the switchover.'}")
         deadline.sleep(move.interval, f"The switchover of {move.name} continues. {step or 'See `checkpointd status`.'}")
-    output.line(f"{move.name} now runs on {step.host}{step.pause}.{step.remark}")
+    output.line(step.message)
     move.report_protection()
 
 
@@ -142,7 +139,7 @@ class _DirectMove:
                 "cancels the switchover."
             )
         pause = "" if last.duration_ns is None else f" (paused for {last.duration_ns / 1e6:.0f} ms)"
-        return _Moved(self._peer, pause, " It is not protected.")
+        return _Moved(f"{self.name} now runs on {self._peer}{pause}. It is not protected.")
 
     def report_protection(self) -> None:
         name, here = shlex.quote(self.name), socket.gethostname()
@@ -151,6 +148,24 @@ class _DirectMove:
             f"To protect it, start `checkpointd secondary` here unless it is running, and run on {self._peer}:"
         )
         self._output.line(f"  checkpointd primary {name} --secondary {here}{namespace}")
+
+
+class _UnfitOwnerMove:
+    """The command starts the Handover in a cluster, because this host's fault may also affect its agent, or its path to
+    etcd. For the same reason, it does not wait for the standby's claim.
+    """
+
+    interval = POLL
+
+    def __init__(self, primary: DaemonEntry, guest: str, output: Output) -> None:
+        self.name, self._output, self._handover = guest, output, Handover(primary)
+
+    def poll(self) -> _Moved | None:
+        done = self._handover.status().state == PrimaryState.HANDED_OVER
+        return _Moved(f"{self.name} was handed over to its standby.") if done else None
+
+    def report_protection(self) -> None:
+        self._output.line("Check `checkpointd status` there.")
 
 
 class _AgentMove:
@@ -167,7 +182,7 @@ class _AgentMove:
             return None
         now, stored = survey.guest(uuid), survey.state.guests[uuid]
         if stored.record.owner == target.id and survey.is_running(uuid):
-            return _Moved(target.name, self._cluster.pause_of(target, uuid))
+            return _Moved(f"{self.name} now runs on {target.name}{self._cluster.pause_of(target, uuid)}.")
         ended = stored.spec.move_to is None and stored.record.owner != target.id
         if ended or self._cluster.is_stuck(survey, uuid):
             latest = self._client.survey()  # the owner's report may be older than the spec

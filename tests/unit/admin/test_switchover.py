@@ -1,0 +1,36 @@
+"""`switchover` on an unfit owner in a cluster needs neither the agent nor etcd."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin import daemons, switchover
+from checkpointd.primary.machine import PrimaryState
+from checkpointd.util.errors import ProtectionLostError
+from checkpointd.util.fitness import Evidence, Fitness
+from checkpointd.util.problem import Problem
+
+
+@pytest.fixture(autouse=True)
+def unfit_owner(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its primary has handed over at the second query."""
+    fitness = Fitness(state_directory=Evidence.of(Problem("state-directory-full", "It is full.", "Free space.")))
+    states = [Mock(state=PrimaryState.PROTECTED), Mock(state=PrimaryState.HANDED_OVER)]
+    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(), Mock(fitness=fitness)))
+    monkeypatch.setattr(switchover, "_cluster_of", Mock())
+    monkeypatch.setattr(switchover, "Handover", lambda _: Mock(status=Mock(side_effect=states)))
+    monkeypatch.delattr(switchover, "ClusterClient")
+
+
+def test_command_returns_after_the_handover(tmp_path: Path) -> None:
+    lines: list[str] = []
+    switchover.switchover(tmp_path, tmp_path, "web", None, Mock(line=lines.append), None)
+    assert lines == ["web was handed over to its standby.", "Check `checkpointd status` there."]
+
+
+def test_command_honours_its_timeout(tmp_path: Path) -> None:
+    with pytest.raises(ProtectionLostError, match="The switchover of web continues"):
+        switchover.switchover(tmp_path, tmp_path, "web", None, Mock(), 0)
