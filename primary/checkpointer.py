@@ -195,6 +195,10 @@ class Checkpointer:
         problem = self._disks.guest_error() if self._disks else None
         return e.VolumeFailed(problem) if problem else None
 
+    def guest_ended(self, reason: EndReason) -> e.GuestEnded:
+        """Return the event for a guest that has ended."""
+        return e.GuestEnded(reason, storage_waiting=self._disks is not None and self._disks.is_busy())
+
     # ------------------------------------------------------------ staged parts
 
     @property
@@ -289,7 +293,7 @@ class Checkpointer:
         if ended is None and outcome.status in (-errno.ESHUTDOWN, -errno.EHOSTDOWN):
             ended = EndReason.HOST_LOST
         if ended is not None:
-            return e.GuestEnded(ended)
+            return self.guest_ended(ended)
         if outcome.status == -errno.ENOTRECOVERABLE:
             raise DirtyLogLostError(
                 f"The dirty log or the memory map is no longer reliable. {outcome.problem} Exiting. Restart "

@@ -333,14 +333,14 @@ def _protect(
         return status
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Observer:
     """The EngineObserver that updates the record, the history, systemd and the progress bar."""
 
     options: PrimaryOptions
     domain: Domain
     records: OwnershipStore
-    stored: Ownership  # at the engine's start
+    stored: Ownership  # at the engine's start, or at the last update here
     history: HistoryWriter
     progress: Callable[[int, int], None] | None
 
@@ -351,7 +351,10 @@ class _Observer:
                 self.records.update(uuid, lambda old: replace(old, unbuffered=True))
             if change.state == PrimaryState.PROTECTED and (self.stored.conflict or self.stored.unbuffered):
                 # A conflicting copy has been discarded, and the replica has all writes from before this engine.
-                self.records.update(uuid, lambda old: replace(old, conflict=None, unbuffered=unsafe_output))
+                # Only once, because the epoch loop must not depend on the state directory while it could yield.
+                self.stored = self.records.update(
+                    uuid, lambda old: replace(old, conflict=None, unbuffered=unsafe_output)
+                )
         self.history.add(change)
         systemd.notify(systemd.status(change.state))
 

@@ -524,7 +524,7 @@ class PrimaryService:
         if suspect and (failure := self._checkpointer.volume_failure()):
             self.handle(failure)  # first, because the guest may have crashed on that error
         if ended is not None:
-            self.handle(e.GuestEnded(ended))
+            self.handle(self._checkpointer.guest_ended(ended))
         elif self._exit_status is None and (problem := self._domain.problem):
             self.handle(e.Unprotectable(problem))
         self._observe()

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from checkpointd.daemon.background import BackgroundCall
 from checkpointd.devices.block.statx import file_id
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util import codec
@@ -34,8 +35,8 @@ from checkpointd.util.high_water import HighWaterMark
 
 log = logging.getLogger(__name__)
 
-# Epoch numbers that are reserved at a time: a day's at 100 ms. More are reserved when half of them are left. So the
-# epoch loop waits for the disk once a day, and an operator has half a day to fix a full disk before protection ends.
+# Epoch numbers that are reserved at a time: a day's at 100 ms. More are reserved when half of them are left. So an
+# operator has half a day to fix a full or hung disk before protection ends.
 EPOCH_BLOCK: Final = 1_000_000
 RETRY_EPOCHS: Final = 1000  # epochs between a failed reservation and the next attempt, which logs another error
 MAX_U64: Final = (1 << 64) - 1  # terms and epochs are u64 on the wire
@@ -203,20 +204,26 @@ class EpochAllocator:
         self._uuid = uuid
         block = records.reserve_epochs(uuid)
         self.first, self._end = block.start, block.stop
-        self._retry_from = 0  # after a failed reservation: the first epoch at which to try again
+        self._retry_from = 0  # the first epoch at which to start another early reservation
+        self._early = BackgroundCall("reserve-epochs")
 
     def reserve(self, epoch: int) -> None:
-        """Make sure that `epoch` is reserved before the engine uses it. Reserves more numbers when half a block is
-        left, so that a full disk can be fixed before it ends protection. Raises StateError once none is left.
+        """Make sure that `epoch` is reserved before the engine uses it. When half a block is left, more numbers are
+        reserved in the background. Only once none is left does this wait for the disk, or raise StateError.
         """
-        while epoch >= self._end or (epoch >= self._end - EPOCH_BLOCK // 2 and epoch >= self._retry_from):
-            try:
+        if epoch >= self._end:
+            self._early.wait()
+            while epoch >= self._end:
                 self._end = self._records.reserve_epochs(self._uuid).stop
-            except StateError as error:
-                if epoch >= self._end:
-                    raise
-                log.error("Protection ends in %d epochs unless more can be reserved. %s", self._end - epoch, error)
-                self._retry_from = epoch + RETRY_EPOCHS
+        elif epoch >= max(self._end - EPOCH_BLOCK // 2, self._retry_from):
+            self._retry_from = epoch + RETRY_EPOCHS
+            self._early.start(lambda: self._reserve_early(epoch))
+
+    def _reserve_early(self, epoch: int) -> None:
+        try:
+            self._end = self._records.reserve_epochs(self._uuid).stop
+        except StateError as error:
+            log.error("Protection ends in %d epochs unless more can be reserved. %s", self._end - epoch, error)
 
 
 class LockedError(StateError):

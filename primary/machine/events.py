@@ -234,6 +234,7 @@ class GuestEnded(PrimaryEvent):
     """The guest has ended. The driver repeats this in every iteration of its loop."""
 
     reason: EndReason
+    storage_waiting: bool = False  # a request to one of its volumes is still in flight
 
 
 @dataclass(frozen=True, slots=True)

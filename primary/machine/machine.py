@@ -225,7 +225,8 @@ class PrimaryMachine:
             self._dispatch_handed_over(event, self._handover)
         if self.state in REPLICATING and (send := self._in_flight.send(now)):
             self._emit(send)
-        self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED)
+        resyncing = self._next.has_resync and self._replica_epoch is not None
+        self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED, resyncing=resyncing)
         self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
         if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
@@ -312,6 +313,7 @@ class PrimaryMachine:
             case e.StandaloneForced(last_contact_ns):
                 self._continue_alone(self._forced_term, last_contact_ns, "confirmed by the operator")
             case e.GuestEnded(reason):
+                self._yield.storage_waiting = event.storage_waiting
                 self._on_guest_ended(reason)
             case e.Unprotectable(problem, exit_code, accepted) if self.state is not PrimaryState.STOPPING:
                 self._abort(problem, exit_code, in_session=accepted)
@@ -499,7 +501,7 @@ class PrimaryMachine:
         """
         ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
-        if self._yield.damage or self._switchover.ends_capture:
+        if self._yield.damage or self._yield.end_deferred or self._switchover.ends_capture:
             return None
         if self._yield.storage_failed and (self.acked_epoch is None or self._next.has_resync):
             return None  # a resync overwrites a consistent copy, and can hide the guest's I/O errors
@@ -693,8 +695,8 @@ class PrimaryMachine:
     @property
     def _replica_epoch(self) -> int | None:
         """The epoch from which the connected secondary could continue the guest, once no part is in flight."""
-        continues = self.state in REPLICATING and self._next.phase is not CapturePhase.DRAIN
-        return (self.acked_epoch or self._earlier_epoch) if continues else None
+        ends = self._next.phase is CapturePhase.DRAIN and not self._yield.end_deferred
+        return (self.acked_epoch or self._earlier_epoch) if self.state in REPLICATING and not ends else None
 
     @property
     def _last_epoch_due(self) -> bool:
@@ -771,10 +773,7 @@ class PrimaryMachine:
         return self._shutdown is not None and isinstance(self._shutdown.request, e.SendEnd)
 
     def _on_guest_ended(self, end: EndReason) -> None:
-        if self._end_sent:
-            return
-        if self.keeps_replica and end in (EndReason.CRASH, EndReason.REBOOT):  # as a guest does when its disk fails
-            self._yield.stop_capture()
+        if self._end_sent or self._yield.defer_end(end, replicated=self.output.replicated):
             return
         reason, exit_code = problems.guest_ended(end), int(end is EndReason.CRASH)
         self._switchover.cancel(reason, self._now)

@@ -7,6 +7,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.ha.ownership import LastYield
+from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import problems
 from checkpointd.util.fitness import NO_EVIDENCE, Fault, Fitness, Resource
 from checkpointd.util.problem import Problem
@@ -30,11 +31,13 @@ class YieldPolicy:
         """`last`: the yield that has brought the guest here since this host's boot."""
         self.own: Fitness = NO_EVIDENCE
         self.peer: Fitness = NO_EVIDENCE
-        self.storage_waiting = False  # as in Tick
+        self.storage_waiting = False  # as in Tick and GuestEnded
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
+        self.end_deferred = False  # the last result of defer_end()
+        self._resync_fault: Problem | None = None  # like `damage`, but it ends if the guest cannot move
         self._policy = policy
         self._last = last
-        self._confirmed_ns: int | None = None  # when the present fault has lasted long enough
+        self._confirmed_ns: dict[Resource, int] = {}  # when each present fault has lasted long enough
         self._shared_until_ns = 0
         self._failure: Problem | None = None  # of the last attempt
         self._retry_ns = 0
@@ -43,11 +46,12 @@ class YieldPolicy:
     @property
     def fault(self) -> Fault | None:
         """Why this host is unfit."""
-        return Fault(Resource.STORAGE, self.damage) if self.damage else self.own.fault
+        past = self.damage or self._resync_fault
+        return Fault(Resource.STORAGE, past) if past else self.own.fault
 
     @property
     def storage_failed(self) -> bool:
-        return self.damage is not None or self.own.storage.failed
+        return self.damage is not None or self._resync_fault is not None or self.own.storage.failed
 
     @property
     def replica_is_better(self) -> bool:
@@ -63,22 +67,38 @@ class YieldPolicy:
     def _replica_is_sound(self) -> bool:
         return self._policy.lossless_failover and not self.peer.storage.failed
 
-    def update(self, now: int, *, disconnected: bool) -> None:
-        """`disconnected`: the secondary has timed out. One switch may serve both the clients and replication."""
+    def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
+        """`disconnected`: the secondary has timed out. One switch may serve both the clients and replication.
+        `resyncing`: a replica exists, and the next epoch includes a resync. That hides the guest's I/O errors, so even
+        a brief storage fault moves the guest.
+        """
+        if not resyncing or self.obstacle(now, has_replica=True) not in (None, problems.YIELD_UNCONFIRMED):
+            self._resync_fault = None
+        elif self.own.storage.failed:
+            self._resync_fault = self.own.storage.problem
         if (fault := self.fault) is None:
-            self._confirmed_ns = None
+            self._confirmed_ns.clear()
             if self.own.ok:
                 self._shared_until_ns, self._retry_ns, self._retry_after_ns = 0, 0, FIRST_RETRY_NS
             return
-        if self._confirmed_ns is None:
-            self._confirmed_ns = now + CONFIRMATION_NS
+        failed = {fault.resource, *(name for name, each in self.own.by_resource().items() if each.failed)}
+        self._confirmed_ns = {name: self._confirmed_ns.get(name, now + CONFIRMATION_NS) for name in failed}
         same_switch = disconnected and fault.resource is Resource.CLIENT_NETWORK
         if same_switch or self.peer.by_resource()[fault.resource].failed:
             self._shared_until_ns = now + SHARED_RECOVERY_NS
 
     def stop_capture(self) -> None:
         """Make the present storage fault final, because the guest cannot be checkpointed again."""
-        self.damage = self.damage or self.own.storage.problem
+        self.damage = self.damage or self._resync_fault or self.own.storage.problem
+
+    def defer_end(self, end: EndReason, *, replicated: bool) -> bool:
+        """Record that the guest has ended, and return whether its replica must stay. A guest crashes or reboots when
+        its disk fails, possibly before that counts as hung. `replicated`: a replica may exist.
+        """
+        self.end_deferred = replicated and self.replica_may_be_better and end in (EndReason.CRASH, EndReason.REBOOT)
+        if self.end_deferred and self.storage_failed:
+            self.stop_capture()
+        return self.end_deferred
 
     def failed(self, cause: Problem, now: int) -> None:
         """Record that an attempt has left the guest on this host."""
@@ -103,7 +123,8 @@ class YieldPolicy:
             return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
         if self._failure and now < self._retry_ns:
             return problems.yield_failed(self._failure)
-        return problems.YIELD_UNCONFIRMED if self._confirmed_ns is None or now < self._confirmed_ns else None
+        confirmed_ns = self._confirmed_ns.get(fault.resource)
+        return problems.YIELD_UNCONFIRMED if confirmed_ns is None or now < confirmed_ns else None
 
     def _is_held_down(self, fault: Fault, now: int) -> bool:
         """Failed storage endangers data, so only an earlier yield for storage delays its yield."""

@@ -92,3 +92,20 @@ def test_standby_volume_hangs_under_idle_guest_is_unfit_until_it_responds(
         until(lambda: engine.machine.peer_fitness.storage.failed, "the standby's report")
     until(lambda: engine.machine.peer_fitness.ok, "its recovery")
     assert engine.settle().state == "protected"
+
+
+@pytest.mark.slow
+def test_guest_that_crashes_before_its_disk_counts_as_hung_continues(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    guest, secondary, engine = fit(pair)
+    guest.client("before").set("key", "value")
+    stall = io_stall.Stall("the volume", 0)
+    with engine.no_epochs():
+        monkeypatch.setattr(engine.domain.disks, "stall", lambda: stall)
+        guest.transport().send(b"during 1 crash")
+        until(engine.domain.ended, "the crash")
+    until(lambda: engine.service.status().awaits_storage, "the engine's reaction")
+    stall = stall._replace(seconds=io_stall.LIMIT)
+    await_move(guest, secondary, engine)
+    assert guest.client("after").get("key").value == "value"

@@ -44,7 +44,7 @@ from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, WireError, problem_of
+from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, StateError, WireError, problem_of
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import machine_boot
 from checkpointd.util.wake import Wake
@@ -151,6 +151,7 @@ class Agent(Closing):
         self._trusted: Mapping[HostId, Host] | None = None  # the hosts whose keys are in the key directory
 
         self._etcd = Poller("etcd", self._read, self._fail)
+        self._lease = Poller("lease", self._keep_alive, self._fail)
         self._certificates = Poller("certificates", self._check_certificates, self._fail)
         self._observer = Poller("observer", self._observe, self._fail)
         self._secondary = BackgroundCall("secondary")
@@ -172,7 +173,7 @@ class Agent(Closing):
 
     def close(self) -> None:
         """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
-        for poller in (self._etcd, self._certificates, self._observer):
+        for poller in (self._etcd, self._lease, self._certificates, self._observer):
             poller.stop()
         for peer in self._peers.values():
             peer.close()
@@ -253,6 +254,7 @@ class Agent(Closing):
         self._trust(self._cache.state.hosts)
         self._update_peers()
         self._etcd.start()
+        self._lease.start()
         self._observer.start()
         self._certificates.start()
         poll = select.poll()
@@ -405,7 +407,7 @@ class Agent(Closing):
 
     def _read(self) -> float:
         """Read etcd, test that it accepts writes, and renew the heartbeat, in its poller's thread."""
-        if Membership.load(self._options.state_dir) is None:
+        if self._has_left():
             log.info("This host has left the cluster. The agent exits.")
             self.stop()
             return POLL_INTERVAL
@@ -426,6 +428,18 @@ class Agent(Closing):
         self._post(self._on_read, began, state, problem)
         self._heartbeat.renew_if_due()
         return POLL_INTERVAL
+
+    def _keep_alive(self) -> float:
+        self._heartbeat.keep_alive()
+        return POLL_INTERVAL
+
+    def _has_left(self) -> bool:
+        """Return whether the membership was deleted. An agent that exited on an I/O error could not report it."""
+        try:
+            return Membership.load(self._options.state_dir) is None
+        except StateError as error:
+            log.debug("%s", error)
+            return False
 
     def _exit_as_clone(self) -> None:
         """Store the refusal, so that it outlasts the original's heartbeat. Then raise ClusterError."""
@@ -587,7 +601,7 @@ class Agent(Closing):
                 self._events.term_began(self._cache.state, uuid, before.record if before else None, guest.stored.record)
 
     def _ensure_secondary(self) -> None:
-        if Membership.load(self._options.state_dir) is None:
+        if self._has_left():
             return  # `cluster leave` has stopped it
         problem = self._local.ensure_secondary(may_restart=self._quorum)
         self._log_once("secondary", str(problem) if problem else None)

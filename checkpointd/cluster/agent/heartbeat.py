@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 LEASE_TTL: Final = 10  # s; allows for two failed renewals
 RENEW_AFTER_NS: Final = 3_000_000_000  # at every second poll
+OVERDUE_NS: Final = 2_000_000_000  # after a renewal was due; one poll
 CHALLENGE: Final = b"?"
 HEARTBEAT_HELD: Final = Problem(
     "heartbeat-held",
@@ -44,9 +45,9 @@ def is_foreign(value: bytes | None, boot: str) -> bool:
 
 
 class Heartbeat:
-    """Not thread-safe. `timeout_factor` multiplies LEASE_TTL.
+    """Only keep_alive() is thread-safe. `timeout_factor` multiplies LEASE_TTL.
 
-    Call the methods after a read of `store`. Each blocks for up to three requests, and the next call retries a failure.
+    Call the others after a read of `store`. Each blocks for up to three requests, and the next call retries a failure.
     """
 
     def __init__(self, store: ClusterStore, clock: Clock, timeout_factor: int, boot: str) -> None:
@@ -85,3 +86,9 @@ class Heartbeat:
         else:
             self._lease, self._due_ns = lease, now + RENEW_AFTER_NS
         return value
+
+    def keep_alive(self) -> None:
+        """Renew the lease if renew_if_due() is overdue. Its caller also uses the state directory, which may hang."""
+        if self._lease and self._clock() >= self._due_ns + OVERDUE_NS:
+            with suppress(EtcdError):
+                self._store.client.renew_lease(self._lease, self._ttl)

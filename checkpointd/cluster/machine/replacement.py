@@ -6,7 +6,7 @@ not help become rare.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.cluster.machine import problems
@@ -14,6 +14,7 @@ from checkpointd.cluster.machine.placement import NO_REPORT
 from checkpointd.cluster.reports import EngineReport, EngineState, HostReport, ReplicaState
 from checkpointd.daemon.protection import STANDBY_SLOW, fitness_verdicts
 from checkpointd.ha.term import HostId, TermRecord
+from checkpointd.util.fitness import OK, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
 
 _MINUTE: Final = 60_000_000_000
@@ -38,6 +39,9 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
         return problems.STANDBY_UNRESPONSIVE
     guest = standby.guests.get(uuid, NO_REPORT)
     replica = guest.replica
+    if replica and _lacks_replies(engine.fitness.client_network) and _lacks_replies(replica.fitness.client_network):
+        # The probe address itself is the likely cause, and then every host has this fault.
+        replica = replace(replica, fitness=replace(replica.fitness, client_network=OK))
     if problem := standby.problem or guest.obstacle or (replica and replica.fitness.failure):
         return problem
     if replica and replica.state is ReplicaState.UNRESPONSIVE:
@@ -47,6 +51,10 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
         if problem := replica.not_ready or next(unknown, None):
             return problem
     return STANDBY_SLOW if engine.standby_slow else None
+
+
+def _lacks_replies(network: Evidence) -> bool:
+    return network.problem.code == "probe-address-unreachable" if network.problem else network == UNKNOWN
 
 
 @dataclass(slots=True)

@@ -219,7 +219,7 @@ class Engine(Process):
         state, peer_lost = machine.state, machine.peer_lost
         try:
             if self.domain.end:
-                self._step(e.GuestEnded(self.domain.end))
+                self._step(e.GuestEnded(self.domain.end, storage_waiting=self.host.storage == "hangs"))
             self._step(event)
         except StateError:
             self.crash()

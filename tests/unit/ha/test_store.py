@@ -7,6 +7,7 @@ import hashlib
 import json
 import os
 import shutil
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
@@ -205,6 +206,23 @@ def test_reserve_epochs_blocks_never_overlap(store: OwnershipStore) -> None:
     assert store.load(UUID).next_epoch == blocks[-1][-1] + 1
 
 
+def test_allocator_hung_disk_delays_no_reserved_epoch(store: OwnershipStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    epochs, repaired, reserve = EpochAllocator(store, UUID), threading.Event(), store.reserve_epochs
+    caller, end = threading.current_thread(), epochs.first + EPOCH_BLOCK
+
+    def hanging(uuid: str) -> range:
+        assert threading.current_thread() is not caller
+        repaired.wait()
+        return reserve(uuid)
+
+    monkeypatch.setattr(store, "reserve_epochs", hanging)
+    for epoch in range(epochs.first, end, RETRY_EPOCHS):
+        epochs.reserve(epoch)
+    repaired.set()
+    epochs.reserve(end)
+    assert store.load(UUID).next_epoch == end + EPOCH_BLOCK
+
+
 def test_allocator_full_disk_warns_early_and_fails_at_end_of_block(
     store: OwnershipStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -215,6 +233,8 @@ def test_allocator_full_disk_warns_early_and_fails_at_end_of_block(
         patched.setattr(store, "reserve_epochs", Mock(side_effect=StateError("the disk is full")))
         for epoch in range(epochs.first, last + 1):
             epochs.reserve(epoch)
+            if (epoch - epochs.first) % RETRY_EPOCHS == 0:
+                epochs._early.wait()
         assert len(caplog.messages) == EPOCH_BLOCK // 2 // RETRY_EPOCHS
         assert (
             caplog.messages[0]

@@ -302,3 +302,13 @@ def test_domain_that_has_ended_before_a_yield_is_destroyed_if_it_remains(end: En
     hypervisor = Mock(domains=list, ended=lambda _: (guest("xen"), end) if remains else None)
     main._destroy_obsolete(hypervisor, Mock(info=guest("xen"), ended=lambda: end))
     assert hypervisor.destroy.called == remains
+
+
+def test_return_to_protected_does_not_use_the_state_directory_again(tmp_path: Path) -> None:
+    records, uuid = Mock(wraps=OwnershipStore(tmp_path)), "11111111-1111-4111-8111-111111111111"
+    stored, domain = Ownership(uuid, unbuffered=True), Mock()
+    domain.unsafe = ()
+    observer = main._Observer(Mock(unsafe_output=False), domain, records, stored, Mock(), None)
+    for before in ("syncing", "disconnected"):
+        observer.on_state(StateChange("primary", "web", uuid, before, "protected", ""))
+    records.update.assert_called_once()

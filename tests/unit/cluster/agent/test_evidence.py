@@ -171,3 +171,10 @@ def test_secondary_that_stays_down_makes_its_host_unfit(owner: Owner) -> None:
         agent._on_observed(agent._tick(), HostReport(secondary_ready=ready))
         agent._publish()
         assert (agent.summary().hosts[0].problem is None) is fit
+
+
+def test_unreadable_membership_does_not_end_the_agent(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    (owner.options.state_dir / "cluster/membership.json").mkdir(parents=True)
+    monkeypatch.setattr(owner.agent._store, "probe", Mock(return_value=(None, FAULT)))
+    monkeypatch.setattr(owner.agent, "_metrics", MagicMock())
+    assert (owner.agent._read(), owner.agent._stopping) == (driver.ETCD_RETRY, False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from unittest.mock import Mock
 
-from checkpointd.cluster.agent.heartbeat import RENEW_AFTER_NS, Conflict, Heartbeat
+from checkpointd.cluster.agent.heartbeat import OVERDUE_NS, RENEW_AFTER_NS, Conflict, Heartbeat
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.util.problem import Problem
 
@@ -65,3 +65,13 @@ def test_rebooted_host_is_no_clone_however_long_its_old_lease_lasts() -> None:
 def test_one_of_two_clones_that_start_together_acts() -> None:
     key = Key()
     assert [Agent(key, boot).after_read(None) for boot in "ab"] == [None, Conflict.POSSIBLE]
+
+
+def test_lease_is_kept_alive_only_while_the_polls_hang() -> None:
+    store, clock = Mock(), Mock(return_value=0)
+    heartbeat = Heartbeat(store, clock, 1, "a")
+    heartbeat.renew_if_due()
+    for now, renewals in ((RENEW_AFTER_NS, 1), (RENEW_AFTER_NS + OVERDUE_NS, 2)):
+        clock.return_value = now
+        heartbeat.keep_alive()
+        assert store.client.renew_lease.call_count == renewals

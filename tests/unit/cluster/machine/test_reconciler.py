@@ -488,9 +488,15 @@ def without_etcd(old: a.View, host: Host) -> a.View:
     return replace(old, peers={**old.peers, host.id: replace(old.peers[host.id], etcd_problem=REFUSAL)})
 
 
+NO_REPLY = replace(FIT, client_network=Evidence.of(Problem("probe-address-unreachable", "No reply.")))
+NO_CARRIER = replace(FIT, client_network=Evidence.of(REFUSAL))
+UNANSWERED = replace(FIT_ENGINE, fitness=NO_REPLY)
 UNFIT = {
+    "no reply to its probe": replicating(fitness=NO_REPLY),
+    "dead probe address, and no evidence": replicating(UNANSWERED, fitness=replace(NO_REPLY, storage=UNKNOWN)),
+    "on the owner's failed switch": replicating(replace(FIT_ENGINE, fitness=NO_CARRIER), fitness=NO_CARRIER),
     "not ready": replicating(not_ready=REFUSAL),
-    "no carrier": replicating(fitness=replace(FIT, client_network=Evidence.of(REFUSAL))),
+    "no carrier": replicating(fitness=NO_CARRIER),
     "no evidence": replicating(fitness=NO_EVIDENCE),
     "secondary hangs": replicating(state=ReplicaState.UNRESPONSIVE),
     "agent hangs": replace(replicating(), peers={C.id: IDLE}),
@@ -500,6 +506,8 @@ UNFIT = {
 }
 KEPT = {
     "fit": replicating(),
+    "dead probe address": replicating(UNANSWERED, fitness=NO_REPLY),
+    "probe address that drops requests": replicating(UNANSWERED, fitness=replace(FIT, client_network=UNKNOWN)),
     "no other host": drained(UNFIT["not ready"], C),
     "no other fit host": without_etcd(UNFIT["not ready"], C),
     "the other host's action hangs": with_peer(UNFIT["not ready"], C, overdue=REFUSAL),

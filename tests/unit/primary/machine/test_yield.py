@@ -173,3 +173,76 @@ def test_yield_leaves_volumes_guarded_whose_writes_may_have_been_confirmed_witho
     assert isinstance(end, e.Exit)
     record = Ownership("", unbuffered=True)
     assert end.status.apply_to(record) == record.superseded()
+
+
+def hands_over(machine: PrimaryMachine, now: int) -> bool:
+    """Return whether a yield starts now, and completes once the standby has agreed."""
+    requested = e.SendSwitchoverRequest in tick(machine, now)
+    return requested and kinds(machine.handle(e.SwitchoverAnswered(None), now)) == [e.StoreHandover]
+
+
+@pytest.mark.parametrize("end", [EndReason.CRASH, EndReason.REBOOT])
+@pytest.mark.parametrize("hangs", [True, False])
+def test_guest_that_ends_with_a_request_in_flight_keeps_its_replica_until_the_result(
+    end: EndReason, hangs: bool
+) -> None:
+    machine, waiting = unfit(FIT), e.GuestEnded(end, storage_waiting=True)
+    assert machine.handle(waiting, 0) == []
+    assert (tick(machine, HOUR, storage_waiting=True), machine.awaits_storage) == ([], True)
+    if hangs:
+        assert machine.handle(e.FitnessChanged(NO_STORAGE, FIT), HOUR) + machine.handle(waiting, HOUR) == []
+        assert hands_over(machine, HOUR + DUE)
+    else:
+        assert kinds(machine.handle(e.GuestEnded(end), HOUR)) == [e.CaptureDisks]
+
+
+def test_error_during_the_last_writes_of_a_crashed_guest_yields() -> None:
+    machine, crash = unfit(FIT), e.GuestEnded(EndReason.CRASH)
+    assert kinds(machine.handle(crash, 0)) == [e.CaptureDisks]
+    assert machine.handle(e.VolumeFailed(CAUSE), 0) + machine.handle(crash, 0) == []
+    assert hands_over(machine, DUE)
+
+
+@pytest.mark.parametrize("obstacle", [None, e.FitnessChanged(FIT, NO_NETWORK), e.ReplicaDropped()])
+def test_brief_storage_fault_during_a_resync_moves_the_guest_or_continues(obstacle: e.PrimaryEvent | None) -> None:
+    machine = unfit(FIT)
+    for event in (e.WriteLogOverflow(), e.Staged(0, 0, to_copy=1), e.FitnessChanged(NO_STORAGE, FIT)):
+        machine.handle(event, 0)
+    assert machine.handle(e.FitnessChanged(FIT, FIT), DUE // 2) == []
+    if obstacle:
+        assert e.CaptureDisks in kinds(machine.handle(obstacle, DUE))
+    else:
+        assert hands_over(machine, DUE)
+
+
+@pytest.mark.parametrize("own", [NO_STORAGE, NO_STATE, NO_NETWORK])
+def test_brief_faults_outside_a_resync_move_nothing(own: Fitness) -> None:
+    machine = unfit(FIT)
+    for step in range(20):
+        assert machine.handle(e.FitnessChanged(FIT if step % 2 else own, FIT), step * (DUE - 1)) == []
+
+
+def test_second_fault_needs_its_own_confirmation() -> None:
+    """Storage that both hosts use fails during a hold-down, and the standby has not probed it yet."""
+    policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(Resource.CLIENT_NETWORK, 0))
+    policy.own, policy.peer = NO_NETWORK, FIT
+    policy.update(0, disconnected=False)
+    policy.own = replace(NO_NETWORK, storage=NO_STORAGE.storage)
+    policy.update(DUE, disconnected=False)
+    assert policy.obstacle(2 * DUE - 1, has_replica=True)
+    assert policy.obstacle(2 * DUE, has_replica=True) is None
+
+
+def test_flapping_storage_does_not_postpone_the_yield_for_a_lasting_fault() -> None:
+    machine = unfit(NO_NETWORK)
+    for own in (replace(NO_NETWORK, storage=NO_STORAGE.storage), NO_NETWORK):
+        machine.handle(e.FitnessChanged(own, FIT), DUE - 1)
+    assert hands_over(machine, DUE)
+
+
+def test_full_run_directory_keeps_the_better_replica_and_the_yield_is_retried() -> None:
+    machine = unfit(FIT)
+    machine.handle(e.VolumeFailed(CAUSE), 0)
+    assert hands_over(machine, DUE)
+    assert kinds(machine.handle(e.HandoverNotStored(CAUSE), DUE)) == [e.SwitchoverFailed]
+    assert hands_over(machine, DUE + FIRST_RETRY_NS)
