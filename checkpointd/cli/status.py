@@ -117,6 +117,7 @@ def _unchecked_reader(run_dir: Path, state_dir: Path, selection: Sequence[str]) 
 
         def read() -> Status:
             survey = client.survey(members=True)
+            require_responsive(state_dir)  # again, because the survey may have taken seconds
             local = LocalFacts.read(host_name(survey.state, client.host), run_dir, state_dir)
             return status_of(local, survey.summary, selection)
 

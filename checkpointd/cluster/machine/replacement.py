@@ -39,7 +39,7 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
         return problems.STANDBY_UNRESPONSIVE
     guest = standby.guests.get(uuid, NO_REPORT)
     replica = guest.replica
-    if replica and _lacks_replies(engine.fitness.client_network) and _lacks_replies(replica.fitness.client_network):
+    if replica and _is_unanswered(engine.fitness.client_network) and _is_unanswered(replica.fitness.client_network):
         # The probe address itself is the likely cause, and then every host has this fault.
         replica = replace(replica, fitness=replace(replica.fitness, client_network=OK))
     if problem := standby.problem or guest.obstacle or (replica and replica.fitness.failure):
@@ -53,7 +53,7 @@ def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | 
     return STANDBY_SLOW if engine.standby_slow else None
 
 
-def _lacks_replies(network: Evidence) -> bool:
+def _is_unanswered(network: Evidence) -> bool:
     return network.problem.code == "probe-address-unreachable" if network.problem else network == UNKNOWN
 
 
