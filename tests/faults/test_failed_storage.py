@@ -39,15 +39,20 @@ def fit(pair: Pair, program: str = "kv") -> tuple[Guest, Secondary, Engine]:
 @contextmanager
 def hanging(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Block the probe's reads of a volume during a `with` block, and have only that count as a stall."""
-    resumed, sample = threading.Event(), write_evidence.sample
+    entered, resumed, sample = threading.Event(), threading.Event(), write_evidence.sample
 
     def blocked(source: Path, extents: Any) -> list[write_evidence.ExtentSample]:
         if os.path.samefile(source, volume):
+            entered.set()
             resumed.wait()
         return sample(source, extents)
 
+    def is_hung(stall: io_stall.Stall) -> bool:
+        """A probe that was already past its read completes, and would be a separate, brief fault."""
+        return stall.name == str(volume) and entered.is_set() and not resumed.is_set()
+
     monkeypatch.setattr(write_evidence, "sample", blocked)
-    monkeypatch.setattr(io_stall.Stall, "hung", property(lambda it: it.name == str(volume) and not resumed.is_set()))
+    monkeypatch.setattr(io_stall.Stall, "hung", property(is_hung))
     try:
         yield
     finally:

@@ -23,6 +23,7 @@ STATE = "/var/lib/checkpointd"
 # Prefix of a file, completed by the primary host's name. It holds the same token on hosts that have exchanged keys.
 KEYS_KNOWN = f"{STATE}/keys/exchanged-"
 READY_LIMIT = 300.0  # s; the imports take 5 s under emulation, and far longer when several daemons start together
+TIMEOUT_FACTOR = 10  # the emulated hosts are about that much slower
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,7 +103,8 @@ def _trust(host: Machine, peer: Machine) -> None:
 
 def status(machine: Machine) -> dict[str, Any]:
     """Return the output of `checkpointd status --json` on that machine, whether or not its guests are protected."""
-    document: dict[str, Any] = json.loads(machine.ssh("checkpointd status --json || test $? = 1").out)
+    command = f"CHECKPOINTD_TIMEOUT_FACTOR={TIMEOUT_FACTOR} checkpointd status --json || test $? = 1"
+    document: dict[str, Any] = json.loads(machine.ssh(command).out)
     return document
 
 

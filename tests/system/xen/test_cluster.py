@@ -24,6 +24,7 @@ import pytest
 from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.lab import database, image, machine, requirements
 from tests.support.lab.console import CONSOLES
+from tests.support.lab.daemons import TIMEOUT_FACTOR
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
 from tests.support.lab.guests import MAC
 from tests.support.lab.machine import Machine
@@ -38,7 +39,7 @@ IO_ERROR = re.compile(r".*(?:I/O [Ee]rror|error, dev |EXT4-fs error).*")  # a li
 CONFIGURATION: dict[str, Mapping[str, object]] = {
     "primary": RELAXED_TIMEOUTS,
     "secondary": {"peer-timeout": PEER_TIMEOUT, "receive-buffer": EPOCH_MEMORY},
-    "agent": {"timeout-factor": 10},  # the emulated hosts are about that much slower
+    "agent": {"timeout-factor": TIMEOUT_FACTOR},
 }
 
 

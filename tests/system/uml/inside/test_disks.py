@@ -99,7 +99,7 @@ def test_volume_error_reaches_guest_and_ends_replication(guest: Guest, monkeypat
         assert writer.wait(60) != 0
     assert (problem := guest.disks.io_error())
     assert problem.code == "volume-io-error"
-    assert dm.kind(DEVICE) == "linear"
+    until(lambda: dm.kind(DEVICE) == "linear", "a detached mirror")  # only a failed write waits for that, not a read
     with pytest.raises(WriteLogOverflowError):
         guest.epoch()
     with pytest.raises(HypervisorError, match="has failed: Input/output error"):
