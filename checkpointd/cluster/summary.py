@@ -341,9 +341,7 @@ class _GuestView:
         if owner is None:
             return self._without_owner()
         if owner.engine and owner.engine.state is EngineState.HANDED_OVER:
-            return self._pending(
-                "switching-over", f"Switching over to {self._standby_name or 'its standby'}.", self.record.standby
-            )
+            return self._taking_over("switching-over", f"Switching over to {self._standby_name or 'its standby'}.")
         if owner.domain is DomainState.RUNNING:
             return self._running(owner)
         return self._not_running(owner)
@@ -376,7 +374,10 @@ class _GuestView:
         if owner.replica and owner.replica.state is ReplicaState.FAILED:
             message = f"{name} could not start the guest from its replica."
             return GuestState.BLOCKED, Problem("promotion-failed", message, "See `checkpointd history`.")
-        if owner.held or (owner.replica and owner.replica.state in _TAKING_OVER):
+        promoted = owner.replica if owner.replica and owner.replica.state in _TAKING_OVER else None
+        if promoted and promoted.guest_state is GuestState.BLOCKED and promoted.problem:
+            return GuestState.BLOCKED, on_host(name, promoted.problem)
+        if owner.held or promoted:
             return GuestState.SWITCHING, Problem("resuming", f"Resuming on {name}.")
         if owner.domain is DomainState.PAUSED:
             message = f"The domain is paused on {name}."
@@ -438,9 +439,14 @@ class _GuestView:
         if status and (defect := status.suspect or (vm and vm.lost)):
             hint = f"Run `checkpointd runbook {'failed' if status.suspect else defect.code}`."
             return GuestState.BLOCKED, Problem(defect.code, f"{self._standby_name}: {defect.message}", hint)
-        if blocked := self._blocked(status or self._replica):
+        return self._taking_over("failing-over", message)
+
+    def _taking_over(self, code: ProblemCode, message: str) -> Verdict:
+        """Return the verdict for a guest that serves no client until its standby has claimed it."""
+        replica = self._replica
+        if replica and replica.state in _TAKING_OVER and (blocked := self._blocked(self._secondary or replica)):
             return GuestState.BLOCKED, replace(blocked, message=f"{self._standby_name}: {blocked.message}")
-        return self._pending("failing-over", message, self.record.standby)
+        return self._pending(code, message, self.record.standby)
 
     def _pending(self, code: ProblemCode, message: str, host: HostId | None) -> Verdict:
         """Return the verdict for a guest that serves no client until a compare-and-swap of `host` has succeeded."""

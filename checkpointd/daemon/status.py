@@ -73,7 +73,10 @@ class GuestStatus:
         hosts = [*fitness_verdicts("owner", owner), *fitness_verdicts("standby", standby)]
         if own[0] is GuestState.PROTECTED:
             return worst(hosts) if hosts else self._peer_verdict() or own
-        if self.inactive or self.state is SecondaryState.ACTIVE or GUEST_STATES[self.state] is GuestState.SWITCHING:
+        if GUEST_STATES[self.state] is GuestState.SWITCHING:
+            # The guest is leaving the owner, so only a fault of the standby keeps it from its clients.
+            return worst([own, (GuestState.BLOCKED, standby.failure)]) if standby.failure else own
+        if self.inactive or self.state is SecondaryState.ACTIVE:
             return own
         # A failed resource is the likely cause of the role's problem. Missing evidence explains nothing.
         return worst([*(each for each in hosts if each[0] is not GuestState.UNKNOWN), own])

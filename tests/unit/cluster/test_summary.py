@@ -39,6 +39,7 @@ from checkpointd.primary.colo import problems as colo_problems
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.util.fitness import Evidence, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.status import READY_PRIMARY, READY_REPLICA
 
@@ -330,3 +331,21 @@ def test_guest_that_has_fallen_back_to_remus_is_protected_and_shows_why() -> Non
     assert cluster.protected
     assert f"Remus is in effect. {FULL}" in " ".join(page(cluster))
     assert "Compared" in " ".join(page(cluster, detailed=True))
+
+
+@pytest.mark.parametrize("resource", ["storage", "state_directory", "client_network"])
+@pytest.mark.parametrize("step", ["peer-lost", "claiming", "claimed", "promoting"])
+def test_move_is_blocked_by_a_fault_of_the_new_host_only(step: str, resource: str) -> None:
+    unfit = Fitness(**{resource: Evidence.of(FULL)})
+    status = ReplicaStatus(uuid=UUID, state=SecondaryState(step), since=0, peer_fitness=unfit)
+    assert status.verdict[0] is GuestState.SWITCHING
+    state, problem = replace(status, fitness=unfit).verdict
+    target = GuestReport(replica=ReplicaReport(state=ReplicaState(step), term=2, guest_state=state, problem=problem))
+    statuses = (replace(status, fitness=unfit, term=2),)
+    for each in (
+        summary(None, target, statuses=statuses),
+        summary(engine(EngineState.HANDED_OVER), target, statuses=statuses),
+        summary(None, target, record=RECORD.next(BETA.id, None, Cause.FAILOVER)),
+    ):
+        (guest,) = each.guests
+        assert (guest.state, guest.detail and guest.detail.code) == (GuestState.BLOCKED, FULL.code)
