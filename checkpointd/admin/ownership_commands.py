@@ -52,7 +52,7 @@ def _cluster_guest(
     membership: Membership, run_dir: Path, name: str, namespace: str | None
 ) -> ownership_overrides.StoredGuest | None:
     """Return this host's record of a guest of the cluster, which is created if it was lost. None: it is in a pair."""
-    cluster_overrides.replace_lost_record(membership, run_dir, name)
+    cluster_overrides.ensure_record(membership, run_dir, name)
     guest = ownership_overrides.find(
         membership.state_dir, name, namespace, lambda each: each.record.arbiter is ArbiterKind.CLUSTER
     )

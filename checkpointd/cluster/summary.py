@@ -355,7 +355,10 @@ class _GuestView:
         if alive := self._alive.get(self.record.owner):
             message = f"{owner} sends no report, but {alive}. The guest may be running there."
             return GuestState.UNKNOWN, Problem("owner-partitioned", message, _agent_hint(owner))
-        return GuestState.BLOCKED if self._has_heartbeats else GuestState.UNKNOWN, Problem(
+        state = GuestState.BLOCKED if self._has_heartbeats else GuestState.UNKNOWN
+        if standby and self._standby is None and self.record.standby in self._alive:
+            return state, _agent_down(standby, f"{owner} is unreachable, and {standby} may have a current replica.")
+        return state, Problem(
             "owner-unreachable",
             f"{owner} is unreachable, and no reachable host has a current replica.",
             f"Start {owner} or its agent. If it is lost or reinstalled, see `checkpointd runbook owner-unreachable`.",

@@ -39,21 +39,32 @@ LIVENESS_TIMEOUT: Final = LEASE_TTL + 3.0  # s until a host that was just powere
 _LIVENESS_POLL: Final = 0.5  # s
 
 
-def replace_lost_record(membership: Membership, run_dir: Path, name: str) -> None:
+def ensure_record(membership: Membership, run_dir: Path, name: str) -> None:
     """If this host owns a guest, or has replaced its owner, and has no record of it, store one with an unknown copy,
-    from the guest's spec. In a pair the start gate does this, but the agent attempts no boot. Raises StateError and
-    HypervisorError.
+    from the guest's spec. In a pair the start gate does this, but the agent attempts no boot. Raises OwnershipError on
+    any other host without a record, and StateError and HypervisorError.
     """
     state = read_copy(membership) or ClusterState()
     for uuid, guest in state.guests.items():
-        info, owner = guest.spec.info, guest.record.owner
-        owns = owner == membership.host or host_name(state, owner) == membership.name
-        if owns and guest.spec.desired is not Desired.UNMANAGED and name in (uuid, info.name):
-            hypervisor = choose_hypervisor(info.hypervisor, run_dir, membership.name)
-            records = hypervisor.records(membership.state_dir)
-            if not records.path(uuid).exists():
-                found = start_gate.probe_paths(hypervisor.volume_paths(info))
-                records.update(uuid, partial(start_gate.lost_record, name=info.name, found=found))
+        info, record = guest.spec.info, guest.record
+        if guest.spec.desired is Desired.UNMANAGED or name not in (uuid, info.name):
+            continue
+        hypervisor = choose_hypervisor(info.hypervisor, run_dir, membership.name)
+        records = hypervisor.records(membership.state_dir)
+        if records.path(uuid).exists():
+            continue
+        owner = host_name(state, record.owner)
+        if record.owner != membership.host and owner != membership.name:
+            if any(each.name == name for each in records.records()):
+                continue  # a guest of a pair has the same name
+            standby = host_name(state, record.standby) if record.standby else membership.name
+            other = "a former standby" if standby == membership.name else standby
+            raise OwnershipError(
+                f"This host has no record of a copy of {info.name}, so it cannot run it. Nothing was changed. Repair "
+                f"its owner, {owner}, or run this command on {other}."
+            )
+        found = start_gate.probe_paths(hypervisor.volume_paths(info))
+        records.update(uuid, partial(start_gate.lost_record, name=info.name, found=found))
 
 
 def is_in_cluster(membership: Membership, record: Ownership) -> bool:

@@ -160,6 +160,8 @@ DIRECTED = {
     "standby-without-etcd": Plan([("etcd unreachable", STANDBY)]),
     "standby-disk-hangs": Plan([("volume hangs", STANDBY)], hosts=3),
     "etcd-nospace": Plan([("etcd alarm", OWNER)]),
+    "failover-to-hung-disk": Plan([("volume hangs", STANDBY)], always_cut=True),
+    "failover-to-hung-agent": Plan([("state directory hangs", STANDBY)], hosts=3, always_cut=True),
 }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -44,3 +45,13 @@ def test_owner_may_override_only_a_kept_replica_whose_host_is_off() -> None:
 def test_override_on_an_exact_clone_is_refused() -> None:
     with pytest.raises(OwnershipError, match="heartbeat-held"):
         check({A.id: GuestReport(problem=REPLICA_KEPT)}, b"another boot")
+
+
+def test_override_on_a_third_host_names_the_hosts_with_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    guest = replace(example_guest(1, A), record=RECORD.term_record)
+    state = ClusterState(hosts={A.id: A, B.id: B}, guests={guest.spec.info.uuid: guest})
+    monkeypatch.setattr(overrides, "read_copy", lambda _: state)
+    membership = Mock(state_dir=tmp_path)
+    membership.name = "gamma"
+    with pytest.raises(OwnershipError, match="Repair its owner, alpha, or run this command on beta"):
+        overrides.ensure_record(membership, tmp_path, guest.spec.name)
