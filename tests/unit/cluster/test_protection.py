@@ -157,7 +157,7 @@ def test_host_is_down_only_if_etcd_shows_that_its_heartbeat_has_expired(reader: 
     assert "a down" in text_of(summarize(STATE, {C.id: IDLE}, QUORUM))
 
 
-def test_lost_owner_with_a_live_but_silent_standby_advises_its_repair() -> None:
+def test_lost_owner_with_a_live_but_unresponsive_standby_advises_its_repair() -> None:
     summary = summarize(replace(STATE, heartbeats=(B.id,)), {C.id: IDLE}, QUORUM)
     (guest,) = summary.guests
     assert guest.state == "blocked"
