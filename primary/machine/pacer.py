@@ -1,0 +1,32 @@
+"""Paces background verification (the scrub and the audit) by time, whatever the epoch rate. Pure; times are ns."""
+
+from __future__ import annotations
+
+from typing import Final
+
+# Work that is due yields to waiting output for this long. That outlasts an SSH login or a short download.
+MAX_DELAY_NS: Final = 2_000_000_000
+# Work that has been due for longer is dropped, so that little has to be caught up after an outage. COLO takes a
+# checkpoint at least this often by default.
+MAX_BACKLOG_NS: Final = 10_000_000_000
+
+
+class Pacer:
+    """Makes one unit of work due per period, starting at the first call.
+
+    Waiting output delays a unit by at most MAX_DELAY_NS. Continuous output therefore does not reduce the rate.
+    """
+
+    def __init__(self, period_ns: int, batch: int = 1) -> None:
+        """`batch`: the most units that one call returns."""
+        self._period_ns = period_ns
+        self._batch = batch
+        self._due_ns: int | None = None  # of the next unit
+
+    def take(self, now: int, *, output_waiting: bool) -> int:
+        """Return the number of units to perform now, and count them as done."""
+        due_ns = now if self._due_ns is None else max(self._due_ns, now - MAX_BACKLOG_NS)
+        until_ns = now - MAX_DELAY_NS if output_waiting else now
+        units = min(self._batch, max(0, (until_ns - due_ns) // self._period_ns + 1))
+        self._due_ns = due_ns + units * self._period_ns
+        return units
