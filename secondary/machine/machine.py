@@ -748,6 +748,7 @@ class SecondaryMachine(MachineState):
         relinquished = record.cause is Cause.RELINQUISH and self.state is SecondaryState.INVALIDATED
         kept_reason = self.reason if relinquished and not self.failure else None
         self._enter_term(record)
+        self.exit.next_request_ns = 0  # the earlier term's primary cannot confirm anything now
         if not (has_claimed_replica and _is_promoting(record)):
             self._close_session(kept_reason or problems.term_ended(record.term))
         if _is_promoting(record):

@@ -98,6 +98,15 @@ def test_primary_returning_before_claim_continues_its_session() -> None:
     assert of_kind(ev.SendAck, feed(machine, final(2)))
 
 
+@pytest.mark.parametrize("reply", [[], [ev.InvalidateReceived(1, "stop")]], ids=["no reply", "invalidated"])
+def test_exit_does_not_wait_for_the_primary_of_an_earlier_term(reply: list[ev.SecondaryEvent]) -> None:
+    machine = SecondaryMachine(POLICY, STANDBY)
+    feed(machine, hello(), final(1), committed(1), ev.ExitRequested(0, may_request=True), *reply)
+    assert not machine.may_exit(timed_out=False)
+    feed(machine, ev.RecordLoaded(STANDBY.adopted_in_cluster("b", PAIRED.next(OWNER, None, Cause.STANDBY), None)))
+    assert machine.may_exit(timed_out=False)
+
+
 def test_claim_waits_for_acked_epoch_and_promotes_it() -> None:
     machine = lost(pending=True)
     assert feed(machine, ev.ClaimRequested(1)) == []
