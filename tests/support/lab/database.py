@@ -1,4 +1,4 @@
-"""A Debian guest with PostgreSQL on a replicated disk, and nginx.
+"""A Debian guest with PostgreSQL on a replicated disk, nginx and sshd.
 
 Its file system is built on this machine and cached in the lab's directory. A test attaches a copy to host a as a second
 drive, and an empty drive of the same size to host b, so that no emulated processor has to copy it.
@@ -9,6 +9,7 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.lab import image, ramdisk, requirements
@@ -21,7 +22,8 @@ from tests.support.processes import TIMEOUT, until
 
 FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"
-PACKAGES = "postgresql-15,nginx-light,busybox-static"
+# systemd and rsyslog are not started. A test runs their log daemons.
+PACKAGES = "postgresql-15,nginx-light,openssh-server,busybox-static,systemd,rsyslog"
 # Omitted to shorten the initial sync. PostgreSQL works without LLVM, its query compiler.
 LEFT_OUT = (
     "/usr/share/doc/*",
@@ -31,7 +33,7 @@ LEFT_OUT = (
     "/usr/lib/*/libz3*",
     "/usr/lib/postgresql/*/lib/bitcode/*",
 )
-SIZE = 384 << 20  # bytes; a quarter is free for the database's writes
+SIZE = 432 << 20  # bytes; a quarter is free for the database's writes
 MODULES = ("xen-blkfront", "xen-netfront", "ext4")
 UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
@@ -40,21 +42,28 @@ BOOTED = 600.0  # s from `xl create` until the database accepts connections
 UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
 
 
+@dataclass(frozen=True, slots=True)
 class DatabaseGuest(Guest):
-    """PostgreSQL and nginx listen on ADDRESS, without authentication."""
+    """PostgreSQL and nginx listen on ADDRESS, without authentication. For a login, see ssh()."""
+
+    settings: str = ""  # further lines of its configuration
+    vif: str = "bridge=guests"
+    parameters: str = ""  # further ones of its kernel
 
     def config(self) -> str:
+        line = f"console=hvc0 quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init disk={DISK} address={ADDRESS}/24"
         return f"""
 name = "{self.name}"
 uuid = "{UUID}"
-type = "pvh"
+type = "{"hvm" if self.hvm else "pvh"}"
 kernel = "/root/vmlinuz"
 ramdisk = "/root/{self.name}.initrd"
 memory = {MEMORY}
 {TSC}
-vif = ["bridge=guests,mac={MAC}"]
+vif = ["{self.vif},mac={MAC}"]
 disk = ["format=raw,vdev={DISK},access=rw,script=block-checkpointd,target={DRIVE}"]
-extra = "console=hvc0 quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init disk={DISK} address={ADDRESS}/24"
+extra = "{line} {self.parameters}"
+{self.settings}
 """
 
 
@@ -63,7 +72,9 @@ DATABASE = DatabaseGuest("database")
 
 def ensure(place: Place, log: Callable[[str], None]) -> Path:
     """Return the guest's file system image. Builds it if necessary (three minutes, 300 MB)."""
-    key = digest([FILES / "root"], PACKAGES, *LEFT_OUT, str(SIZE))
+    image._identity(place)
+    public_key = place.identity.with_suffix(".pub")
+    key = digest([FILES / "root", public_key], PACKAGES, *LEFT_OUT, str(SIZE))
     path = place.path / f"{DATABASE.name}-{key}.img"
     if not path.exists():
         log("building the database guest")
@@ -71,18 +82,25 @@ def ensure(place: Place, log: Callable[[str], None]) -> Path:
         for old in place.path.glob(f"{DATABASE.name}-*"):
             old.unlink()
         with tempfile.TemporaryDirectory(dir=place.path) as directory:
-            _build(Path(directory)).rename(path)
+            _build(Path(directory), public_key).rename(path)
     return path
 
 
-def _build(directory: Path) -> Path:
+def _build(directory: Path, public_key: Path) -> Path:
     root, made = directory / "root", directory / "made"
     without = [f"--dpkgopt=path-exclude={pattern}" for pattern in LEFT_OUT]
     source = f"deb {image._mirror()} {SUITE} main"
     run("mmdebstrap", "--mode=root", "--variant=minbase", f"--include={PACKAGES}", *without, SUITE, root, source)
     run("cp", "-r", "--no-target-directory", FILES / "root", root)
+    run("install", "-D", "--mode=600", public_key, root / "root/.ssh/authorized_keys")
     run("mke2fs", "-q", "-t", "ext4", "-b", "4096", "-d", root, made, f"{SIZE >> 10}k")
     return made
+
+
+def ssh(place: Place, address: str = ADDRESS) -> list[str]:
+    """Return the command with which a client logs in to the guest as root."""
+    options = ("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "BatchMode=yes", "LogLevel=ERROR")
+    return ["ssh", "-F", "none", "-i", str(place.identity), *(f"-o{option}" for option in options), f"root@{address}"]
 
 
 def put_ramdisk(host: Machine) -> None:
@@ -120,9 +138,9 @@ def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
             host.monitor(f"drive_del {name}")  # otherwise the next test would get this file
 
 
-def boot(rig: Rig, host: Machine) -> RunningGuest:
+def boot(rig: Rig, host: Machine, guest: DatabaseGuest = DATABASE) -> RunningGuest:
     """Boot the guest from its disk on this host. The database must find a clean shutdown."""
-    running = rig.create(DATABASE, ticks=0, host=host)
+    running = rig.create(guest, ticks=0, host=host)
     running.console.wait_for("database system is ready to accept connections", BOOTED)
     assert "database system was shut down at" in running.console.text, running.console.text
     return running
