@@ -7,7 +7,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.store import EpochAllocator
-from checkpointd.hypervisor.base import Domain, EndReason
+from checkpointd.hypervisor.base import Domain, EndReason, SuspendState
 from checkpointd.native import TOO_MANY, CaptureResult
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.disk.capture import DiskCapture
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+_DELAYED_SUSPENDS = {-errno.EINPROGRESS: SuspendState.PENDING, -errno.ECANCELED: SuspendState.RUNNING}
+
 
 class Checkpointer:
     """Executes the state machine's capture instructions on memory and disks together. Epoch loop thread only."""
@@ -58,6 +60,7 @@ class Checkpointer:
         self._clock = clock
         self._epochs = epochs
         self._dirty_log_enabled = False
+        self._suspend_state = SuspendState.RUNNING  # as last reported
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # the guest is suspending or suspended
 
@@ -102,6 +105,8 @@ class Checkpointer:
         outcome = self._memory.take(step.arena, disks + tables, stay=step.keep_suspended, timeout_ns=step.timeout_ns)
         self.pausing = False
         self._stats.paused(outcome)
+        if outcome.step != "suspend":
+            self._suspend_state = SuspendState.RUNNING
         if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
             # When this process exits, the guest is resumed with its output blocked (invariant 5).
             raise HypervisorError(
@@ -235,10 +240,16 @@ class Checkpointer:
 
     # ------------------------------------------------------------ between checkpoints
 
-    def maintain(self) -> e.PrimaryEvent | None:
-        """Run MemoryCapture.maintain(). Return LateSuspend if the guest has suspended late."""
+    def poll_suspend(self) -> e.SuspendDelayed | None:
+        """Return an event if the state of a delayed suspend has changed. Call maintain() after handling it."""
+        before, state = self._suspend_state, self._domain.suspend_state()
+        self._suspend_state = SuspendState.RUNNING if state is SuspendState.SUSPENDED else state  # once it is resumed
+        return None if state is before else e.SuspendDelayed(state)
+
+    def maintain(self) -> None:
+        """Run MemoryCapture.maintain(), which resumes a guest that has suspended late. Raises DirtyLogLostError."""
         try:
-            suspended_late = self._memory.maintain()
+            self._memory.maintain()
         except DirtyLogLostError:
             raise
         except HypervisorError as error:
@@ -249,8 +260,6 @@ class Checkpointer:
                 "then check `xl dmesg` and dom0's free memory.",
                 error,
             )
-            return None
-        return e.LateSuspend() if suspended_late else None
 
     def scrub(self, record: EngineRecord) -> e.Unprotectable | e.ReplicaUnreadable | None:
         """Advance the disk scrub, and store a split brain. Call this periodically while the guest is protected."""
@@ -300,8 +309,10 @@ class Checkpointer:
                 "`checkpointd primary`, which starts with a full sync."
             )
         self._metrics.failed()
-        waiting = outcome.suspend_pending_ns > 0 and self._output_waiting()
-        return e.StageFailed(str(outcome.problem), outcome.pause_ns, outcome.suspend_pending_ns, output_closed, waiting)
+        if outcome.step == "suspend" and (state := _DELAYED_SUSPENDS.get(outcome.status)):
+            self._suspend_state = state
+            return e.SuspendDelayed(state, outcome.suspend_ns, self._output_waiting())
+        return e.StageFailed(str(outcome.problem), outcome.pause_ns, output_closed)
 
     def _output_waiting(self) -> bool:
         """Return whether buffered output may be what keeps the guest from suspending."""

@@ -424,6 +424,7 @@ class PrimaryService:
         problem = problems.readiness(
             state,
             machine.reason,
+            suspend=machine.suspend_problem,
             since=since,
             waiting_ns=self._stats.output_waiting(),
             interval_ns=machine.scheduler.interval.min_ns,
@@ -724,8 +725,10 @@ class PrimaryService:
         self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
         if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
-            if event := self._checkpointer.maintain():
+            if event := self._checkpointer.poll_suspend():
                 self.handle(event)
+            if not machine.guest_stopped:  # that event may have led to the last checkpoint of a switchover
+                self._checkpointer.maintain()
             if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._record)):
                 self.handle(found)
             if self._colo and self._colo.mirroring and self._exit_status is None:

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
@@ -184,6 +185,14 @@ class Disks(Protocol):
         ...
 
 
+class SuspendState(Enum):
+    """The state of a guest that has acknowledged a suspend request, once the checkpoint has stopped waiting for it."""
+
+    RUNNING = auto()  # it has refused the request, or there is none
+    PENDING = auto()  # it is still trying to suspend, and its tasks may be frozen
+    SUSPENDED = auto()  # it has suspended late. The caller must take a checkpoint or resume it
+
+
 class Domain(Protocol):
     """A guest with an attached engine. On close(), or if the engine dies, the guest's host drops all mappings, disables
     the dirty log and resumes the guest if it is suspended. Output buffering stays as it was.
@@ -236,6 +245,10 @@ class Domain(Protocol):
 
     def ended(self) -> EndReason | None:
         """Return why the guest has terminated, or None if it is running, suspended or paused."""
+        ...
+
+    def suspend_state(self) -> SuspendState:
+        """Return the state of the last suspend request, which may be a dead engine's. Does not block."""
         ...
 
     def is_alive(self) -> bool:

@@ -107,6 +107,12 @@ class CaptureResult:
                 "Check whether the guest is still booting or short of CPU time, and check its console for tasks that "
                 "cannot be frozen.",
             )
+        if self.step == "suspend" and status == -errno.ECANCELED:
+            return Problem(
+                "suspend-refused",
+                f"The guest refused to suspend after {seconds}.",
+                "Run `dmesg` in the guest to find the task that cannot be frozen.",
+            )
         if self.step == "devices" and status == -errno.ENOSPC:
             return Problem(
                 "device-state-too-large",
@@ -125,11 +131,6 @@ class CaptureResult:
         request, and needs longer to suspend than the checkpoint takes. A suspend that has failed is not counted.
         """
         return self.stopped_ns + (0 if self.step == "suspend" else self.suspend_ns)
-
-    @property
-    def suspend_pending_ns(self) -> int:
-        """The age of a suspend request that the guest has acknowledged but not completed; 0 if there is none."""
-        return self.suspend_ns if self.step == "suspend" and self.status == -errno.EINPROGRESS else 0
 
 
 _STEPS = {

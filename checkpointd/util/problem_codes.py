@@ -55,7 +55,7 @@ ProblemCode: TypeAlias = (
         "peer-unreachable", "ack-timeout", "output-blocked", "fence-failed",
     ], "Secondary is unreachable"]
     | Annotated[Literal[
-        "peer-shutting-down", "output-delay-exceeded", "suspend-timeout",
+        "peer-shutting-down", "output-delay-exceeded",
     ], "Replica is being invalidated"]
     | Annotated[Literal["output-blocked", "invalidation-unconfirmed"], "Output is blocked"]
     | Annotated[Literal["guest-suspended", "guest-left-suspended"], "Guest is paused"]
@@ -107,8 +107,9 @@ ProblemCode: TypeAlias = (
     ], "Secondary cannot load the guest's state"]
     | Annotated[Literal[
         "checkpoint-overdue", "primary-stuck", "capture-failed", "send-failed", "commit-failed",
-        "suspend-not-acknowledged", "suspend-incomplete",
+        "suspend-not-acknowledged",
     ], "Replication has stalled"]
+    | Annotated[Literal["suspend-refused", "suspend-incomplete", "suspend-timeout"], "Guest does not suspend"]
     | Annotated[Literal["audit-failed", "replica-rejected", "invariant-violated"], "Audit mismatch"]
     | Annotated[Literal[
         "internal-error", "peer-internal-error", "replica-quarantined", "no-thread", "probe-failed",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.util.errors import ProtectionLostError
 from checkpointd.util.fitness import Fault, Fitness
 from checkpointd.util.problem import Problem
@@ -101,11 +101,7 @@ class StageFailed(PrimaryEvent):
 
     error: str
     pause_ns: int = 0  # how long the guest was suspended
-    trying_ns: int = 0  # how long the guest has been trying to suspend; 0: it is not trying
     output_closed: bool = False  # one output was closed before another one failed, and now buffers packets
-    # The guest did not suspend while packets were buffered. If buffering began with this checkpoint, they were
-    # released.
-    output_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,8 +128,16 @@ class VolumeFailed(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class LateSuspend(PrimaryEvent):
-    """The guest suspended after the suspend timeout, and has been resumed."""
+class SuspendDelayed(PrimaryEvent):
+    """The guest has acknowledged a suspend request, but has refused it or not served it in time. Result of Checkpoint:
+    nothing is staged, and every dirty bit is pending. The event recurs whenever `state` changes. A suspended guest is
+    resumed after the event's instructions.
+    """
+
+    state: SuspendState
+    waited_ns: int = 0  # how long the Checkpoint has waited; 0: this is a later change
+    # Buffered packets may be the cause. If buffering began with this checkpoint, they were released.
+    output_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -368,7 +372,7 @@ class Precopy(Instruction):
 @dataclass(frozen=True, slots=True)
 class Checkpoint(Instruction):
     """Suspend the guest, stage the epoch's final part, and resume the guest. Result: Staged, ArenaOverflow,
-    WriteLogOverflow or StageFailed.
+    WriteLogOverflow, SuspendDelayed or StageFailed.
     """
 
     arena: int

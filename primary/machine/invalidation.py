@@ -19,7 +19,6 @@ class PendingInvalidation:
     request: e.SendInvalidate
     next_reason: Problem  # the reason of the state `connecting` that follows
     backoff_ns: int = 0  # delay before the new session's full sync
-    suspend_timed_out: bool = False  # the cause is a guest that did not suspend
     sent_ns: int = 0  # when the request was last sent
 
 

@@ -179,6 +179,11 @@ class PrimaryMachine:
         return self._switchover.problem
 
     @property
+    def suspend_problem(self) -> Problem | None:
+        """Why the guest does not suspend for the checkpoint that is due."""
+        return self._next.suspend.problem if self.state in REPLICATING else None
+
+    @property
     def guest_stopped(self) -> bool:
         """Whether the guest is stopped for a switchover."""
         return self._handover is not None or self._switchover.guest_stopped
@@ -273,10 +278,8 @@ class PrimaryMachine:
                 self._yield.damage = problem
                 if self.state is not PrimaryState.STOPPING:
                     self._abort(problem)
-            case e.LateSuspend():
-                self._next.late_suspend(self._now)
-                if self._network_disk.is_confirmed(self.policy.max_output_delay_ns, self._now):
-                    self._abort(problems.NETWORK_DISK, UnsupportedGuestError.exit_code)
+            case e.SuspendDelayed():
+                self._on_suspend_delayed(event)
             case e.CheckpointRequested(trigger):
                 self.scheduler.request(trigger, self._now)  # without a free arena, it starts as soon as there is one
                 if trigger is Trigger.DISKS_FULL:
@@ -403,7 +406,7 @@ class PrimaryMachine:
         if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
             self.scheduler.blocked(self._now)
         if self.state is PrimaryState.PROTECTED and self._is_overdue:
-            self._enter(PrimaryState.SYNCING, problems.checkpoint_overdue(self.acked_epoch))
+            self._enter(PrimaryState.SYNCING, self.suspend_problem or problems.checkpoint_overdue(self.acked_epoch))
         if self.peer_up and head and head.delivered:
             if self._now - head.delivered_ns > self.policy.ack_timeout_ns:
                 self._disconnect(problems.ack_timeout(head.epoch))
@@ -552,12 +555,16 @@ class PrimaryMachine:
         if event.output_closed:  # from now on, the rules for a guest with a replica apply
             self.output.assume_replicated()
         self._next.failed(event, self._now)
-        if self.awaits_storage:
-            return
-        if event.output_waiting and self.output.buffering:
-            self._release_delayed_output(problems.SUSPEND_TIMEOUT, suspend_timed_out=True)
-        elif event.output_waiting:  # buffering began with this checkpoint, and has already ended
-            self._network_disk.output_released(self._now)
+
+    def _on_suspend_delayed(self, event: e.SuspendDelayed) -> None:
+        reported, buffering = self.suspend_problem, self.output.buffering
+        self._next.suspend_delayed(event, self._now, buffering=buffering)
+        if (problem := self.suspend_problem) and not reported:
+            self._emit(e.Warn(problem))
+        if problem and self._last_epoch_due:
+            self._switchover.cancel(problem, self._now)
+        if self._network_disk.is_confirmed(event, self.policy.max_output_delay_ns, self._now, buffering=buffering):
+            self._abort(problems.NETWORK_DISK, UnsupportedGuestError.exit_code)
 
     def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
         if self._last_epoch_due:
@@ -654,14 +661,10 @@ class PrimaryMachine:
             and self.output.buffering
             and self._delay_limit.is_exceeded(waiting_ns, limit_ns, interval_ns, self._now)
         ):
-            self._release_delayed_output(problems.OUTPUT_DELAY_EXCEEDED)
-
-    def _release_delayed_output(self, cause: Problem, *, suspend_timed_out: bool = False) -> None:
-        """Invalidate the replica, so that buffered output can be released."""
-        self._emit(e.Alarm(problems.releasing_output(cause)))
-        reason, backoff_ns = self._delay_limit.exceeded(cause, self._now)
-        request = e.SendInvalidate(cause, keep_pages=True)
-        self._invalidate(PendingInvalidation(request, reason, backoff_ns, suspend_timed_out))
+            cause = problems.SUSPEND_TIMEOUT if self.suspend_problem else problems.OUTPUT_DELAY_EXCEEDED
+            self._emit(e.Alarm(problems.releasing_output(cause)))
+            reason, backoff_ns = self._delay_limit.exceeded(cause, self._now)
+            self._invalidate(PendingInvalidation(e.SendInvalidate(cause, keep_pages=True), reason, backoff_ns))
 
     def _invalidate(self, invalidation: PendingInvalidation) -> None:
         if self.state not in (*REPLICATING, *INTERRUPTED):
@@ -686,8 +689,7 @@ class PrimaryMachine:
             self._exit(shutdown.status)
         elif (invalidation := self._invalidation) is not None:
             self._unplug(problems.REPLICA_INVALIDATED)
-            if invalidation.suspend_timed_out:
-                self._network_disk.output_released(self._now)
+            self._network_disk.output_released(self._now)
             self._new_session(invalidation.next_reason, invalidation.backoff_ns)
 
     # ------------------------------------------------------------ switchover

@@ -6,9 +6,10 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING
 
 from checkpointd.primary.machine.scheduler import Scheduler
+from checkpointd.primary.machine.suspend_retry import SuspendRetry
 
 if TYPE_CHECKING:
-    from checkpointd.primary.machine.events import ArenaOverflow, Staged, StageFailed
+    from checkpointd.primary.machine.events import ArenaOverflow, Staged, StageFailed, SuspendDelayed
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
 MAX_FINAL_PAGES = 65_536  # pages; copied in less than a tenth of a second
@@ -95,13 +96,14 @@ class CapturePhase(Enum):
 
 
 class NextEpoch:
-    """The epoch that is being captured. Call staged(), overflowed() or failed() after each capture."""
+    """The epoch that is being captured. Each capture ends in staged(), overflowed(), suspend_delayed() or failed()."""
 
     def __init__(self, policy: PrimaryPolicy, number: int, now: int) -> None:
         self.number = number
         self.part = 0  # the number of the next part
         self.phase = CapturePhase.WAITING
         self.scheduler = Scheduler(policy.interval, now)
+        self.suspend = SuspendRetry()
         self.stall = StallTimer(now, policy.stall_timeout_ns)
         self.starts_resync = False  # the next capture starts a disk resync
         self.has_resync = False  # the epoch includes one
@@ -115,7 +117,9 @@ class NextEpoch:
     @property
     def start(self) -> int:
         """The earliest time for capturing the next part."""
-        return self.scheduler.next_start if self.phase is CapturePhase.CHECKPOINT else self._not_before
+        if self.phase is not CapturePhase.CHECKPOINT:
+            return self._not_before
+        return self.scheduler.next_start if self.suspend.retry_at is None else self.suspend.retry_at
 
     @property
     def precopy_exhausted(self) -> bool:
@@ -142,7 +146,7 @@ class NextEpoch:
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:
         """Drain the write log without a checkpoint if the next one is not due soon, or `awaits_acks`."""
-        delayed = awaits_acks or self.scheduler.next_start - now > WRITE_LOG_GRACE_NS
+        delayed = awaits_acks or self.start - now > WRITE_LOG_GRACE_NS
         if self.phase is CapturePhase.CHECKPOINT and delayed:
             self.phase, self._after_disks = CapturePhase.DISKS, CapturePhase.CHECKPOINT
             self._not_before = now
@@ -162,7 +166,7 @@ class NextEpoch:
         self.stall.progressed(now)
         if self.phase is CapturePhase.CHECKPOINT:
             self.advance()
-            self.scheduler.taken(now, event.pause_ns, event.pages / self._policy.arena_pages)
+            self.scheduler.taken(now, event.pause_ns + self.suspend.finished(), event.pages / self._policy.arena_pages)
             return
         self.part += event.pages > 0 or event.writes > 0
         # With the budget exhausted, try a checkpoint anyway: if it overflows, protection is aborted.
@@ -186,26 +190,27 @@ class NextEpoch:
     def overflowed(self, event: ArenaOverflow, now: int) -> None:
         """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena."""
         self.stall.progressed(now)
+        self.suspend.finished()
         self.scheduler.overflowed(now, event.dirty / self._policy.arena_pages)
         self.phase = CapturePhase.PRECOPY
 
     def failed(self, event: StageFailed, now: int) -> None:
         """Retry a failed capture after at least one interval."""
-        self.scheduler.failed(now, event.pause_ns, event.trying_ns)
+        self.scheduler.failed(now, event.pause_ns)
         self._not_before = now + self.scheduler.interval.min_ns
-        if event.trying_ns:
-            self.stall.extend(self.scheduler.next_start - now)  # nothing is attempted until then
+        if self.phase is CapturePhase.CHECKPOINT:
+            self.suspend.finished()
+
+    def suspend_delayed(self, event: SuspendDelayed, now: int, *, buffering: bool) -> None:
+        """Schedule the retry. --stall-timeout does not apply until then: work in the guest must not end the engine."""
+        self.scheduler.failed(now)
+        self.stall.progressed(self.suspend.delayed(event, now, buffering=buffering))
 
     def back_off(self, now: int, backoff_ns: int) -> None:
         """Delay the next full sync by `backoff_ns`."""
         self._not_before = now + backoff_ns
         self.stall.extend(backoff_ns)
-
-    def late_suspend(self, now: int) -> None:
-        """Bring the next checkpoint forward: the guest has suspended late, and can be suspended again."""
-        planned = self.scheduler.next_start
-        self.scheduler.late_suspend(now)
-        self.stall.extend(self.scheduler.next_start - planned)  # takes back part of the extension by failed()
+        self.suspend.problem = None  # unknown until the checkpoint that ends the sync
 
     def _new_budget(self) -> PrecopyBudget:
         policy = self._policy

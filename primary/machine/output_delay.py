@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.events import SuspendDelayed
 from checkpointd.util.problem import Problem
 
 # Lower bound of the limit, in intervals. Output normally waits for one interval and an ack, and one epoch may be late.
@@ -61,23 +63,31 @@ class NetworkDiskDetector:
 
     Linux suspends only after its tasks are frozen. A task that waits for such a disk cannot be frozen, and its request
     is buffered until the next checkpoint. So the guest suspends only when its output is released, and then promptly.
+
+    A refusal is no evidence: a file system that is thawed over the network causes the same sequence.
     """
 
     def __init__(self) -> None:
+        self._is_blocked = False  # a suspend is pending, and may be waiting for buffered output
         self._released_ns: int | None = None  # when output was released for a guest that did not suspend
         self._symptom_ns: int | None = None  # when the guest last suspended promptly after such a release
 
     def output_released(self, now: int) -> None:
-        """Record that output was released because the guest did not suspend."""
-        self._released_ns = now
+        """Record that buffering has ended."""
+        if self._is_blocked:
+            self._released_ns = now
 
-    def is_confirmed(self, limit_ns: int, now: int) -> bool:
-        """Record a late suspend, and return whether it confirms a network disk. `limit_ns`: --max-output-delay.
+    def is_confirmed(self, event: SuspendDelayed, limit_ns: int, now: int, *, buffering: bool) -> bool:
+        """Record the event, and return whether it confirms a network disk. `limit_ns`: --max-output-delay.
 
         A slow guest may suspend at that moment by chance, so the symptom must occur twice.
         """
         released, self._released_ns = self._released_ns, None
-        if released is None or now - released > max(PROMPT_SUSPEND_NS, limit_ns // PROMPT_SUSPEND_DIVISOR):
+        self._is_blocked = event.state is SuspendState.PENDING and event.output_waiting
+        if not buffering:  # it began with this checkpoint, and has already ended
+            self.output_released(now)
+        prompt_ns = max(PROMPT_SUSPEND_NS, limit_ns // PROMPT_SUSPEND_DIVISOR)
+        if event.state is not SuspendState.SUSPENDED or released is None or now - released > prompt_ns:
             return False
         previous, self._symptom_ns = self._symptom_ns, now
         return previous is not None and now - previous < RECURRENCE_NS

@@ -16,8 +16,8 @@ from checkpointd.primary.machine.scheduler import (
     OnDemand,
 )
 
-# While output is buffered, the guest must suspend within this fraction of --max-output-delay (2 s by default). Clients
-# wait meanwhile, and a guest that itself waits for a network reply cannot suspend until its output is released.
+# While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
+# The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.
 SUSPEND_FRACTION = 0.4
 INVALIDATE_TIMEOUT_NS = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
 

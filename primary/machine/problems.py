@@ -223,10 +223,24 @@ OUTPUT_DELAY_EXCEEDED = Problem(
     "If this recurs, use a faster link or increase --max-output-delay. If epochs overflow the checkpoint buffer, "
     "increase --checkpoint-buffer.",
 )
+_FIND_TASK = (
+    "Run `dmesg` in the guest to find the task that cannot be frozen. If the guest stalls for seconds, install the "
+    "guest settings: see `checkpointd runbook suspend-refused`."
+)
+SUSPEND_PENDING = Problem(
+    "suspend-incomplete",
+    "The guest has not finished suspending, and its processes may be frozen. Checkpoints are delayed.",
+    _FIND_TASK,
+)
+SUSPEND_REFUSED = Problem(
+    "suspend-refused",
+    "The guest has refused to suspend, for example because of a frozen file system. Retrying the checkpoint.",
+    _FIND_TASK,
+)
 SUSPEND_TIMEOUT = Problem(
     "suspend-timeout",
-    "The guest did not suspend for a checkpoint while its network output was buffered.",
-    "Check the guest's console for a task that cannot be frozen.",
+    "The guest did not suspend for a checkpoint within --max-output-delay.",
+    _FIND_TASK,
 )
 
 
@@ -523,13 +537,15 @@ def readiness(
     secondary: str,
     guest: str,
     now: float,
+    suspend: Problem | None = None,
 ) -> Problem | None:
     """Return why the guest is not protected, or why its output is blocked.
 
     `since`, `now`: Unix times; `since` is when `state` began. `waiting_ns`: age of the oldest buffered packet.
-    `delay_limited`: --max-output-delay is set. `fences`: --on-peer-loss fence is set.
+    `delay_limited`: --max-output-delay is set. `fences`: --on-peer-loss fence is set. `suspend`: why the guest does
+    not suspend for checkpoints.
     """
-    problem = None
+    problem, reason = suspend, suspend or reason
     if state is PrimaryState.HANDED_OVER:
         return reason
     if state is not PrimaryState.PROTECTED:

@@ -24,9 +24,6 @@ MAX_FILL = 0.6
 # A checkpoint that is late by up to this fraction of the interval does not delay the next one. Threads always wake
 # slightly late, which would otherwise lengthen the mean interval.
 JITTER_TOLERANCE = 0.1
-# Linux tries for this long to freeze its tasks before it suspends (/sys/power/pm_freeze_timeout). If one task cannot be
-# frozen, it thaws the others and drops the suspend request.
-FREEZE_NS = 20_000_000_000
 # --on-demand: the most that one epoch lengthens an idle guest's interval. The dirty set of a longer one is unknown.
 GROWTH = 1.25
 # --on-demand: the delay after the first packet. That is often only a TCP ACK, and the reply then joins the same epoch.
@@ -280,7 +277,6 @@ class Trigger(StrEnum):
     """Why a checkpoint starts before the interval ends."""
 
     TOO_LARGE = "too-large"  # the last attempt overflowed its arena, and pre-copy has reduced the dirty set
-    LATE_SUSPEND = "late-suspend"  # the guest suspended late, and can be suspended again
     OUTPUT_FULL = "output-full"  # the output buffer is half full; once it is full, packets are dropped
     DISKS_FULL = "disks-full"  # the write log is half full; once it is full, the guest's writes block
     OUTPUT_WAITS = "output-waits"  # the guest has sent a packet (--on-demand)
@@ -309,9 +305,6 @@ class Scheduler:
         # A token bucket for OUTPUT_WAITS and DIVERGED. Each checkpoint advances this time by the minimum interval. It
         # falls behind the clock while checkpoints are rarer, which allows a burst of BURST_EPOCHS.
         self._bucket_ns = now
-        self._suspend_requested_ns: int | None = (
-            None  # time of a suspend request that has timed out and is still pending
-        )
 
     def request(self, trigger: Trigger, now: int) -> None:
         """Advance the next checkpoint: to now, or to when the guest has run for as long as it was last suspended.
@@ -360,7 +353,7 @@ class Scheduler:
     def start(self, now: int) -> None:
         """Record the start of an attempt, and schedule the next one."""
         self._after, self._started = now - self._started, now
-        self._requested, self._suspend_requested_ns = False, None
+        self._requested = False
         punctual = now - self.next_start <= JITTER_TOLERANCE * self.interval.min_ns
         since = self.next_start if punctual else now
         self.next_start = since + self.interval.ns
@@ -385,28 +378,14 @@ class Scheduler:
         self._not_before = now
         self.request(Trigger.TOO_LARGE, now)
 
-    def failed(self, now: int, pause_ns: int = 0, trying_ns: int = 0) -> None:
-        """Retry after one interval. The failed attempt has suspended the guest for `pause_ns`.
-
-        `trying_ns`: the guest has been trying to suspend for this long, and still is. An immediate retry would starve
-        it, so it may run for as long as a failed attempt takes.
-        """
+    def failed(self, now: int, pause_ns: int = 0) -> None:
+        """Retry after one interval. The failed attempt has suspended the guest for `pause_ns`."""
         if pause_ns:
             self.interval.paused(pause_ns, 0, self._after)
         self.next_start = now + self.interval.min_ns  # output may be waiting
         self._overdue(now)
         self._not_before = now + pause_ns
-        if trying_ns:
-            self._suspend_requested_ns = now - trying_ns
-            self.next_start = self._not_before = max(self.next_start, self._suspend_requested_ns + 2 * FREEZE_NS)
         self._output_not_before = self.next_start
-
-    def late_suspend(self, now: int) -> None:
-        """Advance the next checkpoint after a late suspend. First the guest runs for as long as it was stalled."""
-        asked, self._suspend_requested_ns = self._suspend_requested_ns, None
-        if asked is not None and now < self.next_start:
-            self._not_before = now + (now - asked)
-            self.request(Trigger.LATE_SUSPEND, now)
 
     def blocked(self, now: int) -> None:
         """Record that no arena is free for a checkpoint."""

@@ -83,7 +83,6 @@ class MemoryCapture:
         self._audit_cursor = 0
         # A suspend request may be pending: one that has timed out, or, at startup, one of a crashed engine.
         self._suspend_pending = True
-        self._suspended_late = False  # not yet reported by maintain()
 
     def take(
         self, index: int, outputs: Sequence[int] = (), *, stay: bool = False, timeout_ns: int | None = None
@@ -150,18 +149,15 @@ class MemoryCapture:
         """Leave arena `index` empty, for a part that contains only disk writes."""
         self._sealed[index] = []
 
-    def maintain(self) -> bool:
-        """Resume a guest that has suspended after the timeout, and return True if it has. Then unmap ballooned-out
-        pages: while they are mapped, Xen charges them to the guest, which then cannot grow.
+    def maintain(self) -> None:
+        """Resume a guest that has suspended after the timeout. Then unmap ballooned-out pages: while they are mapped,
+        Xen charges them to the guest, which then cannot grow.
 
         Call this periodically between checkpoints. Raises HypervisorError; the call can be retried.
         """
-        late = native.resume_late(self._table) if self._suspend_pending else native.LateSuspendState.GONE
-        self._suspend_pending = late is native.LateSuspendState.PENDING
-        self._suspended_late |= late is native.LateSuspendState.RESUMED
+        if self._suspend_pending:
+            self._suspend_pending = native.resume_late(self._table) is native.LateSuspendState.PENDING
         self.mappings.refresh()
-        suspended_late, self._suspended_late = self._suspended_late, False
-        return suspended_late
 
     def frames(self, index: int) -> list[Frame]:
         """Return the frames of arena `index`, in the order of their sequence numbers."""

@@ -11,7 +11,9 @@ from typing import Any
 
 import pytest
 
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
@@ -66,7 +68,33 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     assert secondary.replica(guest).equal
 
 
-def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair) -> None:
+def test_refused_suspends_are_reported_and_keep_the_replica(pair: Pair, caplog: pytest.LogCaptureFixture) -> None:
+    frozen = False
+    refusals: list[bool] = []
+
+    def suspend(original: Any, domain: Any, timeout_ns: int) -> int:
+        if not frozen:
+            return int(original(domain, timeout_ns))
+        refusals.append(True)
+        return -errno.ECANCELED
+
+    guest, secondary = pair.guest(), pair.secondary()
+    engine = pair.engine(guest, secondary, tap=lambda table: table.replace("suspend", suspend))
+    engine.wait("protected")
+    with engine.no_epochs():
+        guest.consume("user 1 set key value")
+        frozen = True
+    until(lambda: len(refusals) >= 3, "the retries")
+    assert "checkpointd runbook suspend-refused" in str(engine.service.status().not_ready)
+    assert engine.domain.output.stats().buffered_packets
+    frozen = False
+    until(lambda: not engine.domain.output.stats().buffered_packets, "the release of the reply")
+    until(lambda: engine.service.status().not_ready is None, "the end of the problem")
+    assert "invalidating" not in engine.states
+    assert caplog.text.count("refused to suspend") == 1
+
+
+def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """Deadlock: the guest suspends only after its disk request has left, and the request waits for that epoch."""
     asks: list[bool] = []  # the guest has a disk request outstanding, and cannot suspend
     late: list[bool] = []  # a suspend request has timed out
@@ -82,20 +110,21 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair)
         time.sleep(0.05)  # instead of the full timeout
         return -errno.EINPROGRESS
 
-    def resume(original: Any, domain: Any) -> int:
+    def suspend_state(_domain: EmbeddedDomain) -> SuspendState:
         if late and not held():
             late.clear()
             asks.clear()
             stops.append(True)
-            return 1
-        return int(original(domain))
+            return SuspendState.SUSPENDED
+        return SuspendState.PENDING if late else SuspendState.RUNNING
 
     def disk(table: Table) -> None:
         table.replace("suspend", suspend)
-        table.replace("resume", resume)
 
+    monkeypatch.setattr(EmbeddedDomain, "suspend_state", suspend_state)
     guest, secondary = pair.guest(), pair.secondary()
-    engine = pair.engine(guest, secondary, tap=disk)
+    engine = pair.engine(guest, secondary, tap=disk, max_output_delay=ON_REQUEST_NS)
+    monkeypatch.setattr(engine.service._stats, "output_waiting", lambda: EXPIRY_NS if late else 0)
     for request in (1, 2):  # a single timeout could be a coincidence
         engine.wait("protected")
         with engine.no_epochs():

@@ -22,6 +22,7 @@ from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.devices.net.packet_mirror import mirror_socket_pair
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason, NullSupervisor, SavedConfig
 from checkpointd.hypervisor.embedded import protocol, records, toolstack
 from checkpointd.hypervisor.embedded.host import REASONS
@@ -331,6 +332,9 @@ class EmbeddedDomain:
             lib.control_read_stats(lib.client_control(self._client), stats)
             self._ended = REASONS.get(stats.ended, EndReason.HOST_LOST if hung_up else None)
         return self._ended
+
+    def suspend_state(self) -> SuspendState:
+        return SuspendState.RUNNING  # the host suspends the guest without its cooperation
 
     def is_alive(self) -> bool:
         try:

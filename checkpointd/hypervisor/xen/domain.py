@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.net.base import NullOutput, OutputBuffer
-from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, UnsafeOptions
+from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, SuspendState, UnsafeOptions
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
@@ -38,6 +38,11 @@ from checkpointd.util.proc import identify, start_time
 
 log = logging.getLogger(__name__)
 
+_SUSPEND_STATES: Final = {
+    lib.XEN_SUSPEND_NONE: SuspendState.RUNNING,
+    lib.XEN_SUSPEND_PENDING: SuspendState.PENDING,
+    lib.XEN_SUSPEND_COMPLETE: SuspendState.SUSPENDED,
+}
 STATIC_RECORDS_MAX: Final = 1 << 20  # bytes; both CPU policies take about 2 KiB, and Xen's tools accept less than this
 QMP_REPLY_MAX: Final = 1 << 13  # bytes; for the reply to query-migrate
 PAUSED_POLL: Final = 0.5  # s; poll interval for a paused domain, because no event signals an unpause
@@ -294,6 +299,9 @@ class XenDomain:
                     "Check that `xl list` works, then restart `checkpointd primary` for the guest."
                 ) from self._monitor_error
         return self._ended
+
+    def suspend_state(self) -> SuspendState:
+        return _SUSPEND_STATES[lib.xen_suspend_state(self._attached())]
 
     def is_alive(self) -> bool:
         return self.ended() is None  # queries Xen each time; if the host dies, so does this process

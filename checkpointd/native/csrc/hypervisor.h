@@ -46,8 +46,8 @@ struct ck_hypervisor {
 
     /* Suspend the guest, and return when it is suspended. After timeout_ns: -ETIMEDOUT if the request was withdrawn and
      * the guest continues; -EINPROGRESS if the guest has acknowledged it, so that its tasks may be frozen and it may
-     * still suspend or abort. -ESHUTDOWN: the guest was powered off, crashed or destroyed. -EHOSTDOWN: its host is
-     * gone. */
+     * still suspend or refuse. -ECANCELED, possibly earlier: it has refused. -ESHUTDOWN: the guest was powered off,
+     * crashed or destroyed. -EHOSTDOWN: its host is gone. */
     int (*suspend)(void *domain, int64_t timeout_ns);
 
     /* Resume a suspended guest. Idempotent. Returns 1 if it had suspended after suspend() timed out, else 0. */

@@ -16,7 +16,7 @@ from tests.support.fakes.library import XEN, compile_library
 LIBRARIES = Path(__file__).with_name("xenlibs")
 DOMID = 4
 NODE = f"/local/domain/{DOMID}/control/shutdown"
-STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED = range(4)  # enum manner
+STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED, FREEZES, REFUSES = range(6)  # enum manner
 TYPES, MAP = range(2)  # enum call
 
 

@@ -10,7 +10,7 @@ from tests.support.fakes.library import TABLE, XEN, declared
 from tests.support.fakes.libxen import NODE, backend_sources, compile_fake_xen
 from tests.support.fakes.plain_bitmap import PlainBitmap
 
-PARTS = ("domain", "suspend", "resume", "async_call", "dirty_log", "context", "emulator", "qmp", "libs")
+PARTS = ("domain", "suspend", "refusal", "resume", "async_call", "dirty_log", "context", "emulator", "qmp", "libs")
 PEEK, CLEAN, FINAL = 0, 1, 2  # CK_HARVEST_*
 
 

@@ -84,7 +84,7 @@ class Engine:
             )
             if outcome.status in (0, TOO_MANY):
                 return self._apply(outcome)
-            assert outcome.status in (-errno.ETIMEDOUT, -errno.EINPROGRESS), outcome
+            assert outcome.status in (-errno.ETIMEDOUT, -errno.EINPROGRESS, -errno.ECANCELED), outcome
             assert time.monotonic() < end, outcome
 
     def epoch(self, *, stay: bool = False) -> None:

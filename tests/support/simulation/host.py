@@ -21,6 +21,7 @@ from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import OK, UNKNOWN, Evidence, Fitness
 from checkpointd.util.problem import Problem
 from tests.support.simulation.event_loop import SECOND, TICK, Process, require
+from tests.support.simulation.freezer import Freezer
 from tests.support.simulation.oracles import Data
 
 if TYPE_CHECKING:
@@ -48,6 +49,7 @@ class Domain:
     buffer: list[tuple[int, Data]] = field(default_factory=list)  # replies, with the number of their output epoch
     output_epoch: int = 1
     end: EndReason | None = None
+    freezer: Freezer = field(default_factory=Freezer)
 
     @property
     def runs(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
 from checkpointd.ha.handovers import StoredHandover
@@ -107,6 +108,7 @@ class Engine(Process):
         self.peer_process: Secondary | None = None  # the last one that has accepted a session
         self._peer_fitness = NO_EVIDENCE
         self._standby_ready = False
+        self._suspend_state = SuspendState.RUNNING
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
         self._arenas: dict[int, Data] = {}
@@ -127,7 +129,19 @@ class Engine(Process):
             self.handle(e.FitnessChanged(*fitness))
         if self.domain.damaged:
             self.handle(e.VolumeFailed(FAULT))
+        self._poll_suspend()
         self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
+
+    def _poll_suspend(self) -> None:
+        before, self._suspend_state = self._suspend_state, self.domain.freezer.state(self.loop.now)
+        if self._suspend_state is not before:
+            self.handle(e.SuspendDelayed(self._suspend_state))
+        if self._suspend_state is SuspendState.SUSPENDED:
+            self._resume()
+
+    def _resume(self) -> None:
+        self.domain.freezer.resume()
+        self._suspend_state = SuspendState.RUNNING
 
     def status(self) -> PrimaryStatus:
         machine = self.machine
@@ -149,6 +163,7 @@ class Engine(Process):
         return problems.readiness(
             self.machine.state,
             self.machine.reason,
+            suspend=self.machine.suspend_problem,
             since=0,
             waiting_ns=int(len(self.domain.buffer) * TICK * SECOND),
             interval_ns=self.machine.scheduler.interval.min_ns,
@@ -244,7 +259,11 @@ class Engine(Process):
                 return e.VolumeFailed(FAULT)
             case e.Checkpoint() if host.storage == "hangs":
                 return e.StageFailed("The guest did not suspend.")
+            case e.Checkpoint() if not domain.freezer.request(self.loop.now):
+                self._suspend_state = SuspendState.PENDING
+                return e.SuspendDelayed(SuspendState.PENDING, waited_ns=1)
             case e.Checkpoint(arena):
+                self._resume()
                 self._arenas[arena], closed = domain.memory, domain.output_epoch if step.close_output else None
                 domain.buffering |= step.close_output
                 domain.output_epoch += step.close_output

@@ -42,6 +42,8 @@ SHARED = (
     Fault(1, "storage {running} fails; wait 2", "storage {running} works"),
     Fault(1, "storage {host} hangs", "storage {host} works"),
     Fault(2, "guest {running} reboot"),
+    Fault(1, "guest {running} fsfreeze {seconds} timeout 0.5"),
+    Fault(1, "guest {running} sync {seconds} timeout 20"),
     Fault(2, "xl-create {host}"),
 )
 PAIR = (

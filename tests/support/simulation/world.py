@@ -121,6 +121,10 @@ class World(EventLoop, ABC):
                 host(name).start_fails = condition == "fails"
             case ["guest", name, "reboot" | "poweroff" | "crash" as reason]:
                 host(name).end_guest(EndReason(reason))
+            case ["guest", name, "fsfreeze" | "sync" as work, seconds, "timeout", freeze_timeout]:
+                if domain := host(name).domain:
+                    domain.freezer.timeout_ns = round(float(freeze_timeout) * SECOND)
+                    domain.freezer.block(self.now + round(float(seconds) * SECOND), needs_thaw=work == "fsfreeze")
             case ["xl-create", name]:
                 if host(name).record.volumes:  # elsewhere the guest has no disk
                     host(name).create_domain()
@@ -163,7 +167,7 @@ class World(EventLoop, ABC):
         start, backoff_ns = self.now, 0
         while True:
             reasons = (host.engine.machine.reason for host in self.hosts if host.engine)
-            if any(reason and reason.code == "output-delay-exceeded" for reason in reasons):
+            if any(reason and reason.code in ("output-delay-exceeded", "suspend-timeout") for reason in reasons):
                 backoff_ns = MAX_BACKOFF_NS  # of the next full sync
             deadline = start + SETTLE_TIMEOUT_NS + backoff_ns
             require(self.now < deadline, "liveness: the guest does not become protected")

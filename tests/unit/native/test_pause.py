@@ -249,7 +249,6 @@ def test_suspend_timeout_still_resumes_guest(guest: Guest) -> None:
     outcome = guest.pause(suspend_timeout_ns=0)
     assert (outcome.status, outcome.step) == (-errno.ETIMEDOUT, "suspend")
     assert "did not acknowledge the suspend request" in str(outcome.problem)
-    assert outcome.suspend_pending_ns == 0
     assert outcome.pause_ns == outcome.stopped_ns, "the guest was running during the wait"
     assert guest.journal() == "SR"
     assert guest.lib.fake_is_dirty(guest.handle, 1), "the log must not have been harvested"

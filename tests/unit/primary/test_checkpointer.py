@@ -57,7 +57,7 @@ def staged_with(
     def take(*_: object, **__: object) -> Mock:
         closed = (disks.write_log.close_epoch(), *output_closed)
         return Mock(
-            resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, pause_ns=0, suspend_pending_ns=0
+            resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, pause_ns=0
         )
 
     calls.take = take
@@ -107,7 +107,7 @@ def capturing(disks: FakeDisks, during: Callable[[], object], status: int = 0) -
     def take(*_: object, **__: object) -> Mock:
         during()
         closed = (disks.write_log.close_epoch(), 7)
-        return Mock(resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, suspend_pending_ns=1)
+        return Mock(resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, step="suspend")
 
     calls = Mock(key=DigestKey(bytes(32)), take=take, precopy=take, clear_frames=take)
     calls.ended.return_value = None
@@ -144,7 +144,7 @@ def test_checkpoint_error_that_is_retried_is_staged(disks: FakeDisks) -> None:
 def test_suspend_timeout_is_attributed_to_output_only_with_idle_disks(disks: FakeDisks, pending: Stall | None) -> None:
     disks.pending = pending
     failed = capturing(disks, Mock(), -errno.EINPROGRESS)[0].checkpoint(BUFFERED)
-    assert isinstance(failed, e.StageFailed)
+    assert isinstance(failed, e.SuspendDelayed)
     assert failed.output_waiting == (pending is None)
 
 

@@ -79,9 +79,9 @@ struct ck_hypervisor *xen_domain_table(struct xen_domain *domain);
 /* The size of the guest's p2m at attach, holes included. */
 uint64_t xen_domain_nr_pfns(const struct xen_domain *domain);
 
-/* Maintain *pending_ns for cleanup after a crash: the timeout of the pending suspend request, or 0. It is set before
- * the request is made, and cleared when the guest has been resumed or can no longer act on it. If it is nonzero now, a
- * dead engine's request is pending, and this engine resumes the guest. */
+/* Maintain *pending_ns for cleanup after a crash: how long the guest may take to serve the pending suspend request, or
+ * 0. It is set before the request is made, and cleared when the guest has been resumed or can no longer act on it. If
+ * it is nonzero now, a dead engine's request is pending, and this engine resumes the guest. */
 void xen_domain_set_marker(struct xen_domain *domain, uint64_t *pending_ns);
 
 /* Status that other threads may read. */
@@ -104,6 +104,15 @@ int xen_unmap(void *domain, void *base, uint32_t count);
 /* suspend.c: set up the xenstore watches and the reader thread. Returns 0 or a negative errno. */
 int xen_suspend_prepare(struct xen_domain *domain);
 void xen_suspend_end(struct xen_domain *domain);
+
+/* The state of an acknowledged request for which suspend() no longer waits. For the epoch loop's thread. */
+#define XEN_SUSPEND_NONE     0 /* there is none, or the guest has refused it */
+#define XEN_SUSPEND_PENDING  1
+#define XEN_SUSPEND_COMPLETE 2
+int xen_suspend_state(struct xen_domain *domain);
+
+/* refusal.c: has the running guest dropped the request that it acknowledged last? False if that is unknown. */
+bool xen_has_refused(const struct xen_domain *domain);
 
 /* Drain the fired watches. The epoch loop's thread must also call this between checkpoints: every suspend of any guest
  * fires a watch, and libxenstore queues them without limit. */

@@ -3,7 +3,7 @@
  *
  * A suspend is requested through control/shutdown in xenstore. The guest acknowledges by clearing that node, quiesces
  * its drivers, and shuts down with reason "suspend", on which xenstored fires @releaseDomain. (Linux does not use the
- * older suspend event channel.)
+ * older suspend event channel.) A guest can also acknowledge the request and then refuse it: see refusal.c.
  *
  * Other programs use the same node to suspend, shut down or reboot the guest, which cannot distinguish requesters. So
  * the writes to the node are counted from this engine's request on. Two are expected: the request and its
@@ -37,6 +37,11 @@
 #define SHUTDOWN "shutdown"
 /* Attempts per transaction. Only a write to control/shutdown makes it fail, but the guest can write indefinitely. */
 #define MAX_ATTEMPTS 16
+/* No event signals a refusal, so it is polled. An ordinary suspend takes less than this, and is not slowed down. */
+#define REFUSAL_POLL_NS 50000000
+/* How long a guest may take to suspend, however soon the engine stops waiting. By default Linux allows 20 s to freeze
+ * its processes, and 20 s for its kernel threads. Its drivers follow. */
+#define LATE_LIMIT_NS 45000000000
 
 void xen_drain_watches(struct xen_domain *d)
 {
@@ -153,8 +158,9 @@ static int mark_foreign(struct xen_domain *d)
 #define REQUESTED 1           /* writes to the node from this engine's request on: only the request */
 #define REQUESTED_AND_ACKED 2 /* the request and its acknowledgement */
 
-/* The suspend has timed out. Withdraw the request (-ETIMEDOUT), or expect a late suspend (-EINPROGRESS). Never withdraw
- * another program's request: it would take the empty node for an acknowledgement, and the next suspend for its own. */
+/* Stop waiting. Withdraw the request (-ETIMEDOUT), or allow for a late suspend (-EINPROGRESS, -ECANCELED). Never
+ * withdraw another program's request: it would take the empty node for an acknowledgement, and the next suspend for its
+ * own. */
 static int withdraw(struct xen_domain *d)
 {
     char word[32];
@@ -168,7 +174,7 @@ static int withdraw(struct xen_domain *d)
         return mark_foreign(d); /* another program overwrote the request before the guest read it */
     if (rc == 0) {
         d->late = true; /* the guest has acknowledged it, and may still suspend */
-        return -EINPROGRESS;
+        return xen_has_refused(d) ? -ECANCELED : -EINPROGRESS;
     }
     clear_marker(d);
     return -ETIMEDOUT;
@@ -188,19 +194,37 @@ static int cancel_forced(struct xen_domain *d)
 static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
 {
     struct pollfd poll_store = { .fd = d->libs->xs_fileno(d->store), .events = POLLIN };
+    int64_t check_at = ck_now_ns() + REFUSAL_POLL_NS;
 
     for (;;) {
         int state = guest_state(d);
-        int64_t left = deadline - ck_now_ns();
+        int64_t now = ck_now_ns(), left;
 
         if (state != RUNNING)
             return state;
-        if (left <= 0)
+        if (now >= deadline)
             return d->forced ? cancel_forced(d) : withdraw(d);
+        if (now >= check_at) {
+            if (!d->forced && d->writes >= REQUESTED_AND_ACKED && xen_has_refused(d))
+                return withdraw(d);
+            check_at = now + REFUSAL_POLL_NS;
+        }
+        left = (check_at < deadline ? check_at : deadline) - now;
         if (poll(&poll_store, 1, (int)(left / 1000000 + 1)) < 0 && errno != EINTR)
             return -errno;
         xen_drain_watches(d);
     }
+}
+
+int xen_suspend_state(struct xen_domain *d)
+{
+    if (!d->late || d->foreign)
+        return XEN_SUSPEND_NONE;
+    if (guest_state(d) == SUSPENDED)
+        return XEN_SUSPEND_COMPLETE;
+    if (d->emulator && xen_can_self_suspend(d->libs, d->domid) == 0)
+        return XEN_SUSPEND_NONE; /* it has received no request */
+    return xen_has_refused(d) ? XEN_SUSPEND_NONE : XEN_SUSPEND_PENDING;
 }
 
 /* Is libxl saving the guest? Checked only for a guest with a device model, whose log libxl disables afterwards. */
@@ -221,8 +245,11 @@ static int request_suspend(struct xen_domain *d)
 {
     int rc = exchange(d, "", "suspend", 0);
 
-    if (rc > 0)
+    if (rc > 0) {
+        /* If the guest has since acknowledged another program's request, it may be suspending for that one. */
+        d->late &= d->writes < 2 * REQUESTED_AND_ACKED;
         d->writes = 0;
+    }
     if (rc != 0)
         return rc;
     clear_marker(d);
@@ -258,7 +285,7 @@ int xen_suspend(void *domain, int64_t timeout_ns)
             return itself;
         d->forced = !itself;
         d->suspended = false;
-        set_marker(d, timeout_ns > 0 ? timeout_ns : 1);
+        set_marker(d, timeout_ns > LATE_LIMIT_NS ? timeout_ns : LATE_LIMIT_NS);
         rc = d->forced ? force_suspend(d) : request_suspend(d);
         if (rc < 0)
             return rc;

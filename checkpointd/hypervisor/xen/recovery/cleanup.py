@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # s; the minimum time for which a guest that has accepted a suspend request is polled. It suspends almost immediately,
-# or as soon as it is less busy. If the engine's own timeout was longer, that applies.
+# or as soon as it is less busy. If the engine has stored a longer time with its request, that applies.
 LATE_SUSPEND: Final = 5.0
 LATE_POLL: Final = 0.1  # s between two polls of such a guest
 # s; a device model answers within a millisecond, and on an overloaded host within seconds. 8 s were seen in the lab.

@@ -166,7 +166,7 @@ int xc_domain_hvm_getcontext_partial(struct xen_ctrl *c, uint32_t domid, uint16_
 
 int xc_hvm_param_get(struct xen_ctrl *c, uint32_t domid, uint32_t index, uint64_t *value)
 {
-    static const uint64_t params[64] = { [1] = 0xfeffc, [17] = 0xfefff };
+    static const uint64_t params[64] = { [1] = STORE_PFN, [17] = 0xfefff };
 
     *value = index == 0 ? guest.drivers : index == 14 ? guest.sleeps : guest.shell ? guest.params[index] : params[index];
     return 0;

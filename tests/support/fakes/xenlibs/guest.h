@@ -7,9 +7,12 @@
 #define VCPUS 2
 #define MAX_PFNS 4096
 #define PARAMS 40
+#define STORE_PFN 0xfeffc
 
-/* The guest's reaction to a suspend request. STOPS_UNANSWERED: it suspends for an earlier, acknowledged one. */
-enum manner { STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED };
+/* The guest's reaction to a suspend request. STOPS_UNANSWERED: it suspends for an earlier, acknowledged one.
+ * FREEZES: like Linux with a task that cannot be frozen, it acknowledges, and then handles no watch event until
+ * fake_stop() or fake_refuse(). REFUSES: the same, with an immediate refusal. */
+enum manner { STOPS, ANSWERS_ONLY, IGNORES, STOPS_UNANSWERED, FREEZES, REFUSES };
 /* The engine's calls in a pre-copy iteration. */
 enum call { TYPES, MAP, CALLS };
 
@@ -26,6 +29,8 @@ struct guest {
     /* suspend */
     int manner;          /* enum manner */
     char interposed[32]; /* another program writes this to control/shutdown just before the guest acknowledges */
+    bool freezing;       /* see FREEZES */
+    struct { char requests[1024], replies[1024]; uint32_t consumed, produced; } ring; /* at STORE_PFN */
     uint64_t resumes;
     uint64_t rax, vectors; /* of vCPU 0; `vectors` stands for the state beyond SSE */
     unsigned fail_vectors; /* this many more attempts to set that state fail */
@@ -82,6 +87,11 @@ void fake_reset(uint64_t nr_pfns, uint64_t nr_frames);
 
 /* Shut the guest down for `reason`, and fire @releaseDomain. */
 void fake_stop(uint32_t reason);
+
+/* The guest's freeze timeout expires. It reports nothing, and handles its queued watch events. */
+void fake_refuse(void);
+/* Add a read of `path` to the guest's xenstore ring. */
+void fake_guest_reads(const char *path);
 
 /* Write a xenstore node as another program, or fire a special watch (@releaseDomain). */
 void fake_put(const char *path, const char *value);

@@ -176,6 +176,11 @@ void *xenforeignmemory_map(struct xen_memory *m, uint32_t domid, int prot, size_
         guest.fail_map = 0;
         return NULL;
     }
+    if (pfns[0] == STORE_PFN) {
+        errors[0] = 0;
+        guest.mapped++;
+        return &guest.ring;
+    }
     while (maps[i].base)
         if (++i == MAPS)
             abort();
@@ -198,6 +203,10 @@ void *xenforeignmemory_map(struct xen_memory *m, uint32_t domid, int prot, size_
 
 int xenforeignmemory_unmap(struct xen_memory *m, void *base, size_t n)
 {
+    if (base == &guest.ring) {
+        guest.mapped--;
+        return 0;
+    }
     for (int i = 0; i < MAPS; i++) {
         if (maps[i].base != base || maps[i].count != n)
             continue;

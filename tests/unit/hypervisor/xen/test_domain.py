@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.daemon.config import SecondaryOptions
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason, SuspendState
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import inspection
@@ -35,7 +35,7 @@ from checkpointd.util.proc import HostIdentity, identify
 from checkpointd.wire.messages import End
 from tests.support import ROOT
 from tests.support.fakes.dom0 import NOTHING, NR_PFNS, RAM, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
-from tests.support.fakes.libxen import ANSWERS_ONLY, DOMID, NODE
+from tests.support.fakes.libxen import ANSWERS_ONLY, DOMID, FREEZES, NODE
 from tests.support.fakes.xl_configs import xl_config
 from tests.support.processes import TIMEOUT, until
 
@@ -401,6 +401,18 @@ def test_final_message_is_handed_to_supervisor(attached: Attached) -> None:
 def test_engine_failure_is_reported_to_supervisor_immediately(attached: Attached) -> None:
     attached.domain.supervisor.report_failure()
     assert attached.supervisor.failure_reported, "immediately, because detaching may be slow"
+
+
+def test_suspend_state_follows_a_refusal_and_a_late_suspend(dom0: Dom0, attached: Attached) -> None:
+    dom0.guest.manner = FREEZES
+    state = attached.domain.suspend_state
+    for end, result in ((dom0.lib.fake_refuse, SuspendState.RUNNING), (lambda: dom0.stop(SUSPEND), SuspendState.SUSPENDED)):
+        assert attached.suspend(SHORT) == -errno.EINPROGRESS
+        assert state() is SuspendState.PENDING
+        end()
+        assert state() is result
+    assert attached.suspend() == attached.resume() == 0
+    assert (state(), dom0.guest.resumes) == (SuspendState.RUNNING, 1)
 
 
 def test_close_with_pending_suspend_leaves_cleanup_to_supervisor(dom0: Dom0, attached: Attached) -> None:

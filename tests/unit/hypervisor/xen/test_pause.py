@@ -10,11 +10,13 @@ from typing import Any
 import pytest
 
 from tests.support.fakes.hypervisor import SECOND
-from tests.support.fakes.libxen import ANSWERS_ONLY, IGNORES, STOPS, STOPS_UNANSWERED
+from tests.support.fakes.libxen import ANSWERS_ONLY, FREEZES, IGNORES, REFUSES, STOPS, STOPS_UNANSWERED
 from tests.support.fakes.pause import CLEAN, FINAL, PEEK, SuspendRig, compile_fake_pause
 
 POWEROFF, REBOOT, SUSPEND, CRASH = 0, 1, 2, 3  # shutdown reasons
 SHORT = 1  # ns; expires before the first poll
+HOUR = 3600 * SECOND
+FREEZE = 2 * 20 * SECOND  # Linux may take this long to freeze its processes and kernel threads
 
 
 @pytest.fixture(scope="session")
@@ -285,13 +287,74 @@ def test_late_suspend_for_dead_engine_is_resumed(guest: SuspendRig, when: str) -
     assert guest.suspend() == -errno.EBUSY
 
 
+# -------------------------------------------------------------------- refusals
+
+
+def test_refusal_ends_the_wait_and_can_be_retried(guest: SuspendRig) -> None:
+    guest.facts.manner = REFUSES
+    for _ in range(3):
+        assert guest.suspend(HOUR) == -errno.ECANCELED
+        assert guest.resume() == 0
+    guest.facts.manner = STOPS
+    assert guest.suspend() == guest.resume() == 0
+    assert (guest.facts.resumes, guest.facts.mapped, guest.asked, guest.foreign) == (1, 0, 0, False)
+
+
+def test_refusal_is_detected_at_each_position_of_the_ring(guest: SuspendRig) -> None:
+    guest.facts.manner = FREEZES
+    for position in range(2**32 - 1024, 2**32):
+        guest.facts.ring.produced = position
+        assert guest.suspend(SHORT) == -errno.EINPROGRESS
+        guest.lib.fake_guest_reads(b"memory/target")
+        assert not guest.lib.xen_has_refused(guest.domain)
+        guest.lib.fake_refuse()
+        assert guest.lib.xen_has_refused(guest.domain)
+
+
+def test_ring_that_is_unused_or_unreadable_shows_no_refusal_but_an_overwritten_one_does(guest: SuspendRig) -> None:
+    assert not guest.lib.xen_has_refused(guest.domain), "the guest of the self-test does not use xenstore"
+    for _ in range(100):
+        guest.lib.fake_guest_reads(b"memory/target")
+    assert guest.lib.xen_has_refused(guest.domain)
+    guest.facts.fail_map = errno.ENOMEM
+    assert not guest.lib.xen_has_refused(guest.domain)
+
+
+def test_suspend_after_apparent_refusal_is_resumed(guest: SuspendRig) -> None:
+    guest.facts.manner = REFUSES
+    assert guest.suspend() == -errno.ECANCELED
+    assert guest.asked > FREEZE, "also if the engine dies"
+    guest.lib.fake_stop(SUSPEND)
+    assert guest.resume() == 1
+
+
+def test_request_repeated_during_a_freeze_is_withdrawn_and_the_first_is_resumed(guest: SuspendRig) -> None:
+    guest.facts.manner = FREEZES
+    assert guest.suspend(SHORT) == -errno.EINPROGRESS
+    assert guest.suspend(SHORT) == guest.suspend(SHORT) == -errno.ETIMEDOUT
+    guest.lib.fake_stop(SUSPEND)
+    assert guest.resume() == 1
+    assert not guest.facts.freezing
+
+
+def test_foreign_request_between_refusal_and_retry_takes_guest(guest: SuspendRig) -> None:
+    guest.facts.manner = REFUSES
+    assert guest.suspend() == -errno.ECANCELED
+    guest.ask(b"suspend")
+    guest.ask(b"")  # the acknowledgement
+    guest.facts.manner = STOPS_UNANSWERED
+    assert guest.suspend() == 0
+    assert guest.resume() == -errno.ESHUTDOWN
+    assert guest.facts.resumes == 0
+
+
 # -------------------------------------------------------------------- the suspend marker, for cleanup after a crash
 
 
 def test_marker_is_set_until_resume(guest: SuspendRig) -> None:
     assert guest.asked == 0
-    assert guest.suspend(10 * SECOND) == 0
-    assert guest.asked == 10 * SECOND
+    assert guest.suspend(HOUR) == 0
+    assert guest.asked == HOUR
     assert guest.resume() == 0
     assert guest.asked == 0
 
@@ -302,10 +365,10 @@ def test_marker_is_cleared_by_withdrawal_but_kept_after_acknowledgement(guest: S
     assert guest.asked == 0
     guest.facts.manner = ANSWERS_ONLY
     assert guest.suspend(SHORT) == -errno.EINPROGRESS
-    assert guest.asked == SHORT
+    assert guest.asked > FREEZE, "the supervisor must poll for longer than the engine has waited"
     guest.facts.manner = IGNORES
     assert guest.suspend(SHORT) == -errno.ETIMEDOUT
-    assert guest.asked == SHORT, "the earlier request is still pending"
+    assert guest.asked > FREEZE, "the earlier request is still pending"
 
 
 def test_marker_is_cleared_by_foreign_suspend(guest: SuspendRig) -> None:

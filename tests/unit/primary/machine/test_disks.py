@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary import machine as p
@@ -110,7 +111,7 @@ def test_full_write_log_is_drained_while_guest_cannot_suspend() -> None:
     """The guest's tasks wait for writes, the writes for space in the write log, and the write log for an ack."""
     machine = protected(disks=True)
     assert kinds(machine.handle(e.Tick(100 * MS), 100 * MS)) == [e.Checkpoint]
-    machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS), 2100 * MS)
+    machine.handle(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS), 2100 * MS)
     waits = machine.deadline()
     assert waits, "the checkpoint is retried"
     assert waits > 10_000 * MS, "the guest may be trying to suspend until then"

@@ -270,50 +270,6 @@ def test_checkpoint_follows_precopy_immediately_after_overflow() -> None:
     assert e.Checkpoint in kinds(steps)
 
 
-def test_guest_that_cannot_suspend_gets_time_to_run() -> None:
-    """Linux keeps all other tasks frozen for 20 s. With an immediate retry, the guest would never run."""
-    machine = protected()
-    machine.handle(e.Tick(100 * MS), 100 * MS)
-    asked, now = 100 * MS, 5100 * MS
-    machine.handle(e.StageFailed("suspend", trying_ns=now - asked), now)
-    assert machine.deadline() == asked + 40_000 * MS
-    assert not machine.handle(e.Tick(now), now)
-    for _ in range(4):  # a disk hangs for minutes; the attempts of 5 s each stay below --stall-timeout
-        asked, now = asked + 40_000 * MS, now + 40_000 * MS
-        machine.handle(e.Tick(asked), asked)
-        machine.handle(e.StageFailed("suspend", trying_ns=now - asked), now)
-    assert str(machine.state) == "syncing", "not aborted, but the replica is outdated"
-    machine.handle(e.StageFailed("suspend"), now + 40_000 * MS)
-    assert machine.deadline() == now + 40_100 * MS, "a guest that has not started to suspend is retried soon"
-
-
-def test_late_suspend_advances_next_checkpoint() -> None:
-    machine = protected()
-    machine.handle(e.Tick(100 * MS), 100 * MS)
-    machine.handle(e.StageFailed("suspend", trying_ns=5000 * MS), 5100 * MS)
-    machine.handle(e.LateSuspend(), 5300 * MS)
-    assert machine.deadline() == 10_500 * MS, "it runs for as long as it was stalled"
-    (pause,) = machine.handle(e.Tick(10_500 * MS), 10_500 * MS)
-    assert isinstance(pause, e.Checkpoint)
-    machine.handle(e.StageFailed("harvest"), 10_500 * MS)
-    machine.handle(e.LateSuspend(), 10_500 * MS)
-    assert machine.deadline() == 10_600 * MS, "it belongs to an earlier checkpoint"
-
-
-def test_repeated_late_suspend_aborts_protection() -> None:
-    machine = protected()
-    now = 0
-    while str(machine.state) != "stopped":
-        now = max(machine.deadline() or 0, now)
-        assert now < 10 * BASE.stall_timeout_ns, "retried forever"
-        machine.handle(e.Tick(now), now)
-        now += 5000 * MS
-        machine.handle(e.StageFailed("suspend", trying_ns=5000 * MS), now)
-        now += 1000 * MS
-        machine.handle(e.LateSuspend(), now)
-        machine.handle(e.Tick(now), now)
-
-
 def test_repeated_failure_raises_one_alarm_until_recovery() -> None:
     machine = protected()
     count = 0

@@ -15,6 +15,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.ha.owner.arbiter import LaterTerm
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.primary import machine as p
@@ -453,12 +454,12 @@ class Driver(RuleBasedStateMachine):
     @rule()
     def guest_does_not_stop(self) -> None:
         """Time out a suspend, possibly while packets are buffered."""
-        self.feed(e.StageFailed("suspend", trying_ns=2000 * MS, output_waiting=self.buffering))
+        self.feed(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS, output_waiting=self.buffering))
 
     @precondition(lambda self: self.version > 12)
-    @rule()
-    def guest_stops_late(self) -> None:
-        self.feed(e.LateSuspend())
+    @rule(state=st.sampled_from([SuspendState.SUSPENDED, SuspendState.RUNNING]))
+    def guest_suspends_late_or_refuses(self, state: SuspendState) -> None:
+        self.feed(e.SuspendDelayed(state))
 
     @precondition(lambda self: self.invalidate_sent and self.secondary_alive)
     @rule(ends=st.booleans())

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
@@ -154,8 +155,9 @@ def test_backoff_resets_after_stable_protection() -> None:
 
 
 def suspend_times_out(machine: p.PrimaryMachine, now: int) -> list[e.Instruction]:
-    """Report a suspend timeout with a buffered packet."""
-    return machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS, output_waiting=True), now)
+    """Report a pending suspend, during which a packet is buffered for too long."""
+    assert e.SendInvalidate not in kinds(machine.handle(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS, True), now))
+    return tick_waiting(machine, now)
 
 
 @pytest.mark.parametrize(("between", "confirmed"), [(60_000 * MS, True), (RECURRENCE_NS, False)])
@@ -163,15 +165,15 @@ def test_network_disk_is_confirmed_by_second_symptom(between: int, confirmed: bo
     """A single symptom may come from a slow guest that happened to suspend just then."""
     machine = protected()
     first = 2100 * MS
-    assert kinds(suspend_times_out(machine, first))[-1] is e.SendInvalidate, "output is released without delay"
+    assert kinds(suspend_times_out(machine, first))[-1] is e.SendInvalidate
     restart_session(machine, first)
-    machine.handle(e.LateSuspend(), first + PROMPT_SUSPEND_NS)
+    machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), first + PROMPT_SUSPEND_NS)
     assert str(machine.state) == "syncing"
     ack(machine, full_sync(machine, first + between // 2), first + between // 2)
     second = first + between
     suspend_times_out(machine, second)
     restart_session(machine, second)
-    steps = machine.handle(e.LateSuspend(), second + PROMPT_SUSPEND_NS)
+    steps = machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), second + PROMPT_SUSPEND_NS)
     assert (e.SendInvalidate in kinds(steps)) == confirmed
     if confirmed:
         (finish,) = [
@@ -187,11 +189,11 @@ def test_slow_suspend_is_no_network_disk() -> None:
     machine = protected()
     suspend_times_out(machine, 2100 * MS)
     restart_session(machine, 2100 * MS)
-    machine.handle(e.LateSuspend(), 2100 * MS + PROMPT_SUSPEND_NS + MS)
+    machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), 2100 * MS + PROMPT_SUSPEND_NS + MS)
     assert str(machine.state) == "syncing"
 
 
 def test_suspend_timeout_without_buffered_packets_keeps_replica() -> None:
     machine = protected()
-    steps = machine.handle(e.StageFailed("suspend", trying_ns=2000 * MS), 2100 * MS)
+    steps = machine.handle(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS), 2100 * MS)
     assert e.SendInvalidate not in kinds(steps)

@@ -122,7 +122,6 @@ def test_requested_switchover_skips_the_last_checkpoint_only_on_failed_storage(o
     "event",
     [
         e.Tick(100 * DUE, waiting_ns=4 * HOUR),
-        e.StageFailed("suspend", output_waiting=True),
         e.VolumeFailed(CAUSE),
         e.Unprotectable(CAUSE),
         e.GuestEnded(EndReason.CRASH),
