@@ -111,7 +111,7 @@ class CaptureResult:
             return Problem(
                 "suspend-refused",
                 f"The guest refused to suspend after {seconds}.",
-                "Run `dmesg` in the guest to find the task that cannot be frozen.",
+                "Check the guest's kernel log for a task that cannot be frozen.",
             )
         if self.step == "devices" and status == -errno.ENOSPC:
             return Problem(

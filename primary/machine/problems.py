@@ -224,8 +224,8 @@ OUTPUT_DELAY_EXCEEDED = Problem(
     "increase --checkpoint-buffer.",
 )
 _FIND_TASK = (
-    "Run `dmesg` in the guest to find the task that cannot be frozen. If the guest stalls for seconds, install the "
-    "guest settings: see `checkpointd runbook suspend-refused`."
+    "Check the guest's kernel log for a task that cannot be frozen. If the guest stalls for seconds, install the guest "
+    "settings: see `checkpointd runbook suspend-refused`."
 )
 SUSPEND_PENDING = Problem(
     "suspend-incomplete",
@@ -238,9 +238,7 @@ SUSPEND_REFUSED = Problem(
     _FIND_TASK,
 )
 SUSPEND_TIMEOUT = Problem(
-    "suspend-timeout",
-    "The guest did not suspend for a checkpoint within --max-output-delay.",
-    _FIND_TASK,
+    "suspend-timeout", "The guest did not suspend for a checkpoint within --max-output-delay.", _FIND_TASK
 )
 
 

@@ -94,7 +94,9 @@ def test_refused_suspends_are_reported_and_keep_the_replica(pair: Pair, caplog: 
     assert caplog.text.count("refused to suspend") == 1
 
 
-def test_guest_with_network_disk_is_released_and_not_protected_again(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guest_with_network_disk_is_released_and_not_protected_again(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Deadlock: the guest suspends only after its disk request has left, and the request waits for that epoch."""
     asks: list[bool] = []  # the guest has a disk request outstanding, and cannot suspend
     late: list[bool] = []  # a suspend request has timed out

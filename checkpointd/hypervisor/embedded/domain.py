@@ -22,8 +22,15 @@ from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.devices.net.packet_mirror import mirror_socket_pair
-from checkpointd.hypervisor.base import SuspendState
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason, NullSupervisor, SavedConfig
+from checkpointd.hypervisor.base import (
+    EXTENT_PAGES,
+    PAGE_SIZE,
+    DomainInfo,
+    EndReason,
+    NullSupervisor,
+    SavedConfig,
+    SuspendState,
+)
 from checkpointd.hypervisor.embedded import protocol, records, toolstack
 from checkpointd.hypervisor.embedded.host import REASONS
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS, arm, ffi, lib

@@ -170,7 +170,7 @@ class Rig(Closing):
         self,
         running: RunningGuest,
         *argv: str,
-        interval: str = "500ms",
+        interval: str | None = "500ms",
         environment: Mapping[str, str] | None = None,
         name: str = "primary",
     ) -> Daemon:
@@ -183,8 +183,7 @@ class Rig(Closing):
             str(running.domid),
             "--secondary",
             self.b.address,
-            "--interval",
-            interval,
+            *(["--interval", interval] if interval else []),
             *argv,
             environment={**timeouts, **(environment or {})},
         )

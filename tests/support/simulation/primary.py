@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from checkpointd.hypervisor.base import SuspendState
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
 from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus

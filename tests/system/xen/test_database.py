@@ -2,6 +2,8 @@
 
 The clients are outside both hosts, and keep their connections through the failover. The guest is then shut down cleanly
 and booted again, which would expose a disk that does not match the guest's memory.
+
+Before that, the guest freezes its file system, with the settings of deploy/guest. Both share one boot and full sync.
 """
 
 from __future__ import annotations
@@ -16,15 +18,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.lab import requirements
-from tests.support.lab.database import DRIVE, SIZE, UUID, boot, plugged_in, shut_down
+from tests.support.lab import guest_settings, requirements
+from tests.support.lab.daemons import Daemon
+from tests.support.lab.database import DRIVE, SIZE, UUID, boot, plugged_in, shut_down, ssh
 from tests.support.lab.machine import Machine
-from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig
+from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books
 
 FULL_ROUNDS = 3  # power failures in a campaign
 BOOKINGS = 5  # per teller, before and after the power failure; each takes seconds under emulation
+DEFAULT_FREEZE_TIMEOUT = 20  # s; of Linux
 
 
 @pytest.mark.loses_host
@@ -49,7 +53,7 @@ def test_database_failover_loses_no_committed_transaction(
         shutil.copyfile(file_system, drives[0])
         with Rig(hosts["a"], hosts["b"]) as rig, plugged_in(rig.a, drives[0]), plugged_in(rig.b, drives[1]):
             rig.assign(UUID, DRIVE, discard=iteration > 0)
-            kill_to_commit, tellers = lose_host_a(rig, wire, choose.uniform(0, 2))
+            kill_to_commit, tellers = lose_host_a(rig, wire, choose.uniform(0, 2), record_property)
             shut_down(rig, rig.b)
             assert "recover" not in requirements.run("e2fsck", "-f", "-n", drives[1]), (
                 "the file system was not unmounted"
@@ -64,15 +68,35 @@ def test_database_failover_loses_no_committed_transaction(
     record_property("kill_to_commit_s_at_most", round(longest, 1))
 
 
-def lose_host_a(rig: Rig, wire: Wire, delay: float) -> tuple[float, list[int]]:
+def check_fsfreeze_keeps_protection(
+    rig: Rig, running: RunningGuest, primary: Daemon, shell: guest_settings.GuestShell
+) -> list[float]:
+    """Return the seconds for which each refused suspend has stalled the guest."""
+    stalls = guest_settings.freeze_file_system(shell)
+    assert max(stalls) < DEFAULT_FREEZE_TIMEOUT
+    rig.protected(running, primary)
+    log = primary.read_log()
+    assert "The guest has refused to suspend" in log, log
+    assert "protected ->" not in log, log
+    guest_settings.check_logs(shell, running.console.text)
+    return stalls
+
+
+def lose_host_a(
+    rig: Rig, wire: Wire, delay: float, record_property: Callable[[str, object], None]
+) -> tuple[float, list[int]]:
     """Cut host a's power after `delay`, while the tellers work. Return the seconds until all had a new commit, and the
     number of bookings of each.
     """
     rig.secondary()
     running = boot(rig, rig.a)
     wire.run(*PSQL, f"--command={TABLES}")
-    rig.protected(running, rig.primary(running))
     with ExitStack() as working:
+        shell = working.enter_context(guest_settings.GuestShell(wire, ssh(rig.a.place)))
+        guest_settings.install(shell)
+        primary = rig.primary(running, interval=None)
+        rig.protected(running, primary)
+        record_property("refused_suspends_s", check_fsfreeze_keeps_protection(rig, running, primary, shell))
         tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
         for teller in tellers:
             teller.wait(BOOKINGS, PROTECT_LIMIT)

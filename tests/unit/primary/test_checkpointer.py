@@ -56,9 +56,7 @@ def staged_with(
 
     def take(*_: object, **__: object) -> Mock:
         closed = (disks.write_log.close_epoch(), *output_closed)
-        return Mock(
-            resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, pause_ns=0
-        )
+        return Mock(resume_status=0, status=status, closed=closed, pages=1, zeros=0, gone=0, pause_ns=0)
 
     calls.take = take
     domain = Mock(output=calls.output)

@@ -406,7 +406,10 @@ def test_engine_failure_is_reported_to_supervisor_immediately(attached: Attached
 def test_suspend_state_follows_a_refusal_and_a_late_suspend(dom0: Dom0, attached: Attached) -> None:
     dom0.guest.manner = FREEZES
     state = attached.domain.suspend_state
-    for end, result in ((dom0.lib.fake_refuse, SuspendState.RUNNING), (lambda: dom0.stop(SUSPEND), SuspendState.SUSPENDED)):
+    for end, result in (
+        (dom0.lib.fake_refuse, SuspendState.RUNNING),
+        (lambda: dom0.stop(SUSPEND), SuspendState.SUSPENDED),
+    ):
         assert attached.suspend(SHORT) == -errno.EINPROGRESS
         assert state() is SuspendState.PENDING
         end()

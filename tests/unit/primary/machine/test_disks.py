@@ -6,9 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from checkpointd.hypervisor.base import SuspendState
 from checkpointd.ha.owner.pair import PairOwnerArbiter
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.machine import LAST_WRITES_NS

@@ -15,9 +15,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from checkpointd.hypervisor.base import SuspendState
 from checkpointd.ha.owner.arbiter import LaterTerm
 from checkpointd.ha.owner.pair import PairOwnerArbiter
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.base import SuspendState
 from checkpointd.ha.owner.pair import PairOwnerArbiter
+from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.output_delay import (
