@@ -9,9 +9,9 @@ import shutil
 import subprocess
 from pathlib import Path
 
+from tests.support.lab import requirements
 from tests.support.lab.database import BOOTED
 from tests.support.lab.guest_settings import SETTINGS
-from tests.support.lab.requirements import run
 from tests.support.rigs import uml
 
 INIT = """#!/bin/sh -e
@@ -36,14 +36,14 @@ cp /var/log/syslog .
 
 
 def test_guest_settings_apply_at_boot_and_log_other_kernel_messages_once(file_system: Path, tmp_path: Path) -> None:
-    assert uml.missing() is None
+    requirements.install(["user-mode-linux", "kmod"] if uml.missing() else [])
     disk, init = tmp_path / "disk", tmp_path / "init"
     shutil.copyfile(file_system, disk)
     shutil.copytree(SETTINGS, tmp_path / "guest")
     (tmp_path / "report").write_text(REPORT)
     init.write_text(INIT.format(shared=tmp_path))
     init.chmod(0o755)
-    run("debugfs", "-w", "-R", f"write {init} init", disk)
+    requirements.run("debugfs", "-w", "-R", f"write {init} init", disk)
     kernel = [uml.KERNEL, "mem=256M", f"uml_dir={tmp_path}", f"ubd0={disk}", "rw", "con=null", "con0=null,fd:1"]
     boot = ["init=/init", 'systemd.run="/bin/sh /mnt/report"']
     subprocess.run(["timeout", str(BOOTED), *kernel, *boot], stdin=subprocess.DEVNULL, check=True)
