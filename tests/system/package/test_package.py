@@ -166,6 +166,14 @@ def test_package_has_agent_unit_runbook_and_manual_pages(package: Path) -> None:
     ] == []
 
 
+def test_package_has_guest_settings_only_as_examples(package: Path) -> None:
+    files = run("dpkg-deb", "--contents", package)
+    for path in (ROOT / "deploy/guest").rglob("*checkpointd*"):
+        name = path.relative_to(ROOT / "deploy/guest")
+        assert f"/examples/guest/{name}\n" in files
+        assert f" ./{name}\n" not in files
+
+
 def test_upgrade_keeps_daemons_running_and_failover_works(debian: Path, later: Path) -> None:
     shutil.copy(later, debian / "root/later.deb")
     output = inside(debian, UPGRADE.read_text(), isolated=True)
