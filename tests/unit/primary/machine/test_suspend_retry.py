@@ -150,22 +150,6 @@ def test_undetected_refusal_is_retried_after_the_guest_has_run() -> None:
     assert machine.deadline() == now + 100 * MS, "a guest that has not started to suspend is retried soon"
 
 
-def test_guest_that_is_always_late_is_checkpointed_and_keeps_half_of_its_time() -> None:
-    machine, now, run_ns = protected(), 0, []
-    for closed in range(2, 6):
-        resumed, now = now, machine.deadline() or 0
-        run_ns.append(now - resumed)
-        machine.handle(e.Tick(now), now)
-        machine.handle(PENDING, now + 2 * SECOND)
-        now += 3 * SECOND
-        (step,) = machine.handle(LATE, now)
-        assert isinstance(step, e.Checkpoint)
-        for event in (e.Staged(step.arena, 1, closed=closed), e.Sent(step.epoch, 0), e.Acked(step.epoch, 0)):
-            machine.handle(event, now)
-    assert run_ns[1] <= 100 * MS
-    assert min(run_ns[2:]) >= 3 * SECOND
-
-
 @pytest.mark.parametrize("event", [PENDING, REFUSED])
 def test_switchover_of_guest_that_does_not_suspend_is_cancelled(event: e.SuspendDelayed) -> None:
     machine = protected()
