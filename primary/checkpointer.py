@@ -13,7 +13,7 @@ from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
-from checkpointd.primary.memory.capture import Frame, MemoryCapture
+from checkpointd.primary.memory.capture import MemoryCapture, StagedPart
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.send import ReplicaDigests
 from checkpointd.primary.stats import PrimaryStats
@@ -211,9 +211,10 @@ class Checkpointer:
         """Bytes that the disk resync has left."""
         return self._disks.to_copy if self._disks else 0
 
-    def frames(self, arena: int) -> list[Frame]:
-        """Return the frames of the part in `arena`, in the order of their sequence numbers."""
-        return self._memory.frames(arena) + (self._disks.frames(arena) if self._disks else [])
+    def part(self, arena: int) -> StagedPart:
+        """Return the memory and the disk writes of the part in `arena`."""
+        memory = self._memory.part(arena)
+        return StagedPart(memory.pages, [*memory.frames, *self._disks.frames(arena)]) if self._disks else memory
 
     def retain(self, arena: int) -> None:
         """Free the arena of an acked pre-copy part. Its dirty bits are kept until the epoch is acked."""

@@ -569,7 +569,7 @@ class PrimaryService:
                 return staged
             case e.SendPart(arena):
                 self._send_started_ns = self._clock()
-                self._sender.send(self._peer.session, step, self._checkpointer.frames(arena))
+                self._sender.send(self._peer.session, step, self._checkpointer.part(arena))
             case e.AbortSend(epoch, part):
                 self._sender.abort_part(epoch, part)
             case e.RetainDirty(arena):

@@ -255,8 +255,8 @@ class PrimaryOptions(CommonOptions):
     )
     audit_pages: int = setting(
         integer(0, 1024),
-        "16",
-        "number of clean pages compared with the replica in each epoch, to detect writes that the dirty log missed",
+        "80",
+        "number of clean pages compared with the replica per second, to detect writes that the dirty log missed",
         advanced=True,
     )
     max_precopy_iterations: int = setting(

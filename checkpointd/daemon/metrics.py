@@ -555,7 +555,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         )
         self._fences = each(self._counter("fence_attempts", "Fencing attempts, by result.", "result"), FENCE_RESULTS)
         self._delta_rejected = self._counter(
-            "delta_parts_rejected", "Parts whose delta base did not match, and that were requested uncompressed."
+            "delta_parts_rejected", "Parts whose delta base did not match. Each causes a full sync."
         )
         self._rollback = self._seconds(
             "secondary_vm_rollback",

@@ -62,14 +62,9 @@ class Arena:
             raise ValueError("this Arena is closed")
         return self._arena
 
-    @property
-    def audits(self) -> bool:
-        """Whether the next pause takes digests of clean pages."""
-        return bool(self.handle.audit_capacity)
-
-    @audits.setter
-    def audits(self, on: bool) -> None:
-        self.handle.audit_capacity = self._audit_pages if on else 0
+    def limit_audit(self, pages: int) -> None:
+        """Make later pauses audit at most this many pages, and no more than `audit_pages`."""
+        self.handle.audit_capacity = min(pages, self._audit_pages)
 
     def _part(self, start: CData, length: int) -> memoryview:
         offset = int(ffi.cast("uintptr_t", start)) - int(ffi.cast("uintptr_t", self._base))

@@ -66,6 +66,10 @@ class Bitmap:
             raise ValueError(f"bits {first} to {first + count} of a bitmap of {self.nr_bits}")
         lib.ck_bitmap_add(self.handle, first, count)
 
+    def discard(self, bit: int) -> None:
+        if 0 <= bit < self.nr_bits:
+            lib.ck_bit_clear(self.handle, bit)
+
     def fill(self) -> None:
         lib.ck_bitmap_fill(self.handle)
 

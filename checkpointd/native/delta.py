@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer, WriteableBuffer
 
     from checkpointd._native import CData
+    from checkpointd.native.arena import Arena
     from checkpointd.native.bitmap import Bitmap
 
 
@@ -63,6 +64,16 @@ class PageCache:
         if self._base is None:
             raise ValueError("this PageCache is closed")
         return self._cache
+
+    def drop_unchanged(self, arena: Arena) -> int:
+        """Remove the pages from `arena` that encode() has cached with the same content since the last expire(), and
+        return their number. This reorders the other pages, and invalidates earlier views of Arena.records.
+        """
+        return lib.ck_delta_drop_unchanged(self._handle, arena.handle)
+
+    def expire(self) -> None:
+        """Make drop_unchanged() keep each page until it has been encoded again."""
+        lib.ck_page_cache_expire(self._handle)
 
     def encode(self, record: ReadableBuffer, out: WriteableBuffer | None = None, *, every: int = 1) -> DeltaResult:
         """Encode a record from Arena.records into `out` (body_size() bytes), and cache its pages.

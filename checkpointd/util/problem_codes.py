@@ -110,7 +110,9 @@ ProblemCode: TypeAlias = (
         "suspend-not-acknowledged",
     ], "Replication has stalled"]
     | Annotated[Literal["suspend-refused", "suspend-incomplete", "suspend-timeout"], "Guest does not suspend"]
-    | Annotated[Literal["audit-failed", "replica-rejected", "invariant-violated"], "Audit mismatch"]
+    | Annotated[Literal[
+        "audit-failed", "delta-base-mismatch", "replica-rejected", "invariant-violated",
+    ], "Audit mismatch"]
     | Annotated[Literal[
         "internal-error", "peer-internal-error", "replica-quarantined", "no-thread", "probe-failed",
     ], "Internal error"]
@@ -167,8 +169,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term",
         "peer-restarted", "peer-reconnected", "peer-timeout-raised", "no-replica", "replica-invalidated", "claim-won",
-        "detached", "promotion-cancelled", "term-ended", "readiness-check-pending", "part-rejected",
-        "delta-base-mismatch", "returned", "ok",
+        "detached", "promotion-cancelled", "term-ended", "readiness-check-pending", "part-rejected", "returned", "ok",
     ], "No action is needed"]
     | Annotated[Literal[
         "command-failed", "usage-error", "key-file-error", "native-error", "state-error", "local-io-error",

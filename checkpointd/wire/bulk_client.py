@@ -19,6 +19,7 @@ from checkpointd.wire.frames import (
     BULK_PAYLOAD_MAX,
     FLAG,
     HEADER_BYTES,
+    MESSAGE_FRAMES_MAX,
     BytesLike,
     Channel,
     FrameError,
@@ -88,22 +89,35 @@ class BulkLink:
         self._pending: deque[_Pending] = deque()  # in the order of sending
         self._since_request = 0  # bytes sent since the last frame that requested a confirmation
         self._unconfirmed = 0  # bytes in flight
+        self._corked = False
+        self._delayed: list[bytes] = []  # headers and payloads that cork() has delayed
         self.confirmed = 0  # total bytes confirmed; other threads may read it
         self.round_trip_ns = 0  # the shortest time from a frame to its confirmation; 0: none was confirmed yet
         self.problem: Problem | None = None  # why there is no connection
+
+    def cork(self) -> None:
+        """Until the next PART_END, delay small frames, and send several as one ZeroMQ message. Each message costs
+        thread wakeups and system calls on both hosts.
+        """
+        self._corked = True
 
     def send(self, header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         """Send one frame. Returns False if that was not possible for `timeout_s`, because there was no connection or
         too many bytes were unconfirmed. Raises FrameError if header and payload make no valid frame.
         """
-        size = HEADER_BYTES + header.length
+        size = sum(map(len, self._delayed)) + HEADER_BYTES + header.length
         confirm = self._since_request + size >= CONFIRM_EVERY or header.kind in _LAST
         message = pack_message(replace(header, flags=FLAG) if confirm else header, payload, self._version())
+        if self._corked and not confirm and len(self._delayed) + len(message) < 2 * MESSAGE_FRAMES_MAX:
+            self._delayed += map(bytes, message)
+            return True
         deadline = time.monotonic() + timeout_s
-        while not self._put(message, size):
+        while not self._put([*self._delayed, *message], size):
             writable = zmq.POLLOUT if self._unconfirmed + size <= CREDIT else 0
             if not self._wait(deadline, zmq.POLLIN | writable):
                 return False
+        self._delayed.clear()
+        self._corked &= header.kind not in _LAST
         self._unconfirmed += size
         self._since_request += size
         if confirm:
@@ -142,6 +156,11 @@ class BulkLink:
 
     def close(self) -> None:
         """Close the connection. Frames in flight may be lost. The next use reconnects."""
+        self._corked = False
+        self._delayed.clear()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         self._sockets.close()
         self._socket = self._monitor = None
         self._pending.clear()
@@ -220,7 +239,7 @@ class BulkLink:
                 self.problem = self._diagnoser.diagnose(event, time.monotonic_ns()) or self.problem
 
     def _reconnect(self, *, awaited: bool) -> None:
-        self.close()  # otherwise libzmq would reconnect and continue in the middle of a part
+        self._disconnect()  # otherwise libzmq would reconnect and continue in the middle of a part
         if awaited:
             raise WireError(str(connect_errors.lost(self._endpoint.address(BULK))))
         self._open_socket()

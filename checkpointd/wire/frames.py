@@ -24,6 +24,8 @@ NO_DIGEST: Final = bytes(16)
 # context of 1 MiB with the headers of its records.
 CONTROL_PAYLOAD_MAX: Final = 256 << 10
 BULK_PAYLOAD_MAX: Final = (1 << 20) + (64 << 10)
+# Frames in one bulk message. That holds all of a small epoch, and bounds how long a message delays heartbeats.
+MESSAGE_FRAMES_MAX: Final = 8
 
 U32_MAX: Final = (1 << 32) - 1
 I64_MAX: Final = (1 << 63) - 1

@@ -16,7 +16,16 @@ import zmq
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
-from checkpointd.wire.frames import BytesLike, Channel, FrameError, Header, Kind, pack_message, unpack_message
+from checkpointd.wire.frames import (
+    MESSAGE_FRAMES_MAX,
+    BytesLike,
+    Channel,
+    FrameError,
+    Header,
+    Kind,
+    pack_message,
+    unpack_message,
+)
 from checkpointd.wire.messages import FromSecondary, Message, decode_payload, encode
 from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, bound_port, router
 from checkpointd.wire.zap import Authenticator
@@ -210,14 +219,23 @@ class ReplicationServer:
                 self._offer_versions(peer)
                 continue
             try:
-                header, payload = unpack_message([part.buffer for part in parts], channel)
-                if channel is Channel.CONTROL_TO_SECONDARY:
-                    self._on_control(peer, header, decode_payload(header, payload))
-                else:
-                    self._confirm(peer, header)
-                    self._on_bulk(peer, header, payload)
+                self._dispatch(peer, [part.buffer for part in parts], channel)
             except FrameError as error:
                 self._report_malformed(peer, error)
+
+    def _dispatch(self, peer: Peer, parts: Sequence[BytesLike], channel: Channel) -> None:
+        """Pass one control message, or each frame of a bulk message, to its callback. Raises FrameError."""
+        if channel is Channel.CONTROL_TO_SECONDARY:
+            header, payload = unpack_message(parts, channel)
+            self._on_control(peer, header, decode_payload(header, payload))
+            return
+        if len(parts) > 2 * MESSAGE_FRAMES_MAX:
+            raise FrameError("message", f"has {len(parts)} parts, more than {2 * MESSAGE_FRAMES_MAX}")
+        frames = [unpack_message(parts[at : at + 2], channel) for at in range(0, len(parts), 2)]
+        for header, _ in frames:  # first, because an invalid payload ends the next loop
+            self._confirm(peer, header)
+        for header, payload in frames:
+            self._on_bulk(peer, header, payload)
 
     def _offer_versions(self, peer: Peer) -> None:
         """Reply to a message of an unsupported version. A later release falls back; an earlier one cannot."""

@@ -400,7 +400,9 @@ groups:
             history {{ $labels.domain }}` on the guest's host for the reason, then start the primary if required.
 
       - alert: CheckpointdAuditMismatch
-        expr: sum by (domain, uuid, instance) (increase(checkpointd_audit_mismatches_total[1h])) > 0
+        expr: >-
+          sum by (domain, uuid, instance) (increase(checkpointd_audit_mismatches_total[1h])) > 0
+          or sum by (domain, uuid, instance) (increase(checkpointd_delta_parts_rejected_total[1h])) > 0
         labels: {severity: critical}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#audit-mismatch"

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import CaptureResult, DigestKey
+from checkpointd.native.arena import MAX_AUDIT_PAGES
+from checkpointd.primary.machine.pacer import Pacer
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -27,6 +29,9 @@ LIST_FRAME_BYTES = 1 << 20
 # than 1/64. Context, devices and audit take less than 3 MiB.
 OVERHEAD_DIVISOR = 64
 TAIL_BYTES = 3 << 20
+# Between two audit samples. Each costs a hypercall and a frame, so most epochs should have none.
+AUDIT_PERIOD_NS = 1_000_000_000
+AUDIT_BATCH = 10  # samples that one checkpoint may take; those of COLO are 10 s apart by default
 
 
 def part_bytes(arena_pages: int, ring_bytes: int = 0) -> int:
@@ -37,11 +42,28 @@ def part_bytes(arena_pages: int, ring_bytes: int = 0) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Frame:
-    """One bulk frame. Its digest is computed right after the guest resumes, so that arena corruption is detected."""
+    """One bulk frame."""
 
     kind: Kind
     payload: memoryview
     digest: bytes  # b"" unless frames are sealed
+
+
+@dataclass(frozen=True, slots=True)
+class StagedPart:
+    """The content of one part. Its first frames are the records of `pages`.
+
+    The sender may remove unchanged pages from that arena, so it also computes their digests. Those of the other frames
+    are computed right after the guest resumes, so that the secondary detects an arena that was reused too early.
+    """
+
+    pages: native.Arena | None = None
+    frames: Sequence[Frame] = ()
+
+    @property
+    def records(self) -> list[memoryview]:
+        """See Arena.records."""
+        return self.pages.records if self.pages else []
 
 
 class MemoryCapture:
@@ -62,7 +84,7 @@ class MemoryCapture:
         unlogged: Container[int] = (),
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`sealed`: compute frame digests. `unlogged`: see Domain.unlogged."""
+        """`audit_pages`: per second. `sealed`: compute frame digests. `unlogged`: see Domain.unlogged."""
         self._clock = clock
         self._table = table
         self._nr_pfns = nr_pfns
@@ -71,28 +93,38 @@ class MemoryCapture:
         self._with_digests = sealed
         self.mappings = native.Mappings(table, nr_pfns, mapping_budget)
         self._copy_threads = native.CopyThreads(native.default_copy_threads())
-        self.arenas = [native.Arena(arena_pages, nr_pfns, audit_pages=audit_pages) for _ in range(arenas)]
+        self.arenas = [native.Arena(arena_pages, nr_pfns, audit_pages=MAX_AUDIT_PAGES) for _ in range(arenas)]
         self.dirty = DirtySet(nr_pfns, arenas)
         # Digests of the secondary's pages, which the pre-copy of a full sync skips. The first checkpoint clears them,
         # because the secondary then receives newer versions.
         self.known: WriteableBuffer | None = None
-        self._sealed: list[list[Frame]] = [[] for _ in range(arenas)]
+        self._parts = [StagedPart()] * arenas
         self._codec = ZstdCodec()
         self._precopy_cursor = 0
         self._audit = AuditQueue(nr_pfns, unlogged)
+        self.audit_rate = audit_pages  # pages/s
+        self._audit_pacer = Pacer(AUDIT_PERIOD_NS, AUDIT_BATCH)
         self._audit_cursor = 0
         # A suspend request may be pending: one that has timed out, or, at startup, one of a crashed engine.
         self._suspend_pending = True
 
     def take(
-        self, index: int, outputs: Sequence[int] = (), *, stay: bool = False, timeout_ns: int | None = None
+        self,
+        index: int,
+        outputs: Sequence[int] = (),
+        *,
+        stay: bool = False,
+        timeout_ns: int | None = None,
+        output_waiting: bool = False,
     ) -> CaptureResult:
         """Suspend the guest, copy all dirty pages into arena `index`, and resume the guest unless `stay` is set.
         `outputs` are closed while it is suspended (see native.pause()). `timeout_ns` can shorten the suspend timeout.
+        `output_waiting` postpones the audit.
         """
         arena = self.arenas[index]
-        self._sealed[index] = []
-        arena.audits = self._audit.gathers(self.key, self._clock())
+        self._parts[index] = StagedPart()
+        samples = self._audit_pacer.take(self._clock(), output_waiting=output_waiting)
+        arena.limit_audit(samples * self.audit_rate)
         outcome = native.pause(
             self._table,
             self.mappings,
@@ -111,7 +143,7 @@ class MemoryCapture:
             self.known = None
             self._audit_cursor = outcome.cursor
             self._audit.changed(self.dirty.carried[index])
-            due = self._audit.epoch(bytes(arena.audit), self.key, self._clock())
+            due = self._audit.epoch(bytes(arena.audit), self.key, self._clock()) if samples else b""
             # A device model's state is mostly zeros, and is sent in full with every epoch.
             devices = self._codec.compress(arena.devices) if arena.devices else b""
             tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]
@@ -124,7 +156,7 @@ class MemoryCapture:
 
     def precopy(self, index: int) -> CaptureResult:
         """Copy as many dirty pages into arena `index` as fit, while the guest runs."""
-        self._sealed[index] = []
+        self._parts[index] = StagedPart()
         outcome = native.precopy(
             self._table,
             self.mappings,
@@ -147,7 +179,7 @@ class MemoryCapture:
 
     def clear_frames(self, index: int) -> None:
         """Leave arena `index` empty, for a part that contains only disk writes."""
-        self._sealed[index] = []
+        self._parts[index] = StagedPart()
 
     def maintain(self) -> None:
         """Resume a guest that has suspended after the timeout. Then unmap ballooned-out pages: while they are mapped,
@@ -159,12 +191,12 @@ class MemoryCapture:
             self._suspend_pending = native.resume_late(self._table) is native.LateSuspendState.PENDING
         self.mappings.refresh()
 
-    def frames(self, index: int) -> list[Frame]:
-        """Return the frames of arena `index`, in the order of their sequence numbers."""
-        return self._sealed[index]
+    def part(self, index: int) -> StagedPart:
+        """Return the content of arena `index`."""
+        return self._parts[index]
 
     def close(self) -> None:
-        self._sealed = []
+        self._parts = []
         self._copy_threads.close()
         for arena in self.arenas:
             arena.close()
@@ -172,13 +204,11 @@ class MemoryCapture:
 
     def _seal(self, index: int, tail: list[tuple[Kind, memoryview]]) -> None:
         arena = self.arenas[index]
-        contents = [(Kind.PAGES, record) for record in arena.records]
-        contents += [(Kind.ZERO, part) for part in _slices(arena.zero_pfns)]
+        contents = [(Kind.ZERO, part) for part in _slices(arena.zero_pfns)]
         contents += [(Kind.UNPOPULATED, part) for part in _slices(arena.gone_pfns)]
         contents += tail
-        self._sealed[index] = [
-            Frame(kind, view, self.key.digest(view) if self._with_digests else b"") for kind, view in contents
-        ]
+        frames = [Frame(kind, view, self.key.digest(view) if self._with_digests else b"") for kind, view in contents]
+        self._parts[index] = StagedPart(arena, frames)
 
 
 def _slices(view: memoryview) -> list[memoryview]:

@@ -2,7 +2,7 @@
 
 There are two stages, which are enabled independently:
 
-    delta  a page that the secondary already has is sent as its changes
+    delta  a page that the secondary already has is sent as its changes, or not at all if there are none
     codec  the result is compressed with Zstandard
 
 Times are ns, and costs are ns per input byte. The wire's cost is measured on uncompressed parts. A stage's cost and
@@ -27,11 +27,10 @@ MIN_STRIDE, MAX_STRIDE = 16, 256
 MIN_PROBE_PERIOD, MAX_PROBE_PERIOD = 16, 256
 WARM_UP = 8  # parts before delta encoding is evaluated, because a page must be sent once before it has a delta
 CALIBRATION_PERIOD = 256  # one part in this many is sent uncompressed, to measure the wire's cost
-TOLERANCE = 0.25  # a measurement that deviates from the average by more than this fraction is repeated soon
+TOLERANCE = 0.25  # a measurement that is better than the average by more than this fraction is repeated soon
 MIN_WIRE_SAMPLE = 256 << 10  # bytes; the time of a smaller part is dominated by thread wakeups
 MIN_STAGE_SAMPLE = 64 << 10  # bytes of pages; the same for a stage
 OUTLIER_FACTOR = 2.0  # a wire sample is capped at this multiple of the average: one stall does not make a link slow
-MIN_BACKOFF, MAX_BACKOFF = 16, 1024  # uncompressed parts after a refusal; doubles with each refusal
 
 
 class CompressionPolicy(Protocol):
@@ -40,7 +39,6 @@ class CompressionPolicy(Protocol):
     every: int  # the stride of delta encoding; 1: every page
     compress: bool  # apply the codec to the next frame
     calibrating: bool  # compute deltas as usual, but send the part uncompressed, to measure the wire's cost
-    skip: bool  # send the part uncompressed, and compute no deltas
 
     def begin(self, *, final: bool) -> None:
         """Start a part. `final`: it ends an epoch, so most of its pages have been sent before."""
@@ -58,27 +56,6 @@ class CompressionPolicy(Protocol):
         """Record that the part has arrived: `staged` bytes were sent as `nbytes`, in `ns` excluding encoding."""
         ...
 
-    def refused(self) -> None:
-        """Record that the secondary could not decode a part, and has requested all of it again."""
-        ...
-
-
-class _Refusals:
-    """Disables compression for a growing number of parts after each refusal."""
-
-    def __init__(self) -> None:
-        self._pause = MIN_BACKOFF
-        self._left = 0
-
-    def begin(self) -> bool:
-        """Start a part. Return True if it must be sent uncompressed."""
-        self._left = max(0, self._left - 1)
-        return self._left > 0
-
-    def refused(self) -> None:
-        self._left = self._pause
-        self._pause = min(2 * self._pause, MAX_BACKOFF)
-
 
 class AlwaysCompress:
     """--compression always: both stages are enabled, whatever they cost."""
@@ -87,12 +64,8 @@ class AlwaysCompress:
     compress = True
     calibrating = False
 
-    def __init__(self) -> None:
-        self.skip = False
-        self._refusals = _Refusals()
-
     def begin(self, *, final: bool) -> None:
-        self.skip = self._refusals.begin()
+        pass
 
     def delta_encoded(self, nbytes: int, left: int, ns: int) -> None:
         pass
@@ -102,9 +75,6 @@ class AlwaysCompress:
 
     def sent(self, staged: int, nbytes: int, ns: int) -> None:
         pass
-
-    def refused(self) -> None:
-        self._refusals.refused()
 
 
 @dataclass(slots=True)
@@ -169,8 +139,6 @@ class AdaptiveCompression:
         self.every = 1
         self.compress = False
         self.calibrating = False
-        self.skip = False
-        self._refusals = _Refusals()
         # The codec is `_on` for every frame, or `_trying` on this part's first frame. The next probe is in part
         # `_try_at`, and the one after it `_rest` parts later.
         self._on = self._trying = False
@@ -187,7 +155,6 @@ class AdaptiveCompression:
         self._final = final
         self._delta.begin()
         self._codec.begin()
-        self.skip = self._refusals.begin()
         self.calibrating = self._parts >= self._learn_at
         if self.calibrating:
             self.every = min(self.every, MIN_STRIDE)  # a wide stride may have missed a small working set
@@ -217,15 +184,13 @@ class AdaptiveCompression:
         if self._final:
             self._evaluate_delta()
 
-    def refused(self) -> None:
-        self._refusals.refused()
-
     def _learn(self, new: float) -> None:
         before = self._wire.value
         if before is not None:
             new = min(new, OUTLIER_FACTOR * before)
         self._wire.add(new)
-        agreed = before is not None and abs(new - before) <= TOLERANCE * before
+        # Jitter only ever adds time, and must not cause frequent uncompressed parts.
+        agreed = before is not None and (1 - TOLERANCE) * before <= new < before * OUTLIER_FACTOR
         self._learn_at = self._parts + (CALIBRATION_PERIOD if agreed else MIN_PROBE_PERIOD)
 
     def _evaluate_codec(self) -> None:

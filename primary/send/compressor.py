@@ -3,8 +3,11 @@
 The sender thread compresses one frame while libzmq sends the previous one.
 
 The page cache holds pages as the secondary has them once all sent parts have arrived. This holds because a part is sent
-only after the previous one was acked, and because a discarded or retransmitted part invalidates the cache. If the cache
-is nevertheless wrong, the secondary detects that by the digest of the original frame, and requests the part again.
+only after the previous one was acked, and because a discarded or retransmitted part invalidates the cache.
+
+If the cache or the replica is nevertheless wrong, a delta yields a page with the wrong digest, and the secondary
+invalidates the replica. An unchanged page is not sent, and the audit skips it because it is dirty. So it is sent as an
+empty delta once in VERIFY_PERIOD_NS.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.native import PageCache, body_size
+from checkpointd.native import Arena, PageCache, body_size
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send.compression_policy import AdaptiveCompression, AlwaysCompress
 from checkpointd.wire.compression import DELTA, ZSTD, CompressedPayload, ZstdCodec
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
 
 MIN_CODEC_INPUT = 512  # bytes; a smaller frame is a single packet either way
 MIN_GAIN_DIVISOR = 16  # compression must save 1/16 of a frame to justify the secondary's decoding
+VERIFY_PERIOD_NS = 10_000_000_000  # for the 600 unchanged pages of an idle guest, this costs as much as the audit
 
 
 def create_compressor(mode: str, cache_bytes: int) -> Compressor | None:
@@ -50,6 +54,7 @@ class Compressor:
         self._out = bytearray(body_size(BULK_PAYLOAD_MAX))
         self._codec = ZstdCodec()
         self._clock = clock
+        self._verify_at = clock() + VERIFY_PERIOD_NS
         # For the current part: compression time in ns, input bytes and output bytes.
         self._spent = self._staged = self._left = 0
 
@@ -58,13 +63,27 @@ class Compressor:
         self.policy.begin(final=final)
         self._spent = self._staged = self._left = 0
 
+    def drop_unchanged(self, arena: Arena) -> int:
+        """Remove the pages that the secondary already has from the part's arena, and return their size in bytes. Call
+        this before the first compress() of the part.
+        """
+        if self.policy.every != 1:
+            return 0
+        started = self._clock()
+        if started >= self._verify_at:
+            self._verify_at = started + VERIFY_PERIOD_NS
+            self._cache.expire()
+        nbytes = self._cache.drop_unchanged(arena) * PAGE_SIZE
+        spent = self._clock() - started
+        self._spent += spent
+        self.policy.delta_encoded(nbytes, 0, spent)
+        return nbytes
+
     def compress(self, frame: Frame) -> bytes | None:
         """Return the payload of a COMPRESSED frame that replaces this frame. None: send it uncompressed."""
         self._staged += frame.payload.nbytes
         compressed, started = None, self._clock()
-        if self.policy.skip:
-            pass  # the cache has been empty since refused()
-        elif frame.kind is Kind.PAGES:
+        if frame.kind is Kind.PAGES:
             compressed = self._pages(frame)
         elif frame.kind in (Kind.ZERO, Kind.UNPOPULATED):
             self._cache.invalidate(frame.payload)
@@ -79,11 +98,6 @@ class Compressor:
     def invalidate_cache(self) -> None:
         """Empty the page cache, because the secondary's pages are no longer known."""
         self._cache.clear()
-
-    def refused(self) -> None:
-        """Suspend compression, because the secondary has requested a complete part again."""
-        self.invalidate_cache()
-        self.policy.refused()
 
     def close(self) -> None:
         self._cache.close()

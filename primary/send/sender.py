@@ -14,17 +14,17 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from checkpointd.native import DigestKey
 from checkpointd.native.library import reserve
 from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
-from checkpointd.primary.memory.capture import Frame
+from checkpointd.primary.memory.capture import Frame, StagedPart
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd, check_digest, seal
 from checkpointd.wire.links import REOPEN_MS
-from checkpointd.wire.messages import EVERYTHING
 
 if TYPE_CHECKING:
     from checkpointd.primary.send.compressor import Compressor
@@ -55,7 +55,23 @@ class SendSession:
 class _Job:
     session: SendSession
     send: SendPart
-    frames: list[Frame]
+    part: StagedPart
+
+
+@dataclass(frozen=True, slots=True)
+class _Position:
+    """Identifies a part."""
+
+    session: int
+    send: SendPart
+
+    def follows(self, last: _Position) -> bool:
+        """Return whether the secondary applies this part on top of `last`. It discards an epoch that was aborted."""
+        if self.session != last.session:
+            return False
+        if last.send.final:
+            return self.send.epoch > last.send.epoch and self.send.part == 0
+        return (self.send.epoch, self.send.part) == (last.send.epoch, last.send.part + 1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,13 +121,14 @@ class Sender:
         self._jobs: queue.SimpleQueue[_Job | _Fetch | _Discard | None] = queue.SimpleQueue()
         self._discarding = threading.Event()  # set by discard(), cleared by the thread
         self._aborted: tuple[int, int] | None = None  # (epoch, part) of abort_part()
+        self._last: _Position | None = None  # of the last part that was begun
         self._thread = threading.Thread(target=self._run, name="sender", daemon=True)
 
     def start(self) -> None:
         self._thread.start()
 
-    def send(self, session: SendSession, send: SendPart, frames: list[Frame]) -> None:
-        self._jobs.put(_Job(session, send, frames))
+    def send(self, session: SendSession, send: SendPart, part: StagedPart) -> None:
+        self._jobs.put(_Job(session, send, part))
 
     @property
     def confirmed_bytes(self) -> int:
@@ -192,28 +209,42 @@ class Sender:
         send, started = job.send, time.monotonic_ns()
         self._aborted = None  # an earlier abort_part() applied to an earlier attempt
         retransmit = send.ranges is not None
-        if retransmit:
-            self._invalidate_cache()
-            if send.ranges == EVERYTHING and self._compressor is not None:
-                self._compressor.refused()
-        elif self._compressor is not None:
-            self._compressor.begin(final=send.final)
-        for sequence, frame in enumerate(job.frames):
+        self._begin_part(job, retransmit=retransmit)
+        key, records = job.session.key, job.part.records
+        count = len(records) + len(job.part.frames)
+        # Each digest is computed while libzmq sends the previous frame.
+        pages = (Frame(Kind.PAGES, record, key.digest(record)) for record in records)
+        for sequence, frame in enumerate(chain(pages, job.part.frames)):
             if self._aborted == (send.epoch, send.part):
                 break
+            if sequence >= len(records) - 1:
+                self._link.cork()  # not earlier: the secondary decodes one record while the next is encoded
             if send.ranges is None or any(first <= sequence <= last for first, last in send.ranges):
                 self._check_discarded()
                 failpoints.point("send.frame")
                 self._send_frame(job, frame, sequence, retransmit=retransmit)
-        nbytes = sum(frame.payload.nbytes for frame in job.frames)
+        nbytes = sum(map(len, records)) + sum(frame.payload.nbytes for frame in job.part.frames)
         failpoints.point("send.end")
-        end = PartEnd(len(job.frames), send.final, nbytes).pack()
-        self._send(seal(self._header(job, Kind.PART_END, len(job.frames)), end, job.session.key), end)
+        end = PartEnd(count, send.final, nbytes).pack()
+        self._send(seal(self._header(job, Kind.PART_END, count), end, key), end)
         self._wait_for(self._link.flush)
         if self._compressor is not None and not retransmit:
             # Every part waits for one round trip, which is not a cost per byte.
             self._compressor.sent(max(0, time.monotonic_ns() - started - self._link.round_trip_ns))
         failpoints.point("send.done")
+
+    def _begin_part(self, job: _Job, *, retransmit: bool) -> None:
+        """Remove the part's unchanged pages, unless its frames have been numbered by an earlier transmission."""
+        last, self._last = self._last, _Position(job.session.number, job.send)
+        if retransmit or (last and not self._last.follows(last)):
+            self._invalidate_cache()
+        if self._compressor is None or retransmit:
+            return
+        self._compressor.begin(final=job.send.final)
+        if job.part.pages:
+            unchanged = self._compressor.drop_unchanged(job.part.pages)
+            self.staged_bytes += unchanged
+            self._count_sent(unchanged, 0)
 
     def _wait_for(self, done: Callable[[float], bool]) -> None:
         """Call `done` with a timeout until it returns True. Raises CheckpointdError after SEND_TIMEOUT without a

@@ -11,7 +11,7 @@ from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.machine.problems import context_rejected
+from checkpointd.secondary.machine.problems import context_rejected, delta_mismatch
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
@@ -20,7 +20,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
 from checkpointd.util.jobs import JobQueue
-from checkpointd.util.problem import Problem, sentence
+from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
 
@@ -299,6 +299,10 @@ class EpochReceiver:
         if awaited and isinstance(error, DiskError):
             part.memory.release()
             return ev.ReplicaDamaged(Problem("disk-write-failed", str(error)))
+        if awaited and isinstance(error, DeltaBaseError):
+            part.memory.release()
+            self._metrics.delta_rejected()
+            return ev.ReplicaDamaged(delta_mismatch(part.epoch, str(error)))
         if awaited and isinstance(error, UnsupportedGuestError):
             part.memory.release()
             # The request for a resync makes the primary unblock its output. Its next session is refused.
@@ -325,18 +329,8 @@ class EpochReceiver:
         part.memory.release()
         if assembler := self._assembler_of(session, part):
             assembler.restart_part()
-        if not isinstance(error, DeltaBaseError):
-            text = f"A part of epoch {part.epoch} was rejected, and the primary will resend it. {error}"
-            return PartRejected(Problem("part-rejected", text))
-        # The part has to be resent uncompressed. The replica may be corrupt, which the audit would detect.
-        text = (
-            f"Cannot decompress epoch {part.epoch}: {sentence(error)} Requesting it again. If this recurs, report it "
-            "as a bug, with the output of `checkpointd diagnose`."
-        )
-        self._metrics.delta_rejected()
-        if self._awaits(session, part):
-            self._reply(messages.Missing(part.epoch, part.number, messages.EVERYTHING))
-        return PartRejected(Problem("delta-base-mismatch", text))
+        text = f"A part of epoch {part.epoch} was rejected, and the primary will resend it. {error}"
+        return PartRejected(Problem("part-rejected", text))
 
     def _commit(self, part: Part) -> PartCommitted:
         return PartCommitted(part, self._worker.commit(part))

@@ -64,6 +64,11 @@ def audit_failed(epoch: int, audited: int, pfns: tuple[int, ...]) -> Problem:
     return Problem("audit-failed", text, f"Check both hosts for memory errors (`xl dmesg`). {_REPORT}")
 
 
+def delta_mismatch(epoch: int, error: str) -> Problem:
+    text = f"Cannot decompress epoch {epoch}: {sentence(error)} The replica or the primary's delta cache is corrupt."
+    return Problem("delta-base-mismatch", text, f"Check both hosts for memory errors (`xl dmesg`). {_REPORT}")
+
+
 def commit_failed(epoch: int, error: str) -> Problem:
     return Problem(
         "commit-failed",

@@ -1,7 +1,8 @@
 """Decompresses frames of pages before their part is acked (docs/reference/wire-protocol.md, section 6).
 
 A delta is applied to the replica's page. A guest's jobs run in order, so that page is from the previous epoch. If the
-primary assumed another base, the digest of the result is wrong, and the primary resends the part uncompressed.
+primary assumed another base, the digest of the result is wrong. The pages that the primary has omitted as unchanged are
+then in doubt too, so the replica is invalidated.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ Pages = tuple[int, native.Bitmap]  # address of pfn 0, and the populated pages
 
 
 class DeltaBaseError(CheckpointdError):
-    """A compressed frame does not match the replica's pages. The primary has to resend the part uncompressed."""
+    """A compressed frame does not match the replica's pages."""
 
 
 class Decompressor:

@@ -17,7 +17,7 @@ from checkpointd.admin.bench.results import Goal, Measurement, compare, interlea
 from checkpointd.admin.bench.runner import Size
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
-from checkpointd.primary.memory.capture import Frame
+from checkpointd.primary.memory.capture import Frame, StagedPart
 from checkpointd.primary.send import Sender, SendSession
 from checkpointd.primary.send.compression_policy import WARM_UP, AdaptiveCompression
 from checkpointd.primary.send.compressor import Compressor
@@ -89,7 +89,7 @@ def _flow(records: list[list[bytes]], parts: int, compressor: Compressor | None)
             for part in range(FIRST + parts):
                 if part == FIRST:
                     started, spent = time.monotonic(), time.process_time_ns()
-                sender.send(session, SendPart(0, part + 1, 0, final=True), frames[part % 2])
+                sender.send(session, SendPart(0, part + 1, 0, final=True), StagedPart(None, frames[part % 2]))
                 done = events.get(timeout=TIMEOUT)
                 assert done == Sent(part + 1, 0), done
             taken, spent = time.monotonic() - started, time.process_time_ns() - spent

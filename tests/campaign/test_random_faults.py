@@ -106,7 +106,7 @@ def test_replica_after_random_faults_equals_the_guest(tmp_path: Path, seed: int)
                 mapping_budget=4 * MIB,
                 peer_timeout=300 * MS,
                 ack_timeout=500 * MS,
-                audit_pages=32,
+                audit_pages=1024,
             )
             engine.wait("protected")
             until = time.monotonic() + SECONDS

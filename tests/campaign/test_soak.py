@@ -68,7 +68,9 @@ def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
         rig.guest_is_up(kv)
         rig.guest_is_up(dirty)
         secondary = rig.secondary().ready()
-        primaries = [rig.primary(domid, "--interval", f"{INTERVAL_MS}ms") for domid in (KV, DIRTY)]
+        primaries = [
+            rig.primary(domid, "--interval", f"{INTERVAL_MS}ms", "--audit-pages", "1024") for domid in (KV, DIRTY)
+        ]
         for primary in primaries:
             primary.state("protected")
         address = next(word for word in kv.log.read_text().split() if word.startswith("127."))

@@ -259,6 +259,7 @@ def test_ballooning_under_protection_keeps_the_replica_exact(pair: Pair) -> None
     assert not secondary.alarm(guest)
 
 
+@pytest.mark.usefixtures("audit_each_epoch")
 def test_mapping_budget_smaller_than_the_guest_keeps_the_replica_exact(pair: Pair) -> None:
     guest, secondary, engine = pair.protected("dirty:512@20", memory=8 * MIB, mapping_budget=2 * MIB, audit_pages=64)
     engine.acked_beyond(2048 // 64 + 1)  # a full pass of the audit
@@ -269,6 +270,7 @@ def test_mapping_budget_smaller_than_the_guest_keeps_the_replica_exact(pair: Pai
     assert not secondary.alarm(guest)
 
 
+@pytest.mark.usefixtures("audit_each_epoch")
 def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: Pair) -> None:
     """The cache has two sets for 512 written pages. An evicted page is sent without delta encoding."""
     guest, secondary, engine = pair.protected(
@@ -420,7 +422,8 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         until(lambda: engine.gate.waiting, "an epoch held at its end")
         on_wire = engine.machine._in_flight.head
         assert on_wire is not None
-        frames = len(engine.service._memory.frames(on_wire.arena))
+        part = engine.service._memory.part(on_wire.arena)
+        frames = len(part.records) + len(part.frames)
         driver = secondary.driver(guest)
         until(
             lambda: driver._receiver.assembler and len(driver._receiver.assembler._current.frames) == frames,

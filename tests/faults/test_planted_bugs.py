@@ -103,20 +103,23 @@ def _dirty_pages(guest: Guest) -> list[int]:
 @pytest.mark.slow
 @planted_or_not
 def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, planted: bool) -> None:
-    """The digest of the staged data detects it before the commit. The part is then resent uncompressed."""
+    """The digest of the staged data detects it before the ack. A full sync follows."""
     guest, secondary, engine = pair.protected("dirty:64@50", compression="always")
     reducer = engine.service._sender._compressor
     assert reducer is not None
-    reduce = reducer.compress
+    reduce, session = reducer.compress, engine.service._peer.session
 
     def twice(frame: Frame) -> bytes | None:
         """Update the cache with a frame that is never sent."""
-        reduce(frame)
+        if engine.service._peer.session is session:
+            reduce(frame)
         return reduce(frame)
 
     engine.committed()
     if planted:
         reducer.compress = twice  # type: ignore[method-assign]  # the plant
+        until(lambda: engine.service._peer.session is not session, "a new session")
+        engine.wait("protected")
     engine.committed()
     guest.wait_step()  # an epoch without pages has no delta
     engine.committed()
@@ -192,6 +195,7 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
 @pytest.mark.slow
 @planted_or_not
 @pytest.mark.parametrize("audit_pages", [0, 64], ids=["oracle", "audit"])
+@pytest.mark.usefixtures("audit_each_epoch")
 def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     pair: Pair, planted: bool, audit_pages: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -279,6 +283,7 @@ class LostDirtyBits:
 
 
 @planted_or_not
+@pytest.mark.usefixtures("audit_each_epoch")
 def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
     """The audit detects it. The replica is invalidated, and is correct after a full sync."""
     plants: list[LostDirtyBits] = []

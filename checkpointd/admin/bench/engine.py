@@ -8,7 +8,7 @@ from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
 
 PAGE = 4096  # bytes
-AUDIT_PAGES = 16  # pages audited in each pause; the default of `checkpointd primary`
+AUDIT_PAGES = 16  # pages audited in each pause; on average, `checkpointd primary` audits as many at 200 ms
 SUSPEND_TIMEOUT_NS = 30_000_000_000  # a busy guest in software emulation takes seconds
 
 

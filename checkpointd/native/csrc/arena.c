@@ -3,6 +3,7 @@
 
 #include <string.h>
 
+#include "scatter.h"
 #include "simd.h"
 
 #define WORDS_SIZE (CK_SLOT_PAGES * sizeof(uint64_t))
@@ -61,11 +62,15 @@ static uint8_t *word_at(const struct ck_arena *arena, uint64_t i)
     return slot_data(arena, i / CK_SLOT_PAGES) - WORDS_SIZE + i % CK_SLOT_PAGES * sizeof(uint64_t);
 }
 
+static uint8_t *page_at(const struct ck_arena *arena, uint64_t i)
+{
+    return slot_data(arena, i / CK_SLOT_PAGES) + i % CK_SLOT_PAGES * CK_PAGE_SIZE;
+}
+
 void ck_arena_put(struct ck_arena *arena, uint64_t i, uint64_t word, const uint8_t *page)
 {
     memcpy(word_at(arena, i), &word, sizeof word);
-    ck_simd->copy_page(slot_data(arena, i / CK_SLOT_PAGES) + i % CK_SLOT_PAGES * CK_PAGE_SIZE,
-                         page);
+    ck_simd->copy_page(page_at(arena, i), page);
 }
 
 static uint32_t slot_count(const struct ck_arena *arena, uint64_t slot)
@@ -88,6 +93,40 @@ void ck_arena_seal(struct ck_arena *arena)
         memcpy(data - words - CK_RECORD_HEAD, head, sizeof head);
     }
     ck_simd->copied();
+}
+
+/* Move the words of a partial last slot back to word_at(). */
+static void unseal(struct ck_arena *arena)
+{
+    uint64_t words = arena->pages % CK_SLOT_PAGES * sizeof(uint64_t);
+
+    if (words) {
+        uint8_t *data = slot_data(arena, arena->pages / CK_SLOT_PAGES);
+
+        memmove(data - WORDS_SIZE, data - words, words);
+    }
+}
+
+uint64_t ck_arena_remove(struct ck_arena *arena, bool (*matches)(void *context, uint64_t word, const uint8_t *page),
+                         void *context)
+{
+    uint64_t before = arena->pages, end = before;
+
+    unseal(arena);
+    for (uint64_t i = 0; i < end; i++) {
+        if (!matches(context, ck_word_at(word_at(arena, i), 0), page_at(arena, i)))
+            continue;
+        do
+            end--;
+        while (end > i && matches(context, ck_word_at(word_at(arena, end), 0), page_at(arena, end)));
+        if (end > i) { /* not by ck_arena_put(), which bypasses the CPU cache: this page is read next */
+            memcpy(word_at(arena, i), word_at(arena, end), sizeof(uint64_t));
+            memcpy(page_at(arena, i), page_at(arena, end), CK_PAGE_SIZE);
+        }
+    }
+    arena->pages = end;
+    ck_arena_seal(arena);
+    return before - end;
 }
 
 const uint8_t *ck_arena_record(const struct ck_arena *arena, uint64_t i, uint64_t *length)

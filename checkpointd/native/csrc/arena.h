@@ -14,6 +14,7 @@
 #ifndef CHECKPOINTD_ARENA_H
 #define CHECKPOINTD_ARENA_H
 
+#include <stdbool.h>
 #include <stdint.h>
 
 #include "hypervisor.h"
@@ -65,6 +66,11 @@ void ck_arena_put(struct ck_arena *arena, uint64_t i, uint64_t word, const uint8
 
 /* Write the record headers. Call after the last ck_arena_put(), with `pages` set. */
 void ck_arena_seal(struct ck_arena *arena);
+
+/* Remove the pages that `matches` selects from a sealed arena, and seal it again. It is called once for each page. The
+ * last pages fill the gaps, so that few are moved. Returns the number of removed pages. */
+uint64_t ck_arena_remove(struct ck_arena *arena, bool (*matches)(void *context, uint64_t word, const uint8_t *page),
+                         void *context);
 
 /* Return the address and length of record i, for i < ceil(pages / 256). The arena must be sealed. */
 const uint8_t *ck_arena_record(const struct ck_arena *arena, uint64_t i, uint64_t *length);

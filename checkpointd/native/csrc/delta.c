@@ -5,10 +5,19 @@
 #include <stddef.h>
 #include <string.h>
 
-#include "arena.h"
 #include "hypervisor.h"
 
 #define WORD sizeof(uint64_t)
+
+static bool is_unchanged(void *cache, uint64_t word, const uint8_t *page)
+{
+    return ck_page_cache_matches(cache, word & CK_PFN_MASK, page);
+}
+
+uint64_t ck_delta_drop_unchanged(struct ck_page_cache *cache, struct ck_arena *arena)
+{
+    return ck_arena_remove(arena, is_unchanged, cache);
+}
 
 /* Sample entire cache sets, so that a sampled set is under the same pressure as without sampling. Fibonacci hashing
  * separates neighbours for any `every`, and always includes set 0. */

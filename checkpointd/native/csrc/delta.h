@@ -12,6 +12,7 @@
 
 #include <stdint.h>
 
+#include "arena.h"
 #include "bitmap.h"
 #include "page_cache.h"
 #include "simd.h"
@@ -19,6 +20,9 @@
 
 /* The maximum body size for a record of `length` bytes: all pages in full, and one bit per word. */
 static inline uint64_t ck_body_size(uint64_t length) { return length + length / 64 + 1; }
+
+/* Remove the pages for which ck_page_cache_matches() from a sealed arena, and return their number. */
+uint64_t ck_delta_drop_unchanged(struct ck_page_cache *cache, struct ck_arena *arena);
 
 struct ck_delta_result {
     uint64_t seen;    /* pages with data that were examined */

@@ -14,7 +14,7 @@
 
 uint64_t ck_page_cache_size(uint64_t nr_sets)
 {
-    return nr_sets * CK_PAGE_CACHE_WAYS * (CK_PAGE_SIZE + sizeof(uint64_t) + 1);
+    return nr_sets * CK_PAGE_CACHE_WAYS * (CK_PAGE_SIZE + sizeof(uint64_t) + sizeof(uint8_t) + sizeof(bool));
 }
 
 void ck_page_cache_init(struct ck_page_cache *cache, void *memory, uint64_t nr_sets)
@@ -25,6 +25,7 @@ void ck_page_cache_init(struct ck_page_cache *cache, void *memory, uint64_t nr_s
     cache->pages = memory;
     cache->tags = (uint64_t *)(cache->pages + slots * CK_PAGE_SIZE);
     cache->ages = (uint8_t *)(cache->tags + slots);
+    cache->verified = (bool *)(cache->ages + slots);
 }
 
 static uint64_t first_of(const struct ck_page_cache *cache, uint64_t pfn)
@@ -42,6 +43,21 @@ static uint64_t slot_of(const struct ck_page_cache *cache, uint64_t pfn)
     return NONE;
 }
 
+bool ck_page_cache_matches(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page)
+{
+    uint64_t slot = slot_of(cache, pfn);
+
+    if (slot == NONE || !cache->verified[slot] || memcmp(cache->pages + slot * CK_PAGE_SIZE, page, CK_PAGE_SIZE) != 0)
+        return false;
+    cache->ages[slot] = 0;
+    return true;
+}
+
+void ck_page_cache_expire(struct ck_page_cache *cache)
+{
+    memset(cache->verified, 0, cache->nr_sets * CK_PAGE_CACHE_WAYS * sizeof *cache->verified);
+}
+
 uint8_t *ck_page_cache_find(struct ck_page_cache *cache, uint64_t pfn)
 {
     uint64_t slot = slot_of(cache, pfn);
@@ -49,6 +65,7 @@ uint8_t *ck_page_cache_find(struct ck_page_cache *cache, uint64_t pfn)
     if (slot == NONE)
         return NULL;
     cache->ages[slot] = 0;
+    cache->verified[slot] = true;
     return cache->pages + slot * CK_PAGE_SIZE;
 }
 
@@ -75,6 +92,7 @@ uint8_t *ck_page_cache_add(struct ck_page_cache *cache, uint64_t pfn)
         slot = oldest(cache, first);
     cache->tags[slot] = pfn + 1;
     cache->ages[slot] = AGE_NEW;
+    cache->verified[slot] = true;
     return cache->pages + slot * CK_PAGE_SIZE;
 }
 

@@ -114,7 +114,7 @@ static uint32_t list_clean(const struct ck_capture_request *q, uint64_t first, u
     return found;
 }
 
-/* Take the digests of a few clean pages in each epoch, to detect writes that the dirty log has missed (invariant 10).
+/* Take the digests of a sample of clean pages, to detect writes that the dirty log has missed (invariant 10).
  * At most audit_capacity pages are examined, whatever their types. */
 static bool audit(const struct ck_capture_request *q, struct ck_capture_result *out)
 {

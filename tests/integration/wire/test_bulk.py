@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.util.errors import WireError
 from checkpointd.wire.bulk_client import CREDIT, BulkLink
-from checkpointd.wire.frames import HEADER_BYTES, FrameError, Header, Kind
+from checkpointd.wire.frames import HEADER_BYTES, MESSAGE_FRAMES_MAX, FrameError, Header, Kind
 from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
@@ -108,6 +108,27 @@ def test_small_frames_are_confirmed_together(rig: Rig) -> None:
         assert link.send(pages(sequence, length=4096), bytes(4096), timeout_s=LIMIT_S)
     finish(rig, link, 50)
     assert [header.sequence for _, header, _ in rig.secondary.bulk if header.flags] == [50]
+
+
+@pytest.mark.parametrize("size", [16, MIB // 8])
+def test_corked_frames_arrive_in_order_and_are_confirmed(rig: Rig, size: int) -> None:
+    link, memory, count = rig.bulk(), bytearray(size), 2 * MESSAGE_FRAMES_MAX + 1
+    link.cork()
+    for sequence in range(count):
+        memory[0] = sequence
+        assert link.send(pages(sequence, length=size), memory, timeout_s=LIMIT_S)
+    finish(rig, link, count)
+    assert [payload[0] for _, _, payload in rig.secondary.bulk[:-1]] == list(range(count))
+    assert link.confirmed == count * (size + HEADER_BYTES) + 16 + HEADER_BYTES
+
+
+def test_close_discards_corked_frames(rig: Rig) -> None:
+    link = rig.bulk()
+    link.cork()
+    assert link.send(pages(0, length=16), bytes(16), timeout_s=0)
+    link.close()
+    finish(rig, link, 0, epoch=2)
+    assert [header.epoch for _, header, _ in rig.secondary.bulk] == [2]
 
 
 def test_close_discards_frames_in_flight(rig: Rig) -> None:

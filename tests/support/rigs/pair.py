@@ -179,6 +179,10 @@ class Gate(BulkLink):
     def let_go(self) -> None:
         self._held = self.waiting = None
 
+    def cork(self) -> None:
+        if self._held is None:  # the frames before a held one must arrive
+            super().cork()
+
     def send(self, header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s
         while (held := self._held) is not None and held(header):

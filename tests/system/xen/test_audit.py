@@ -8,8 +8,8 @@ from tests.support.lab.guests import ADDRESS, ECHO_PORT, Guest
 from tests.support.lab.rig import Rig
 
 BUSY = Guest("busy", pages=64, rate=0, network=True)
-AUDITED = 1024  # pages per epoch
-ALL = 2 * (BUSY.memory << 20) // 4096 // AUDITED  # epochs in which each page is audited twice
+AUDITED = 1024  # pages per second
+ALL = 2 * (BUSY.memory << 20) // 4096 // AUDITED  # epochs of a second in which each page is audited twice
 SECONDS = 120  # epochs take a second each in software emulation
 FLOOD = f"""
 import random, socket, time

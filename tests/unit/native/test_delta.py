@@ -25,6 +25,7 @@ from checkpointd.native import (
 )
 from checkpointd.native.library import reserve
 from checkpointd.util.errors import CheckpointdError
+from tests.support.fakes.arenas import arena_of, pages_of
 from tests.support.fakes.hypervisor import PAGE, page_data
 
 WAYS = library.lib.CK_PAGE_CACHE_WAYS
@@ -154,6 +155,20 @@ def test_delta_above_limit_is_sent_as_full_page(cache: PageCache, words: int) ->
     assert Base({1: after}).decode_delta(body, len(page_data(again))) == page_data(again)
 
 
+@pytest.mark.parametrize("count", [1, 255, 256, 257, 600])
+@pytest.mark.parametrize("share", [0, 0.1, 0.5, 0.99, 1])
+def test_drop_unchanged_keeps_exactly_the_changed_pages(count: int, share: float) -> None:
+    rng, cache = random.Random(count), PageCache(cache_size(128))
+    before = {pfn: noise(pfn) for pfn in range(count)}
+    cache.encode(page_data(before))
+    changed = {pfn: with_words(page, {511 - pfn % 512: 1}) for pfn, page in before.items() if rng.random() < share}
+    arena = arena_of(before | changed)
+    assert cache.drop_unchanged(arena) == count - len(changed)
+    assert [check_record(record, count) for record in arena.records] == [None] * -(-len(changed) // 256)
+    assert pages_of(arena.records) == changed
+    cache.close()
+
+
 def test_invalidated_page_is_sent_in_full(cache: PageCache) -> None:
     pages = {pfn: noise(pfn) for pfn in range(10)}
     encode(cache, page_data(pages))
@@ -212,8 +227,8 @@ def test_sampling_invalidates_unsampled_pages(cache: PageCache) -> None:
 
 
 def test_page_cache_rejects_invalid_sizes_and_use_after_close() -> None:
-    with pytest.raises(ValueError, match="must be 32840 at least"):
-        PageCache(32839)
+    with pytest.raises(ValueError, match="must be 32848 at least"):
+        PageCache(32847)
     cache = PageCache(cache_size(3))
     assert cache.capacity == 3 * WAYS
     with pytest.raises(ValueError, match="for the body of a record"):

@@ -216,6 +216,10 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         counter("audit_mismatches_total", SECONDARY, 5, 1, 64),
         {4: set(), 7: {"AuditMismatch"}, 69: set()},
     ),
+    "a delta does not match the replica": (
+        counter("delta_parts_rejected_total", SECONDARY, 5, 1, 64),
+        {4: set(), 7: {"AuditMismatch"}, 69: set()},
+    ),
     "a disk of a host fails slowly": (
         series("disk_unreadable_regions", PRIMARY, (5, 0), (5, 1)),
         {4: set(), 6: {"DiskUnreadable"}},

@@ -190,46 +190,48 @@ int xen_types_now(struct xen_domain *domain, uint64_t *pfns, uint32_t count)
     return answer(domain, pfns, count, false);
 }
 
-/* Query Xen for one block of `assumed`, whose first pfn is `first`. False: the query failed. */
-static bool verify_block(struct xen_domain *domain, uint64_t *words, uint64_t first)
+/* Query Xen for these assumed pfns. If that fails, they are assumed again. */
+static void verify_batch(struct xen_p2m *p2m, const uint64_t *pfns, uint32_t n)
 {
-    const uint64_t at_once = TYPES_MAX / 64; /* words */
-    struct xen_p2m *p2m = domain->p2m;
     unsigned long asked[TYPES_MAX];
-    uint64_t pfns[TYPES_MAX];
+    int rc;
 
-    for (uint64_t from = 0; from < CK_BLOCK_WORDS; from += at_once) {
-        uint32_t n = 0;
-
-        for (uint64_t i = from; i < from + at_once; i++)
-            for (uint64_t word = words[i]; word; word &= word - 1)
-                pfns[n++] = first + i * 64 + (uint64_t)__builtin_ctzll(word);
-        for (uint32_t i = 0; i < n; i++)
-            asked[i] = pfns[i];
-        if (n && query_types(p2m, asked, n) != 0)
-            return false;
-        for (uint32_t i = 0; i < n; i++)
+    for (uint32_t i = 0; i < n; i++)
+        asked[i] = pfns[i];
+    rc = query_types(p2m, asked, n);
+    for (uint32_t i = 0; i < n; i++)
+        if (rc)
+            ck_bit_set(&p2m->assumed, pfns[i]);
+        else
             record_type(p2m, pfns[i], asked[i]);
-        memset(words + from, 0, at_once * sizeof *words);
-    }
-    return true;
 }
 
-/* Verify the types that a checkpoint assumed. Failed queries are retried by the next call. */
+/* Verify the types that a checkpoint assumed, in few hypercalls. Failed queries are retried by the next call. */
 static void verify_assumed(struct xen_domain *domain)
 {
     struct ck_bitmap *assumed = &domain->p2m->assumed;
+    uint64_t pfns[TYPES_MAX];
+    uint32_t n = 0;
 
     for (uint64_t block = 0; block < ck_bitmap_blocks(assumed->nr_bits); block++) {
         uint64_t *any = &assumed->blocks[block / 64], mask = UINT64_C(1) << block % 64;
 
         if (*any == 0)
             block |= 63; /* skip 64 empty blocks: a full sync calls this for every extent */
-        else if (*any & mask
-            && verify_block(domain, assumed->words + block * CK_BLOCK_WORDS,
-                            block * CK_BLOCK_WORDS * 64))
-            *any &= ~mask;
+        if (!(*any & mask))
+            continue;
+        *any &= ~mask;
+        for (uint64_t i = block * CK_BLOCK_WORDS; i < (block + 1) * CK_BLOCK_WORDS; i++) {
+            for (uint64_t *word = &assumed->words[i]; *word; *word &= *word - 1)
+                pfns[n++] = i * 64 + (uint64_t)__builtin_ctzll(*word);
+            if (n + 64 > TYPES_MAX) {
+                verify_batch(domain->p2m, pfns, n);
+                n = 0;
+            }
+        }
     }
+    if (n)
+        verify_batch(domain->p2m, pfns, n);
 }
 
 /* ------------------------------------------------------------ changes */

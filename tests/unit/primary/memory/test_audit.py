@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from checkpointd.native import Bitmap, DigestKey
-from checkpointd.primary.memory.audit import MAX_BATCH_BYTES, AuditQueue
+from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.wire.frames import AUDIT_ENTRY
 
 KEY = DigestKey(bytes(32))
@@ -30,26 +30,15 @@ def test_digests_are_delayed_and_omit_changed_pages() -> None:
     audit.changed(pages(2))
     assert audit.epoch(entries(6), KEY, 5) == b""
     audit.changed(pages(4))
-    assert audit.epoch(entries(7), KEY, 14) == b"", "the last of them has not waited long enough"
-    assert audit.epoch(entries(8), KEY, 15) == entries(1, 5, 6)
-    assert audit.epoch(b"", KEY, 24) == b""
-    assert audit.epoch(b"", KEY, 40) == entries(8), "earlier changes are cleared with their batch"
+    assert audit.epoch(b"", KEY, 9) == b""
+    assert audit.epoch(entries(2), KEY, 14) == entries(1, 5)
+    assert audit.epoch(b"", KEY, 15) == entries(6)
+    assert audit.epoch(b"", KEY, 40) == entries(2), "this digest is newer than the change"
 
 
-def test_gathers_is_false_when_digests_would_be_dropped() -> None:
-    """Otherwise the audit cursor would skip those pages until its next pass, which might skip them again."""
+def test_every_digest_of_a_clean_page_is_sent() -> None:
     audit = AuditQueue(PFNS, wait_ns=WAIT)
-    took: list[int] = []
-    gave: list[int] = []
-    for now in range(100):
-        taken = b""
-        if audit.gathers(KEY, now):
-            took.append(now)
-            taken = entries(now)
-        gave += [pfn for pfn, _ in AUDIT_ENTRY.iter_unpack(audit.epoch(taken, KEY, now))]
-    assert len(took) > 40
-    assert gave == took[: len(gave)]
-    assert len(took) - len(gave) <= WAIT + 1, "these are still waiting"
+    assert b"".join(audit.epoch(entries(now), KEY, now) for now in range(100)) == entries(*range(100 - WAIT))
 
 
 def test_audit_without_clean_pages_starts_later() -> None:
@@ -62,12 +51,14 @@ def test_audit_without_clean_pages_starts_later() -> None:
     assert audit.epoch(b"", KEY, 10 * WAIT) == entries(2)
 
 
-def test_batch_size_is_limited() -> None:
+def test_page_that_is_sampled_again_waits_anew_only_after_a_change() -> None:
     audit = AuditQueue(PFNS, wait_ns=WAIT)
-    many = entries(*range(MAX_BATCH_BYTES // AUDIT_ENTRY.size))
-    audit.epoch(many, KEY, 0)
-    audit.epoch(entries(PFNS - 1), KEY, 1)
-    assert audit.epoch(b"", KEY, WAIT) == many
+    audit.epoch(entries(1, 2), KEY, 0)
+    audit.changed(pages(1))
+    newer = AUDIT_ENTRY.pack(1, b"n" * 16)
+    audit.epoch(newer + entries(2), KEY, 5)
+    assert audit.epoch(b"", KEY, WAIT) == entries(2)
+    assert audit.epoch(b"", KEY, WAIT + 5) == newer
 
 
 def test_new_session_discards_waiting_digests() -> None:

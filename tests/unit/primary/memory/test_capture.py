@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -42,15 +43,34 @@ def test_clean_pages_are_audited_unless_dirtied_later(make_guest: Callable[..., 
         for pfn in written:
             guest.write(pfn, text(pfn, now))
         assert memory.take(0).status == 0
-        audits = [frame.payload for frame in memory.frames(0) if frame.kind is Kind.AUDIT]
+        audits = [frame.payload for frame in memory.part(0).frames if frame.kind is Kind.AUDIT]
         memory.dirty.complete_epoch(0)
         return {pfn for part in audits for pfn, _ in AUDIT_ENTRY.iter_unpack(part)}
 
     assert take(1, 2, 3) == set()
+    now = SECOND
     assert take() == set(), "here their digests are taken"
     assert take(2) == set()
     now = 2 * WAIT_NS
     assert take() == {1, 3}
+    memory.close()
+
+
+@pytest.mark.parametrize("per_second", [0.2, 1, 100])
+@pytest.mark.parametrize(("waiting", "seconds"), [(False, 10), (True, 8)])
+def test_audit_rate_does_not_depend_on_the_epoch_rate(
+    guest: Guest, per_second: float, waiting: bool, seconds: int
+) -> None:
+    """Output that always waits postpones each sample by 2 s."""
+    now = audited = 0
+    memory = memory_capture(guest, audit_pages=4, clock=Clock(lambda: now))
+    for pfn in range(40):
+        guest.write(pfn, text(pfn, 0))
+    while now <= 10 * SECOND:
+        audited += memory.take(0, output_waiting=waiting and now > 0).audited
+        memory.dirty.complete_epoch(0)
+        now += round(SECOND / per_second)
+    assert audited == 4 * seconds
     memory.close()
 
 

@@ -28,10 +28,11 @@ from checkpointd.primary.send.compression_policy import (
     AlwaysCompress,
     CompressionPolicy,
 )
-from checkpointd.primary.send.compressor import Compressor
+from checkpointd.primary.send.compressor import VERIFY_PERIOD_NS, Compressor
 from checkpointd.secondary.receive.content import CompressedPages
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.wire.frames import BytesLike, Kind
+from tests.support.fakes.arenas import arena_of, pages_of
 from tests.support.fakes.hypervisor import PAGE, page_data
 
 NR_PFNS = 64
@@ -66,7 +67,8 @@ class Pair:
     """A compressor, and the secondary's pages."""
 
     def __init__(self, policy: CompressionPolicy | None = None) -> None:
-        self.compressor = Compressor(policy or AlwaysCompress(), MIB, Ticks())
+        self.clock = Ticks()
+        self.compressor = Compressor(policy or AlwaysCompress(), MIB, self.clock)
         self.decompressor = Decompressor()
         self.image = bytearray(NR_PFNS * PAGE)
         self.populated = Bitmap(NR_PFNS)
@@ -75,6 +77,17 @@ class Pair:
     def part(self, *frames: Frame) -> None:
         """Compress a part, and apply it to the secondary's pages. Raises DeltaBaseError."""
         self.compressor.begin(final=True)
+        self._send(*frames)
+
+    def epoch(self, pages: dict[int, bytes]) -> set[int]:
+        """Like part(), but without the unchanged pages. Return the pfns that were sent."""
+        arena = arena_of(pages)
+        self.compressor.begin(final=True)
+        self.compressor.drop_unchanged(arena)
+        self._send(*(sealed(Kind.PAGES, bytes(record)) for record in arena.records))
+        return set(pages_of(arena.records))
+
+    def _send(self, *frames: Frame) -> None:
         self.nbytes = 0
         came: list[CompressedPages] = []
         records: list[BytesLike] = []
@@ -159,11 +172,41 @@ def test_wrong_cache_is_detected_and_nothing_is_applied(pair: Pair) -> None:
     with pytest.raises(DeltaBaseError, match="differ from the primary's"):
         pair.part(pages_frame({3: poked(page, random.Random(1), 1)}))
     assert pair.image == before
-    # The retransmission is uncompressed, and the cache starts empty.
+    # The cache of the next session starts empty.
     pair.compressor.invalidate_cache()
     pair.part(pages_frame({3: noise(2)}))
     pair.part(pages_frame({3: poked(noise(2), random.Random(1), 1)}))
     assert pair.nbytes < 200
+
+
+def test_unchanged_page_is_sent_once_per_period(pair: Pair) -> None:
+    for _ in range(3):
+        assert [pair.epoch({3: noise(1)}) for _ in range(3)] == [{3}, set(), set()]
+        assert pair.nbytes == 0
+        pair.clock.now += VERIFY_PERIOD_NS
+
+
+@pytest.mark.parametrize("corrupt", ["replica", "cache"])
+def test_difference_in_page_that_stays_dirty_and_unchanged_is_detected(pair: Pair, corrupt: str) -> None:
+    """The audit never covers such a page."""
+    page = noise(1)
+    pair.epoch({3: page})
+    if corrupt == "replica":
+        pair.image[3 * PAGE + 100] ^= 1
+    else:
+        page = noise(2)
+        pair.compressor.compress(pages_frame({3: page}))  # never sent
+    assert not pair.epoch({3: page})
+    pair.clock.now += VERIFY_PERIOD_NS
+    with pytest.raises(DeltaBaseError):
+        pair.epoch({3: page})
+
+
+@pytest.mark.parametrize("between", [words_frame(Kind.ZERO, 3), words_frame(Kind.UNPOPULATED, 0xF << 60 | 3)])
+def test_page_that_reverts_to_cached_content_is_sent(pair: Pair, between: Frame) -> None:
+    pair.epoch({3: noise(1)})
+    pair.part(between)
+    assert pair.epoch({3: noise(1)}) == {3}
 
 
 def test_delta_for_missing_page_is_rejected(pair: Pair) -> None:
@@ -199,14 +242,12 @@ def test_random_parts_decode_correctly(seed: int, randomized: bool) -> None:
             old = bytes(pair.image[pfn * PAGE : (pfn + 1) * PAGE])
             new = poked(old, rng, rng.choice([0, 1, 3, 100, 300]))
             pages[pfn] = rng.choice([new, noise(rng.randrange(3)), b"text" * 1024])
-        pair.part(pages_frame(pages))
+        pair.epoch(pages)
+        assert all(pair.image[pfn * PAGE : (pfn + 1) * PAGE] == page for pfn, page in pages.items())
         if rng.random() < 0.2:  # sent but never acked, so the secondary does not have it
             pair.compressor.begin(final=True)
             pair.compressor.compress(pages_frame({rng.randrange(NR_PFNS): noise(7)}))
-            if rng.random() < 0.1:
-                pair.compressor.refused()
-            else:
-                pair.compressor.invalidate_cache()
+            pair.compressor.invalidate_cache()
     pair.compressor.close()
 
 
@@ -404,36 +445,10 @@ def test_small_epochs_do_not_disable_delta_for_bursts() -> None:
         assert burst.part(policy) < 0.05 or policy.calibrating
 
 
-@pytest.mark.parametrize("policy", [AdaptiveCompression(), AlwaysCompress()], ids=["auto", "always"])
-def test_refusal_disables_compression_with_backoff(policy: AdaptiveCompression | AlwaysCompress) -> None:
-    def skipped() -> int:
-        count = 0
-        while True:
-            policy.begin(final=True)
-            if not policy.skip:
-                return count
-            policy.sent(100, 100, 1)
-            count += 1
-
-    assert skipped() == 0
-    pauses = []
-    for _ in range(9):
-        policy.refused()
-        pauses.append(skipped())
-    assert pauses == [15, 31, 63, 127, 255, 511, 1023, 1023, 1023]
-
-
-def test_refusal_empties_cache(pair: Pair) -> None:
-    page = noise(1)
-    pair.part(pages_frame({3: page}))
-    pair.compressor.refused()
-    for _ in range(15):
-        pair.part(pages_frame({3: page}))
-        assert pair.nbytes > PAGE
-    pair.part(pages_frame({3: page}))
-    assert pair.nbytes > PAGE  # encoded, but not cached before
-    pair.part(pages_frame({3: page}))
-    assert pair.nbytes < 200
+def test_jitter_of_the_wire_causes_no_further_calibration() -> None:
+    policy, rng = settled(Machine(ENCRYPTED, changes_left=0.03)), random.Random(1)
+    wires = [ENCRYPTED * rng.choice([1, 1.3]) for _ in range(8 * CALIBRATION_PERIOD)]
+    assert sum(Machine(wire, changes_left=0.03).part(policy) == 1 for wire in wires) <= 8
 
 
 def test_small_epochs_are_rarely_used_for_calibration() -> None:

@@ -7,6 +7,7 @@ import os
 import queue
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
 
@@ -14,13 +15,14 @@ import pytest
 
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
-from checkpointd.primary.memory.capture import Frame
-from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, sender
+from checkpointd.primary.memory.capture import Frame, StagedPart
+from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, create_compressor, sender
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import frames
 from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd
 from checkpointd.wire.messages import EVERYTHING
+from tests.support.fakes.arenas import arena_of, pages_of
 from tests.support.oracles.resources import resource_usage
 
 TIMEOUT = 30.0  # s
@@ -48,6 +50,9 @@ class FakeLink:
             return False
         self.sent.append((header, bytes(payload)))
         return True
+
+    def cork(self) -> None:
+        pass
 
     def flush(self, timeout_s: float) -> bool:
         self.waiting.set()
@@ -80,9 +85,11 @@ class Bench:
         assert report.digests is not None
         return report.digests
 
-    def frames(self) -> list[Frame]:
+    def frames(self) -> StagedPart:
         payloads = [b"a" * 16, b"b" * 24]
-        return [Frame(Kind.PAGES, memoryview(payload), self.session.key.digest(payload)) for payload in payloads]
+        return StagedPart(
+            None, [Frame(Kind.PAGES, memoryview(each), self.session.key.digest(each)) for each in payloads]
+        )
 
 
 @pytest.fixture
@@ -288,9 +295,6 @@ class FakeCompressor:
     def invalidate_cache(self) -> None:
         self.calls.append("invalidate_cache")
 
-    def refused(self) -> None:
-        self.calls.append("refused")
-
     def close(self) -> None:
         self.calls.append("close")
 
@@ -301,12 +305,13 @@ def compressor(bench: Bench) -> FakeCompressor:
     return fake
 
 
-def large(bench: Bench) -> list[Frame]:
+def large(bench: Bench) -> StagedPart:
     payloads = [b"a" * 800, b"b" * 80]
-    return [
+    made = [
         Frame(kind, memoryview(payload), bench.session.key.digest(payload))
         for kind, payload in zip((Kind.PAGES, Kind.ZERO), payloads, strict=True)
     ]
+    return StagedPart(None, made)
 
 
 def test_compressed_part_reports_original_size(bench: Bench, compressor: FakeCompressor) -> None:
@@ -323,19 +328,55 @@ def test_compressed_part_reports_original_size(bench: Bench, compressor: FakeCom
     assert compressor.calls == ["begin", "compress", "compress", "sent"]
 
 
-@pytest.mark.parametrize(
-    ("ranges", "calls"),
-    [(((0, 0),), ["invalidate_cache"]), (EVERYTHING, ["invalidate_cache", "refused"])],
-    ids=["a frame", "all"],
-)
+@pytest.mark.parametrize("ranges", [((0, 0),), EVERYTHING], ids=["a frame", "all"])
 def test_retransmission_is_uncompressed(
-    bench: Bench, compressor: FakeCompressor, ranges: tuple[tuple[int, int], ...], calls: list[str]
+    bench: Bench, compressor: FakeCompressor, ranges: tuple[tuple[int, int], ...]
 ) -> None:
     """The primary no longer knows which pages the secondary has."""
     bench.sender.send(bench.session, SendPart(0, 5, 0, final=True, ranges=ranges), large(bench))
     assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
     assert bench.link.sent[0][0].kind is Kind.PAGES
-    assert compressor.calls == calls
+    assert compressor.calls == ["invalidate_cache"]
+
+
+PAGES = {pfn: bytes([pfn]) * 4096 for pfn in (1, 2, 3)}
+
+
+def transmit(bench: Bench, send: SendPart, part: StagedPart) -> PartEnd:
+    bench.sender._compressor = bench.sender._compressor or create_compressor("always", 1 << 20)
+    bench.link.sent.clear()
+    bench.sender.send(bench.session, send, part)
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(send.epoch, send.part)
+    return PartEnd.unpack(*bench.link.sent[-1])
+
+
+@pytest.mark.parametrize(
+    ("final", "session", "epoch", "part", "omitted"),
+    [
+        pytest.param(True, 7, 6, 0, True, id="next epoch"),
+        pytest.param(False, 7, 5, 1, True, id="next part"),
+        pytest.param(False, 7, 6, 0, False, id="aborted epoch"),
+        pytest.param(True, 7, 5, 0, False, id="same part"),
+        pytest.param(True, 8, 6, 0, False, id="new session"),
+    ],
+)
+def test_pages_are_omitted_only_on_top_of_the_part_that_sent_them(
+    bench: Bench, final: bool, session: int, epoch: int, part: int, omitted: bool
+) -> None:
+    transmit(bench, SendPart(0, 5, 0, final=final), StagedPart(arena_of(PAGES)))
+    bench.session = replace(bench.session, number=session)
+    end = transmit(bench, SendPart(0, epoch, part, final=True), StagedPart(arena_of(PAGES)))
+    assert end.frames == (0 if omitted else 1)
+    assert bench.staged > 2 * len(PAGES) * 4096
+
+
+def test_retransmission_has_the_pages_of_the_first_transmission(bench: Bench) -> None:
+    transmit(bench, SendPart(0, 5, 0, final=True), StagedPart(arena_of(PAGES)))
+    changed = {3: b"x" * 4096}
+    part = StagedPart(arena_of(PAGES | changed))
+    end = transmit(bench, SendPart(0, 6, 0, final=True), part)
+    assert transmit(bench, SendPart(0, 6, 0, final=True, ranges=EVERYTHING), part) == end
+    assert pages_of(payload for _, payload in bench.link.sent[:-1]) == changed
 
 
 def test_discard_invalidates_cache(bench: Bench, compressor: FakeCompressor) -> None:
