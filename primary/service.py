@@ -392,7 +392,7 @@ class PrimaryService:
             term=self._stored.term,
             epoch=machine.epoch,
             acked_epoch=machine.acked_epoch,
-            committed_epoch=self._stats.committed,
+            committed_epoch=self._stats.committed_up_to(machine.acked_epoch),
             in_flight=machine.in_flight,
             interval_ns=machine.scheduler.interval.ns,
             early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
@@ -670,8 +670,6 @@ class PrimaryService:
         match message := received.message:
             case messages.HeartbeatAck():
                 self._checkpointer.synced(message.synced_epoch)
-            case messages.Committed(epoch, commit_ns):
-                self._stats.has_committed(epoch, commit_ns)
             case messages.RegionsReply() if self._comparer:
                 self._comparer.on_remote(message, self._peer.session.key)
             case messages.ContentRequest() if self._content:
@@ -709,7 +707,10 @@ class PrimaryService:
         """Queue a message from the secondary. Runs on the control link's thread, which stays in the old session until
         it has sent the new HELLO.
         """
-        if received := self._peer.receive(self._control.session, message):
+        received = self._peer.receive(self._control.session, message)
+        if isinstance(message, messages.Committed):  # only a statistic, which is not worth an iteration of the loop
+            self._stats.has_committed(message.epoch, message.commit_ns)
+        elif received:
             self._events.put(received)
 
     # ------------------------------------------------------------ periodic work

@@ -207,9 +207,13 @@ class PrimaryStats:
         self._staged_at.clear()
 
     def has_committed(self, epoch: int, commit_ns: int) -> None:
-        """Record that the secondary has committed an epoch in `commit_ns`."""
+        """Record that the secondary has committed an epoch in `commit_ns`. Thread-safe."""
         self.committed = epoch
         self._metrics.committed(commit_ns)
+
+    def committed_up_to(self, acked_epoch: int | None) -> int | None:
+        """Return the last committed epoch, but none whose ack the epoch loop has yet to process."""
+        return min(self.committed, acked_epoch) if self.committed and acked_epoch else self.committed
 
     # ------------------------------------------------------------ periodic readings
 

@@ -88,6 +88,8 @@ class Fitness:
     @property
     def fault(self) -> Fault | None:
         """The first resource that has failed."""
+        if not (self.storage.problem or self.state_directory.problem or self.client_network.problem):
+            return None  # the usual case, which each event of the epoch loop tests several times
         resources = self.by_resource().items()
         return next((Fault(name, each.problem) for name, each in resources if each.failed and each.problem), None)
 

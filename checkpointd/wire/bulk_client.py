@@ -28,7 +28,16 @@ from checkpointd.wire.frames import (
     pack_message,
     unpack_message,
 )
-from checkpointd.wire.sockets import BULK, Context, Endpoint, Socket, is_readable, monitored_dealer, next_event
+from checkpointd.wire.sockets import (
+    BULK,
+    Context,
+    Endpoint,
+    Socket,
+    is_readable,
+    monitored_dealer,
+    next_event,
+    send_message,
+)
 
 if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyPair
@@ -173,7 +182,7 @@ class BulkLink:
         if self._socket is None or self._unconfirmed + size > CREDIT:
             return False
         try:
-            self._socket.send_multipart(message, zmq.NOBLOCK)
+            send_message(self._socket, message)
         except zmq.Again:
             return False
         return True

@@ -193,8 +193,8 @@ class ControlLink:
                 stack.callback(connection.close)
                 connection.open()
             while not self._closing:
-                self._poller.poll(self._wait_ms())
-                self._wake.clear()
+                if self._wake.fd in dict(self._poller.poll(self._wait_ms())):
+                    self._wake.clear()
                 self._serve_once()
 
     def _serve_once(self) -> None:

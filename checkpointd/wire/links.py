@@ -23,6 +23,7 @@ from checkpointd.wire.sockets import (
     is_readable,
     monitored_dealer,
     next_event,
+    send_message,
 )
 
 if TYPE_CHECKING:
@@ -108,7 +109,7 @@ class Connection:
     def send(self, parts: list[bytes]) -> bool:
         """Send a message without waiting. Returns False if there is no connection, or its queue is full."""
         try:
-            self._socket.send_multipart(parts, zmq.NOBLOCK)
+            send_message(self._socket, parts)
         except zmq.Again:
             return False
         return True

@@ -689,6 +689,8 @@ def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
         case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready):
             fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled, ready, len(capacities))
             return fixed + b"".join(map(_NUMBER.pack, capacities)) + _encode_fitness(message.fitness)
+        case Ack():
+            return b""
         case Committed(_, commit_ns, audited):
             return _COMMITTED.pack(commit_ns, audited, 0)
         case RegionsRequest(number, disk, first, count):
@@ -730,6 +732,8 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
             fitness = _decode_fitness(bytes(payload[end:]))
             committed = header.epoch if header.flags else None
             return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready), fitness)
+        case Kind.ACK:  # not by the slower codec, because output waits for it
+            return Ack(header.epoch, header.part, bool(header.flags))
         case Kind.COMMITTED:
             commit_ns, audited, reserved = _COMMITTED.unpack(payload)
             if reserved:

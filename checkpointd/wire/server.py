@@ -27,7 +27,7 @@ from checkpointd.wire.frames import (
     unpack_message,
 )
 from checkpointd.wire.messages import FromSecondary, Message, decode_payload, encode
-from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, bound_port, router
+from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, bound_port, router, send_message
 from checkpointd.wire.zap import Authenticator
 
 if TYPE_CHECKING:
@@ -291,7 +291,7 @@ def _peer(route: zmq.Frame, parts: list[zmq.Frame]) -> Peer:
 
 def _send(socket: Socket, parts: list[BytesLike]) -> SendResult:
     try:
-        socket.send_multipart(parts, zmq.NOBLOCK)
+        send_message(socket, parts)
     except zmq.Again:
         return SendResult.FULL
     except zmq.ZMQError as error:

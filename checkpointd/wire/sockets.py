@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias, cast
 import zmq
 
 from checkpointd.util.errors import WireError
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX, CONTROL_PAYLOAD_MAX
+from checkpointd.wire.frames import BULK_PAYLOAD_MAX, CONTROL_PAYLOAD_MAX, BytesLike
 
 if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyPair
@@ -54,6 +54,8 @@ BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread 
 
 _IP_FREEBIND: Final = 15  # from <linux/in.h>; also applies to IPv6 sockets
 _POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the call
+_LAST_PART: Final = int(zmq.NOBLOCK)
+_MORE_PARTS: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 _monitors: Final = itertools.count()  # each monitor needs a unique address in its context
 
 
@@ -260,6 +262,13 @@ def bound_port(socket: Socket) -> int:
 def is_readable(socket: Socket) -> bool:
     """Return whether a message is waiting. Twice as fast as poll(0), or as a receive that raises zmq.Again."""
     return bool(cast("int", socket.get(zmq.EVENTS)) & _POLLIN)
+
+
+def send_message(socket: Socket, parts: Sequence[BytesLike]) -> None:
+    """Like send_multipart() with NOBLOCK, whose type checks and enums take longer than sending. Raises zmq.ZMQError."""
+    for part in parts[:-1]:
+        socket.send(part, _MORE_PARTS)
+    socket.send(parts[-1], _LAST_PART)
 
 
 def next_event(monitor: Socket) -> zmq.Event:
