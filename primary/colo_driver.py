@@ -17,8 +17,7 @@ from checkpointd.primary.colo.pending_output import Releases
 from checkpointd.primary.colo.policy import ColoPolicy
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.scheduler import MAX_FILL, Trigger
-from checkpointd.primary.memory.capture import MemoryCapture
+from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
@@ -82,7 +81,6 @@ class ColoDriver:
         metrics: PrimaryMetrics,
         *,
         links: SecondaryLinks,
-        memory: MemoryCapture,
         loop: EpochLoop,
         clock: Clock,
     ) -> None:
@@ -94,16 +92,14 @@ class ColoDriver:
         self._metrics = metrics
         self._links = links
         self._loop = loop
-        self._memory = memory
         self._clock = clock
-        self._interval_ns = machine.scheduler.interval.min_ns
-        self._policy = ColoPolicy(self._interval_ns, machine.policy.max_output_delay_ns)
+        self._parameters = machine.policy  # as the policy has them
+        self._policy = ColoPolicy(machine.policy.interval.ns, machine.policy.max_output_delay_ns)
         self._mirror: MirrorThread | None = None
         self._counted = Releases()  # the mirror's totals that the policy has
         self._attempt = 0  # of the mirror
         self._transfer_ns: int | None = None  # as the scheduler has it
         self._next_request_ns = 0
-        self._next_count_ns = 0
         self._closed = -1  # the last output epoch that a checkpoint has closed
         self._paused_at: dict[int, int] = {}  # when the pause of each unacked epoch began
         self._recorded = self.status()  # at the last change that the history and the log show
@@ -174,7 +170,10 @@ class ColoDriver:
         self._count_releases()
         if self._mirror is not None and self._mirror.error is not None:
             policy.fail(problems.mirror_failed(self._mirror.error), now)
-        policy.tick(self._obstacle(), now)
+        if (parameters := self._machine.policy) is not self._parameters:
+            self._parameters = parameters
+            policy.reconfigure(parameters.interval.ns, parameters.max_output_delay_ns, now)
+        policy.tick(self._obstacle(), now, self._machine.scheduler.share)
         while policy.attempt != self._attempt:  # twice if the mirror cannot be opened
             self._restart_mirror(now)
         if now >= self._next_request_ns and self._machine.peer_up:
@@ -187,7 +186,6 @@ class ColoDriver:
             self._transfer_ns = transfer_ns
             self._loop.handle(e.ColoChanged(transfer_ns))
         self._check_oldest_frame(now)
-        self._check_dirty_pages(now)
 
     def close(self) -> None:
         """Stop the packet mirror. Idempotent."""
@@ -214,22 +212,13 @@ class ColoDriver:
         self.deadline = None
         if self._mirror is None or not self._policy.active:
             return
-        self.deadline, oldest = now + self._interval_ns, self._mirror.oldest
+        self.deadline, oldest = now + self._parameters.interval.ns, self._mirror.oldest
         if oldest is None or oldest.output_epoch <= self._closed:
             return
         if now < (late_at := self._policy.late_at(oldest.since)):
             self.deadline = min(self.deadline, late_at)
         else:
             self._loop.handle(e.CheckpointRequested(Trigger.OUTPUT_LATE))
-
-    def _check_dirty_pages(self, now: int) -> None:
-        """Once per interval, check that an epoch stays small. A quiet guest's burst could otherwise exceed the
-        secondary's receive buffer, or block output beyond --max-output-delay.
-        """
-        if self._policy.active and now >= self._next_count_ns and self._machine.state is PrimaryState.PROTECTED:
-            self._next_count_ns = now + self._interval_ns
-            if self._memory.count_dirty() > MAX_FILL * self._machine.policy.arena_pages:
-                self._loop.handle(e.CheckpointRequested(Trigger.MEMORY_FULL))
 
     def _restart_mirror(self, now: int) -> None:
         self.close()

@@ -48,9 +48,9 @@ from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
+from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
 from checkpointd.primary.stats import PrimaryStats
-from checkpointd.primary.triggers import TriggerThread
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
@@ -74,7 +74,7 @@ DISCARD_TIMEOUT = 30.0  # s; time for the sender to stop reading the arenas. It 
 # s; a pause that exceeds --suspend-timeout by this much is stuck. Pauses take milliseconds, and a call that hangs keeps
 # the guest suspended.
 PAUSE_LIMIT = 15.0
-TICK_NS = 250_000_000  # tick period while idle; a quarter of the default peer timeout
+TICK_NS = 250_000_000  # the longest time between two ticks; a quarter of the default peer timeout
 # The rate at which redundant links are probed. A failed one is replaced within four probes, so before either host
 # times out.
 HEARTBEATS_PER_PROBE = 2
@@ -225,21 +225,13 @@ class PrimaryService:
             metrics.sent_bytes,
             create_compressor(options.compression, options.delta_cache),
         )
-        signals = {domain.output.fileno(): Trigger.OUTPUT_WAITS} if options.on_demand else {}
-        signals |= {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
-        self._triggers = TriggerThread(signals, self._events.put) if signals else None
+        self._scheduling = SchedulerDriver(
+            self._machine, domain, self._memory, options.run_dir, self._events.put, clock
+        )
         self._colo: ColoDriver | None = None
         if options.mode == "colo":
             self._colo = ColoDriver(
-                self._machine,
-                domain.output,
-                self._control,
-                self._peer,
-                metrics,
-                links=links,
-                memory=self._memory,
-                loop=self,
-                clock=clock,
+                self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
             )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
@@ -247,6 +239,7 @@ class PrimaryService:
         self._capture_problem: Problem | None = None  # of the last checkpoint
         self._late_acks = LateAcks(options.peer_timeout, clock())
         self._send_started_ns = 0  # of the part on the wire
+        self._ticked_ns = clock()
         self._stats_read_at = 0.0
         self._maintained_at = 0.0
         self._trace = EventTrace()
@@ -332,6 +325,8 @@ class PrimaryService:
             fitness=self._fitness.read(),
             peer_fitness=self._peer_fitness(),
             links=self._links(),
+            overhead=self._scheduling.overhead,
+            overhead_limit=self._machine.scheduler.share,
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,
             secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
@@ -394,7 +389,7 @@ class PrimaryService:
             acked_epoch=machine.acked_epoch,
             committed_epoch=self._stats.committed_up_to(machine.acked_epoch),
             in_flight=machine.in_flight,
-            interval_ns=machine.scheduler.interval.ns,
+            interval_ns=machine.scheduler.interval_ns,
             early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
             output_buffering=machine.output.buffering,
             can_force=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
@@ -427,7 +422,7 @@ class PrimaryService:
             suspend=machine.suspend_problem,
             since=since,
             waiting_ns=self._stats.output_waiting(),
-            interval_ns=machine.scheduler.interval.min_ns,
+            interval_ns=machine.scheduler.policy.ns,
             delay_limited=self._options.max_output_delay > 0,
             reachable=machine.peer_up and self._clock() - (self._control.last_received_ns or 0) < timeout,
             fences=self._options.on_peer_loss == "fence",
@@ -466,8 +461,7 @@ class PrimaryService:
             self._network_monitor.follow(self._attachments, self._network)
             self._sender.start()
             self._control.start()
-            if self._triggers is not None:
-                self._triggers.start()
+            self._scheduling.start()
             self._send_hello()
             watchdog.start()
             while self._exit_status is None:
@@ -492,7 +486,7 @@ class PrimaryService:
 
     def _run_once(self) -> None:
         now = self._clock()
-        tick_at = now + min(self._options.heartbeat, TICK_NS)
+        tick_at = min(now + self._options.heartbeat, self._ticked_ns + TICK_NS)
         for deadline in (self._machine.deadline(), self._colo.deadline if self._colo else None):
             if deadline is not None:
                 tick_at = min(tick_at, deadline)
@@ -500,6 +494,9 @@ class PrimaryService:
         try:
             event = self._events.get(timeout=wait) if wait else self._events.get_nowait()
         except queue.Empty:
+            if self._scheduling.read_output():
+                return
+            self._ticked_ns = self._clock()
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
             self._fencer.check_if_due(now)
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
@@ -507,6 +504,9 @@ class PrimaryService:
             event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)
         if isinstance(event, BaseException):
             raise event
+        if isinstance(event, e.CheckpointRequested) and event.trigger is Trigger.OUTPUT_WAITS:
+            self._scheduling.read_output()
+            return  # only the deadline has changed
         if isinstance(event, e.Sent):
             self._metrics.sent(self._clock() - self._send_started_ns)
         if isinstance(event, ReplicaDigests):
@@ -555,6 +555,7 @@ class PrimaryService:
         match step:
             case e.Checkpoint():
                 result = self._checkpointer.checkpoint(step)
+                self._scheduling.charge()
                 self._capture_problem = (
                     problems.capture_failed(step.epoch, result.error) if isinstance(result, e.StageFailed) else None
                 )
@@ -700,7 +701,7 @@ class PrimaryService:
             log.debug("The guest has ended: %s", error)
 
     def _send_hello(self, *, resume: bool = False) -> None:
-        interval_ns = self._machine.scheduler.interval.min_ns
+        interval_ns = self._machine.scheduler.policy.ns
         self._control.hello(self._peer.hello(interval_ns, self._machine.epoch, resume=resume))
 
     def _deliver(self, message: messages.Message) -> None:
@@ -730,6 +731,8 @@ class PrimaryService:
                 self.handle(event)
             if not machine.guest_stopped:  # that event may have led to the last checkpoint of a switchover
                 self._checkpointer.maintain()
+                if request := self._scheduling.maintain():
+                    self.handle(request)
             if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._record)):
                 self.handle(found)
             if self._colo and self._colo.mirroring and self._exit_status is None:
@@ -763,6 +766,7 @@ class PrimaryService:
             log.debug("Cannot read the output buffer: %s", error)
             return
         self._stats.output(stats, dropped)
+        self._stats.latency.seen(stats, self._machine.scheduler.limit, self._clock())
         if stats.buffered_bytes > stats.limit_bytes // 2:
             self.handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
         elif self._colo:
@@ -784,8 +788,7 @@ class PrimaryService:
     def _close(self) -> None:
         if self._colo is not None:
             self._colo.close()
-        if self._triggers is not None:
-            self._triggers.close()
+        self._scheduling.close()
         self._sender.close()
         if self._storage is not None:
             self._storage.close()

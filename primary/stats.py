@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import Counter, deque
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.status import PrimaryDiskStatus, PrimaryStatus, ScrubStatus
+from checkpointd.daemon.states import PrimaryState
+from checkpointd.daemon.status import LatencyLimit, PrimaryDiskStatus, PrimaryStatus, ScrubStatus
 from checkpointd.daemon.units import format_size
 from checkpointd.native import CaptureResult, MappingStats
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -21,6 +22,7 @@ log = logging.getLogger(__name__)
 PAUSES_KEPT = 1000  # samples for the quantiles in `status`: 100 s at an interval of 100 ms
 # The resync speed is averaged over one to two such windows. It varies with other traffic and with --resync-rate.
 SPEED_WINDOW_NS = 10_000_000_000
+LATENCY_WINDOW_NS = 5_000_000_000  # `status` shows the mean of this time: ten readings of the output buffer
 
 
 class OutputDelay:
@@ -66,6 +68,28 @@ class OutputDelay:
     def waiting(self, now: int) -> int:
         """Return an upper bound on the age of the oldest buffered packet."""
         return now - self._since if self._held else 0
+
+
+class RecentLatency:
+    """The mean wait of recently released packets, and what has limited it. Times are nanoseconds."""
+
+    def __init__(self) -> None:
+        self._readings: deque[tuple[int, OutputStats, LatencyLimit]] = deque()
+
+    def seen(self, stats: OutputStats, limit: LatencyLimit, now: int) -> None:
+        """Record a reading of the output buffer, and the scheduler's limit at that time."""
+        self._readings.append((now, stats, limit))
+        while self._readings[0][0] != now and now - self._readings[1][0] >= LATENCY_WINDOW_NS:
+            self._readings.popleft()
+
+    def read(self) -> tuple[int | None, LatencyLimit | None]:
+        """Return the mean, or None without packets, and the most frequent limit. Thread-safe."""
+        if not (readings := tuple(self._readings)):
+            return None, None
+        first, last = readings[0][1], readings[-1][1]
+        packets = last.released_packets - first.released_packets
+        limit = Counter(limit for _, _, limit in reversed(readings)).most_common(1)[0][0]
+        return (last.waited_ns - first.waited_ns) // packets if packets > 0 else None, limit
 
 
 class ResyncProgress:
@@ -121,6 +145,7 @@ class PrimaryStats:
         self._ram_pages = ram_pages
         self._disks = ResyncProgress(disk_bytes, copy_rate)
         self._delay = OutputDelay(self._clock())
+        self.latency = RecentLatency()
         self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
         self.copied = 0  # pages of the full sync that were sent or skipped
         self.committed: int | None = None  # the secondary's last committed epoch
@@ -145,8 +170,11 @@ class PrimaryStats:
         """Return `status` with these statistics filled in."""
         acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
         now, pauses = self._clock(), sorted(self._pauses)
+        latency_ns, limit = self.latency.read()
         return replace(
             status,
+            latency_ns=latency_ns,
+            latency_limit=limit if status.state is PrimaryState.PROTECTED else None,
             epoch_age_ns=None if acked_of is None else now - acked_of,
             pause_p50_ns=pauses[len(pauses) // 2] if pauses else None,
             pause_p99_ns=pauses[len(pauses) * 99 // 100] if pauses else None,
@@ -257,8 +285,7 @@ class PrimaryStats:
         if more and not self._dropping:
             self._metrics.alarm()
             log.error(
-                "The output buffer is full and has dropped %s. Its limit is %s. Shorten --interval, or increase "
-                "--output-buffer.",
+                "The output buffer is full and has dropped %s. Its limit is %s. Increase --output-buffer.",
                 " and ".join(f"{packets} packets of {name}" for name, packets in more.items()),
                 format_size(stats.limit_bytes),
             )

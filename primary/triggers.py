@@ -1,4 +1,4 @@
-"""Requests an early checkpoint when the guest has sent a packet (--on-demand), or its write log is half full."""
+"""Requests an early checkpoint when the guest has sent a packet, or its write log is half full."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ SCHEMA = 2  # of --json; increases when a field is removed or changes its meanin
 EVERYDAY_OPTIONS = ("guest", "secondary", "mode")
 OTHER_OPTIONS = (
     *("domid", "uuid", "namespace", "hypervisor", "config", "run_dir", "state_dir"),
-    *("interval", "max_interval", "max_overhead", "added_latency"),
+    *("interval", "max_interval"),
     *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
     *("on_peer_loss", "fence_command", "fence_check", "unsafe_disk", "unsafe_output", "unsafe_untested_xen"),
 )

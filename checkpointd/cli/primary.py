@@ -10,10 +10,10 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 
 DESCRIPTION = """\
-Protect a guest on this host. At a fixed interval, the primary briefly suspends the guest, copies its changes since the
-last checkpoint (an epoch), resumes it, and sends the epoch to the secondary. The guest's network output is buffered
-until the secondary acknowledges the epoch that produced it. With --mode colo the secondary also runs the guest, and
-output leaves as soon as both have produced it.
+Protect a guest on this host. When the guest has sent network output, or at a fixed --interval, the primary briefly
+suspends it, copies its changes since the last checkpoint (an epoch), resumes it, and sends the epoch to the secondary.
+The output is buffered until the secondary acknowledges the epoch that produced it. With --mode colo the secondary also
+runs the guest, and output leaves as soon as both have produced it.
 
   checkpointd primary web --secondary beta.lan     after `keys trust`
   checkpointd primary --domid 4 --interval 100ms   with a local secondary
@@ -24,7 +24,9 @@ to apply changed options."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--secondary HOST] [option ...]"
-    options.add_arguments(parser, PrimaryOptions, ("guest", "domid", "secondary", "interval", "mode", "on_peer_loss"))
+    options.add_arguments(
+        parser, PrimaryOptions, ("guest", "domid", "secondary", "interval", "max_overhead", "mode", "on_peer_loss")
+    )
 
 
 def run(args: argparse.Namespace) -> int:

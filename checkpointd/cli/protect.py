@@ -12,11 +12,11 @@ from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.util.errors import UsageError
 
-EVERYDAY_OPTIONS: Final = ("mode", "interval")
+EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
 # The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
 PER_GUEST: Final = (
     *EVERYDAY_OPTIONS,
-    *("on_demand", "max_interval", "max_overhead", "added_latency", "max_output_delay"),
+    *("max_interval", "max_output_delay"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
     *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
     *("audit_pages", "max_precopy_iterations", "resync_rate", "probe_address"),
@@ -28,7 +28,7 @@ the progress of the first copy. From then on the agents fail the guest over, boo
 Run this on any host. Interrupting the command does not stop the copy.
 
   checkpointd protect web
-  checkpointd protect db --standby gamma --interval 25ms
+  checkpointd protect db --standby gamma
   checkpointd protect cache --mode colo
 
 --mode, --interval and the tuning options override [primary] in /etc/checkpointd.toml, and stay with the guest after a

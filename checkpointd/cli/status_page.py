@@ -15,6 +15,7 @@ from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
     ColoStatus,
     GuestStatus,
+    LatencyLimit,
     PrimaryDiskStatus,
     PrimaryStatus,
     ReplicaDiskStatus,
@@ -23,11 +24,19 @@ from checkpointd.daemon.status import (
 from checkpointd.daemon.units import MINUTE, SECOND, format_size
 from checkpointd.util.domain_info import ArbiterKind
 
-HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE")
+HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE", "LATENCY")
 HEADING_INDENT: Final = 8  # columns of a label in the heading
 DETAIL_INDENT: Final = 16  # columns of a label in the details
 MIN_WAIT_SHOWN: Final = SECOND  # ns; output always waits for part of an interval
 DROPS_SHOWN_FOR: Final = 10 * MINUTE  # ns after the last dropped packet
+LATENCY_LIMITS: Final = {
+    LatencyLimit.CHECKPOINT: "the duration of a checkpoint",
+    LatencyLimit.MAX_OVERHEAD: "--max-overhead",
+    LatencyLimit.GUEST_CPU: "the guest's CPU load",
+    LatencyLimit.INTERVAL: "the fixed interval",
+    LatencyLimit.PAUSE: "long pauses",
+    LatencyLimit.COMPARISON: "the comparison with the secondary VM",
+}
 
 Field: TypeAlias = tuple[str, str]  # a label and its text
 
@@ -82,7 +91,14 @@ def _etcd(etcd: EtcdSummary) -> str:
 
 def _row(guest: GuestSummary) -> tuple[str, ...]:
     pause = duration(guest.primary.pause_p99_ns if guest.primary else None)
-    return guest.name, guest.state, guest.host, guest.standby or "-", _mode(guest), duration(guest.lag_ns), pause
+    times = duration(guest.lag_ns), pause, _latency(guest.primary)
+    return guest.name, guest.state, guest.host, guest.standby or "-", _mode(guest), *times
+
+
+def _latency(primary: PrimaryStatus | None) -> str:
+    if primary is None or primary.latency_ns is None or primary.latency_limit is None:
+        return "-"
+    return f"{duration(primary.latency_ns)} ({primary.latency_limit})"
 
 
 def _mode(guest: GuestSummary) -> str:
@@ -131,6 +147,10 @@ def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
     yield "  Links", ", ".join(links)
     if primary.pause_p50_ns is not None:
         yield "  Pause", f"median {duration(primary.pause_p50_ns)}, 99th percentile {duration(primary.pause_p99_ns)}"
+    if primary.latency_ns is not None and primary.latency_limit:
+        yield "  Latency", f"{duration(primary.latency_ns)}, limited by {LATENCY_LIMITS[primary.latency_limit]}"
+    if primary.overhead is not None and primary.overhead_limit is not None:
+        yield "  Overhead", f"{primary.overhead:.0%} of a CPU, limit {primary.overhead_limit:.0%}"
     size = "" if primary.output_buffered_bytes is None else f", {primary.output_buffered_bytes:,} bytes buffered"
     yield "  Output", f"waiting for {duration(primary.output_waiting_ns)}{size}"
     if disks := primary.disks:
@@ -199,6 +219,11 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
     if primary := guest.primary:
         yield from (f"UNSAFE: {problem}" for problem in primary.unsafe)
         yield from output_notes(primary)
+        if primary.latency_limit is LatencyLimit.PAUSE:
+            yield (
+                "Pauses exceed half of the interval. Checkpoints are postponed, so that the guest keeps half of its "
+                "time. See `checkpointd runbook CheckpointdLongPauses`."
+            )
         if primary.yield_obstacle:
             yield str(primary.yield_obstacle)
         if primary.standby_slow:
@@ -247,7 +272,7 @@ def output_notes(guest: PrimaryStatus) -> Iterator[str]:
         dropped = ", ".join(f"{count} on {name}" for name, count in guest.output_dropped_by_interface.items() if count)
         yield (
             f"The output buffer ({format_size(limit)}) overflowed {duration(age)} ago. Packets dropped so far: "
-            f"{dropped}. Shorten --interval, or increase --output-buffer."
+            f"{dropped}. Increase --output-buffer."
         )
 
 

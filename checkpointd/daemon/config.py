@@ -23,7 +23,6 @@ from checkpointd.daemon.options import (
     command,
     directory,
     duration,
-    duration_or_auto,
     endpoint,
     hosts,
     integer,
@@ -55,6 +54,8 @@ ROUND_TRIPS_LOST = 3
 CHECKPOINT_BUFFERS = 2  # each of --checkpoint-buffer: one is filled while the other is sent
 # ns, by --mode. A Remus failover loses up to this much of the guest's work. A secondary VM repeats that work.
 DEFAULT_MAX_INTERVAL = {"remus": 1_000_000_000, "colo": 10_000_000_000}
+BASE_INTERVAL = 100_000_000  # ns; without --interval, the interval of a guest whose budget is spent
+DEFAULT_MAX_OVERHEAD = 0.75  # of one CPU; the consecutive checkpoints of one busy guest cost about this much
 
 NAMESPACE = text_value(
     "NAME", r"[A-Za-z0-9][A-Za-z0-9._-]{0,31}", "a name of at most 32 letters, digits, '.', '_' or '-'"
@@ -166,33 +167,26 @@ class PrimaryOptions(CommonOptions):
         choice("remus", "colo"),
         "",
         "remus: network output waits for the next checkpoint; colo: the secondary also runs the guest, and output "
-        "leaves as soon as both have produced it. COLO falls back to Remus at --interval while that is faster. "
+        "leaves as soon as both have produced it. COLO falls back to Remus while that is faster. "
         "By default remus; after a failover or a switchover, the mode that the guest had on the other host",
     )
     interval: int | None = setting(
-        duration_or_auto("5ms", "10s"),
-        "100ms",
-        "time between two checkpoints; auto: adapt it to meet --max-overhead or --added-latency",
+        duration("5ms", "10s"),
+        "",
+        "fixed time between two checkpoints. By default a checkpoint starts as soon as network output waits for one",
     )
-    on_demand: bool = setting(
-        switch(),
-        "no",
-        "take a checkpoint as soon as the guest sends a packet, so that replies leave within milliseconds: on average "
-        "at most one per --interval, and at least one per --max-interval",
+    max_overhead: float = setting(
+        percentage(1, 6400),
+        f"{DEFAULT_MAX_OVERHEAD:.0%}",
+        "without --interval: the budget that this host's guests share for the pauses and CPU time of checkpoints, "
+        "where 100% is one CPU. A guest that has spent its part gets a checkpoint every 100ms",
     )
     max_interval: int | None = setting(
         duration("5ms", "10m"),
         "",
-        "maximum time between two checkpoints; by default 1s with --on-demand, and 10s with --mode colo. Only that "
-        "mode allows more than 10s, up to --ack-timeout and half of --stall-timeout",
-    )
-    max_overhead: float | None = setting(
-        percentage(0.1, 50),
-        "",
-        "with --interval auto or --on-demand: maximum share of time that the guest is suspended for checkpoints",
-    )
-    added_latency: int | None = setting(
-        duration("5ms", "10s"), "", "with --interval auto: target for the average delay of the guest's network output"
+        "maximum time between two checkpoints while no output needs one; by default 1s, and 10s with --mode colo. Only "
+        "that mode allows more than 10s, up to --ack-timeout and half of --stall-timeout",
+        advanced=True,
     )
     heartbeat: int = setting(duration("5ms", "10s"), "50ms", "time between two heartbeats", advanced=True)
     ack_timeout: int = setting(
@@ -314,10 +308,6 @@ class PrimaryOptions(CommonOptions):
         return self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
 
     def _colo_contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
-        if self.interval is None:
-            yield ("mode", "interval"), "--mode colo requires a fixed --interval, which limits how long output waits"
-        if self.on_demand:
-            yield ("mode", "on_demand"), "--mode colo already takes checkpoints on demand. Remove --on-demand"
         if self.unsafe_output:
             yield ("mode", "unsafe_output"), "--mode colo cannot compare output that is not buffered"
         if self.unsafe_disk:
@@ -339,21 +329,12 @@ class PrimaryOptions(CommonOptions):
             yield given, "specify the guest only once"
         if self.peer_timeout < HEARTBEATS_MISSED * self.heartbeat:
             yield ("peer_timeout", "heartbeat"), f"the timeout must cover at least {HEARTBEATS_MISSED} heartbeats"
-        targets = (self.max_overhead is not None) + (self.added_latency is not None)
-        if self.interval is None and targets != 1:
-            yield ("interval", "max_overhead", "added_latency"), "--interval auto requires exactly one of these targets"
-        if self.interval is not None and self.added_latency is not None:
-            yield ("interval", "added_latency"), "--added-latency requires --interval auto"
-        if self.interval is not None and self.max_overhead is not None and not self.on_demand:
-            yield ("interval", "max_overhead"), "--max-overhead requires --interval auto or --on-demand"
-        if self.on_demand and self.interval is None:
-            yield ("on_demand", "interval"), "--on-demand requires a fixed --interval, not auto"
         if self.mode == "colo":
             yield from self._colo_contradictions()
         longest = self.effective_max_interval
         if self.mode != "colo" and longest > DEFAULT_MAX_INTERVAL["colo"]:
             yield ("max_interval", "mode"), "more than 10s requires --mode colo"
-        if (self.on_demand or self.mode == "colo") and self.interval is not None and longest < self.interval:
+        if self.mode == "colo" and self.interval is not None and longest < self.interval:
             yield ("max_interval", "interval"), "--max-interval must not be less than --interval"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"

@@ -31,7 +31,14 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, State
 
 from checkpointd import __version__
 from checkpointd.daemon.states import RoleState, SecondaryState
-from checkpointd.daemon.status import ColoStatus, PrimaryStatus, ReplicaDiskStatus, ReplicaStatus, ScrubStatus
+from checkpointd.daemon.status import (
+    ColoStatus,
+    LatencyLimit,
+    PrimaryStatus,
+    ReplicaDiskStatus,
+    ReplicaStatus,
+    ScrubStatus,
+)
 from checkpointd.daemon.status_snapshot import ProtectionTimer, Status, StatusSnapshot
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.wire.messages import Divergence
@@ -80,9 +87,9 @@ class CounterMirror:
 
     def __init__(self, counter: Counter) -> None:
         self._counter = counter
-        self._seen = 0
+        self._seen = 0.0
 
-    def set(self, total: int) -> None:
+    def set(self, total: float) -> None:
         self._counter.inc(total - self._seen if total >= self._seen else total)
         self._seen = total
 
@@ -331,6 +338,9 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         )
         self._dropped_of: dict[str, CounterMirror] = {}  # by interface; created on first use
         self._released = CounterMirror(self._counter("output_released_packets", "Packets released."))
+        self._waited = CounterMirror(
+            self._counter("output_wait_seconds", "Total time for which the released packets were buffered.")
+        )
         self._switchover_failures = self._counter(
             "switchover_failures", "Switchovers that left the guest on this host."
         )
@@ -344,7 +354,9 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
 
     def _collect_status(self, status: PrimaryStatus | None) -> Iterator[Metric]:
         interval_ns, waiting_ns = (status.interval_ns or 0, status.output_waiting_ns) if status else (0, 0)
-        yield _gauge_of("interval_seconds", "Target time between two checkpoints.", interval_ns / NS)
+        yield _gauge_of(
+            "interval_seconds", "Time between two checkpoints, unless output ends it early.", interval_ns / NS
+        )
         yield _gauge_of(
             "output_waiting_seconds", "Upper bound for the age of the oldest buffered packet.", waiting_ns / NS
         )
@@ -356,7 +368,17 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         links = {link.address: link.up for link in status.links} if status else {}
         text = "1 if both ports of the secondary reply at this address; absent if it has only one."
         yield _family_of(GaugeMetricFamily, "link_up", text, "address", links)
+        yield from self._collect_scheduling(status)
         yield from self._collect_colo(status.colo if status else None)
+
+    def _collect_scheduling(self, status: PrimaryStatus | None) -> Iterator[Metric]:
+        limits = {str(each): status is not None and each is status.latency_limit for each in LatencyLimit}
+        yield _family_of(
+            GaugeMetricFamily, "latency_limit", "1 for what determines the wait of output.", "limit", limits
+        )
+        used, allowed = (status.overhead, status.overhead_limit) if status else (None, None)
+        yield _gauge_of("overhead_ratio", "The guest's use of --max-overhead, in CPUs; 0 with --interval.", used or 0)
+        yield _gauge_of("overhead_limit_ratio", "The guest's part of --max-overhead; 0 with --interval.", allowed or 0)
 
     def _collect_colo(self, status: ColoStatus | None) -> Iterator[Metric]:
         colo = status or ColoStatus()
@@ -467,6 +489,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
     def output(self, stats: OutputStats, dropped: Mapping[str, int]) -> None:
         """Record the content of the output buffer, and the total of dropped packets for each interface."""
         self._buffered_packets.set(stats.buffered_packets)
+        self._waited.set(stats.waited_ns / NS)
         self._buffered_bytes.set(stats.buffered_bytes)
         self._buffer_limit.set(stats.limit_bytes)
         self._buffering.set(stats.buffering)

@@ -142,17 +142,11 @@ def duration(low: str, high: str) -> ValueType:
     )
 
 
-def duration_or_auto(low: str, high: str) -> ValueType:
-    """A duration, or `auto`, which parses to None."""
-    kind = duration(low, high)
-    return ValueType("TIME|auto", lambda text: None if text == "auto" else kind.parse(text), bounds=kind.bounds)
-
-
 def percentage(low: float, high: float) -> ValueType:
     """A percentage from `low` to `high`, such as 5%. Parses to a fraction: 0.05."""
 
     def parse(text: str) -> float:
-        if not re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,6})?%", text):
+        if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]{1,6})?%", text):
             raise BadValueError(f"{text!r} is not a percentage, such as 5% or 0.5%")
         return _bounded(low, high, "{:g}%".format, float(text[:-1])) / 100
 

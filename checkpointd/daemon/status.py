@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final, Literal, cast
 
 from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
@@ -52,7 +53,7 @@ class GuestStatus:
     acked_epoch: int | None = None  # the last epoch that the secondary acknowledged
     committed_epoch: int | None = None  # the epoch that the replica contains
     epoch_age_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover to it would lose
-    interval_ns: int | None = None  # the checkpoint interval; with `--on-demand`, the current maximum
+    interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early
     ram_pages: int | None = None  # the guest's memory, in pages of 4 KiB
     can_force: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
     fitness: Fitness = NO_EVIDENCE  # whether this host can run the guest
@@ -163,6 +164,17 @@ class LinkStatus:
     active: bool  # whether replication uses it
 
 
+class LatencyLimit(StrEnum):
+    """What determines how long a guest's output waits."""
+
+    CHECKPOINT = "checkpoint"  # the duration of one checkpoint, up to its ack
+    MAX_OVERHEAD = "max-overhead"  # the guest has spent its part of the budget
+    GUEST_CPU = "guest-cpu"  # the guest has no CPU time to spare for more checkpoints
+    INTERVAL = "interval"  # the interval is fixed
+    PAUSE = "pause"  # pauses exceed half of the interval, and the guest runs for as long as each
+    COMPARISON = "comparison"  # COLO is in effect
+
+
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryStatus(GuestStatus):
@@ -176,6 +188,10 @@ class PrimaryStatus(GuestStatus):
     links: tuple[LinkStatus, ...] = ()  # in order of preference; empty if the secondary has one address
     in_flight: int = 0  # parts of epochs that are not acknowledged yet
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
+    latency_ns: int | None = None  # mean wait of the packets released in the last 5 s; null if there were none
+    latency_limit: LatencyLimit | None = None  # what has mostly determined that wait; see the guide to operations
+    overhead: float | None = None  # the guest's use of `--max-overhead`, where 1 is one CPU; null with `--interval`
+    overhead_limit: float | None = None  # its part of `--max-overhead`, given the use by the host's other guests
     pause_p50_ns: int | None = None  # median time from a checkpoint's suspend request to the resume
     pause_p99_ns: int | None = None  # 99th percentile of that time
     dirty_pages: int | None = None  # pages changed in the last epoch

@@ -251,6 +251,10 @@ class Domain(Protocol):
         """Return the state of the last suspend request, which may be a dead engine's. Does not block."""
         ...
 
+    def cpu_time_ns(self) -> int | None:
+        """Return the guest's total CPU time, divided by its online vCPUs. None: it is unknown. Never blocks."""
+        ...
+
     def is_alive(self) -> bool:
         """Query the guest's host for whether the guest can still run. Call this immediately before sending an
         irreversible message to the secondary. ended() is not sufficient: it detects a killed host only after the kernel

@@ -90,6 +90,11 @@ class NetBuffer:
         """See OutputBuffer.fileno() in devices/net/base.py."""
         return lib.ck_netbuf_pending_fd(self._netbuf)
 
+    def quiet_ns(self) -> int | None:
+        """See OutputBuffer.quiet_ns() in devices/net/base.py."""
+        quiet_ns = lib.ck_packet_ring_quiet_ns(self.state)
+        return None if quiet_ns < 0 else quiet_ns
+
     def dropped(self) -> dict[str, int]:
         """Return the total number of dropped frames of each interface."""
         return {name: lib.ck_netbuf_dropped(self._netbuf, number) for name, number in dict(self._numbers).items()}

@@ -43,9 +43,8 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--interval",
         type=units.parse_duration,
-        default="100ms",
         metavar="TIME",
-        help="time between two epochs (default: 100ms)",
+        help="fixed time between two epochs (by default, output starts them)",
     )
     parser.add_argument(
         "--memory", type=_size, default="64MiB", metavar="SIZE", help="memory of the guest (default: 64MiB)"

@@ -7,20 +7,19 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from deploy.demos.proof import ProofResult, prove_domain
 from deploy.demos.rig import PATIENCE
-from deploy.demos.scenario import CLIENTS, DISK, Checks, DemoResult, conclusion
+from deploy.demos.scenario import CLIENTS, DISK, Checks, DemoResult, conclusion, interval_option
 
 GUEST = "web"
 SERVICE = 1.5  # s of undisturbed service between two steps
 PAUSE = 0.01  # s between a client's requests, which would otherwise load an unprotected guest fully
 
 
-def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
+def run(directory: Path, *, interval: int | None, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
     """Run the demo in `directory`; `interval` in ns, `memory` as for `guest --memory`. Raises RigError."""
 
     def show(host: ClusterHost, *arguments: str, check: bool = True) -> None:
@@ -32,7 +31,7 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         alpha, observer = rig.hosts["alpha"], rig.hosts["gamma"]
         info = alpha.create_guest(GUEST, "--memory", memory, "--disk", DISK)
         output(f"Started the guest {GUEST} on alpha, with {memory} of memory, a disk and a key-value store.")
-        show(alpha, "protect", GUEST, "--interval", format_duration(interval))
+        show(alpha, "protect", GUEST, *interval_option(interval))
         transports = [UdpTransport(str(info.config["address"])) for _ in range(CLIENTS)]
         loads = [
             KvLoad(each, seed=seed + n, pause=PAUSE, timeout=PATIENCE, disk=True) for n, each in enumerate(transports)

@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Final
 
-from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, KvLoad, UdpTransport
 from checkpointd.util.spawn import module_command
@@ -28,11 +27,11 @@ POLL: Final = 0.05  # s; longer than a frozen primary's last checkpoint takes to
 class _Guest:
     """A guest, and its primary in one mode. The guest is named after the mode."""
 
-    def __init__(self, rig: Rig, stack: ExitStack, domid: int, mode: str, memory: str, interval: int) -> None:
+    def __init__(self, rig: Rig, stack: ExitStack, domid: int, mode: str, memory: str, interval: int | None) -> None:
         self._rig, self._stack, self.mode = rig, stack, mode
         self.host = rig.guest_is_up(rig.guest(domid, "--name", mode, "--memory", memory, "--disk", DISK))
         self.info = EmbeddedHypervisor("primary", rig.run_dir).find(domid=domid)
-        self.primary = rig.primary(domid, "--mode", mode, "--interval", format_duration(interval))
+        self.primary = rig.primary(domid, "--mode", mode, *scenario.interval_option(interval))
 
     def transport(self) -> UdpTransport:
         return self._stack.enter_context(closing(UdpTransport(str(self.info.config["address"]))))
@@ -71,13 +70,12 @@ class _Guest:
         )
 
 
-def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
+def run(directory: Path, *, interval: int | None, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
     """Run the demo in `directory`; `interval` in ns, `memory` as for `guest --memory`. Raises RigError, DemoError."""
     with Rig(directory) as rig, ExitStack() as stack:
         output(
             f"Starting a secondary and two guests, each with {memory} of memory, a disk and a key-value store.\n"
-            f"One is protected with --mode remus, the other with --mode colo, both at --interval "
-            f"{format_duration(interval)}."
+            "One is protected with --mode remus, the other with --mode colo."
         )
         secondary = rig.secondary().ready()
         remus = _Guest(rig, stack, DOMID + 1, "remus", memory, interval)

@@ -23,7 +23,8 @@ DISK = "8MiB"
 # Each client has one request outstanding, and a response takes one epoch. So this is also the writes per epoch.
 CLIENTS = 12
 # The host is killed in this epoch, counted by parts, after its pages are sent and before its end marker.
-FATAL_PART = 80
+FATAL_PART = 600
+FATAL_PART_AT_INTERVAL = 80  # with --interval, which takes fewer epochs
 # s; Ctrl-C reaches the processes one after the other. The demo waits this long for its own SIGINT, so that it does not
 # report the exit of a daemon instead.
 CTRL_C = 1.0
@@ -89,7 +90,12 @@ class DemoResult:
         }
 
 
-def run(directory: Path, *, interval: int, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
+def interval_option(interval: int | None) -> tuple[str, ...]:
+    """Return the primary's arguments for an interval in ns. None: output starts the checkpoints."""
+    return ("--interval", format_duration(interval)) if interval else ()
+
+
+def run(directory: Path, *, interval: int | None, memory: str, seed: int, output: Callable[[str], None]) -> DemoResult:
     """Run the demo in `directory`; `interval` in ns, `memory` as for `guest --memory`. Raises RigError, DemoError."""
     with Rig(directory) as rig:
         output(f"Starting a guest with {memory} of memory, a disk and a key-value store. Its host is a process.")
@@ -98,15 +104,16 @@ def run(directory: Path, *, interval: int, memory: str, seed: int, output: Calla
         info = EmbeddedHypervisor("primary", rig.run_dir).find(domid=DOMID)
         output("Starting a secondary and a primary, connected over loopback with CURVE encryption.")
         secondary = rig.secondary().ready()
+        fatal = FATAL_PART_AT_INTERVAL if interval else FATAL_PART
         primary = rig.primary(
             DOMID,
-            "--interval",
-            format_duration(interval),
-            faults=f"primary.after-pause>send.end@{FATAL_PART}=kill-host+kill",  # the full sync does not count
+            *interval_option(interval),
+            faults=f"primary.after-pause>send.end@{fatal}=kill-host+kill",  # the full sync does not count
         )
         primary.state("protected")
+        when = f"every {format_duration(interval)}" if interval else "whenever output waits"
         output(
-            f"The guest is protected: one epoch every {format_duration(interval)}. Its output is released when the "
+            f"The guest is protected: one epoch {when}. Its output is released when the "
             f"secondary acknowledges.\n{CLIENTS} clients (--seed {seed}) write to udp://{info.config['address']}.\n"
         )
         transports = [UdpTransport(str(info.config["address"])) for _ in range(CLIENTS)]
@@ -157,9 +164,12 @@ def _watch(rig: Rig, primary: Daemon, output: Callable[[str], None]) -> dict[str
     """Print a row of statistics twice a second until the primary exits. Return its last status."""
     output(
         "pause, p99: time that the guest is suspended per epoch, median and 99th percentile\n"
-        "dirty: pages in the last epoch; sent: total; lag: unacknowledged epochs\n"
+        "dirty: pages in the last epoch; sent: total; lag: unacknowledged epochs; latency: mean wait of a reply\n"
     )
-    output(f"{'time':>6} {'state':<10} {'epoch':>7} {'pause':>9} {'p99':>9} {'dirty':>6} {'sent':>10} {'lag':>4}")
+    output(
+        f"{'time':>6} {'state':<10} {'epoch':>7} {'pause':>9} {'p99':>9} {'dirty':>6} {'sent':>10} {'lag':>4} "
+        f"{'latency':>9}"
+    )
     began, last = time.monotonic(), rig.status("primary")
     while not primary.ended(ROW_EVERY):
         last = rig.status("primary") or last
@@ -172,6 +182,7 @@ def _watch(rig: Rig, primary: Daemon, output: Callable[[str], None]) -> dict[str
             f"{last['dirty_pages']:>6}",
             f"{last['sent_bytes'] / 1e6:>7.1f} MB",
             f"{last['in_flight']:>4}",
+            _us(last["latency_ns"]),
         )
         output(" ".join(row))
     return last
@@ -224,7 +235,7 @@ def _report(
     replica: dict[str, Any],
     checks: Checks,
     seed: int,
-    interval: int,
+    interval: int | None,
     ram_pages: int,
     failover: float,
 ) -> DemoResult:

@@ -485,8 +485,8 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#pauses-are-long"
           summary: "Checkpoints suspend {{ $labels.domain }} for {{ $value | humanizeDuration }} (p99)"
           description: >-
-            The guest is slowed down. Shorten --interval, or set `--interval auto --max-overhead 2%`. In COLO mode,
-            shorten --max-interval. For a guest above 64 GiB, see vm.max_map_count in `checkpointd check
+            The guest is slowed down. Each pause copies the pages of one epoch, so shorten --max-interval, or
+            --interval if it is set. For a guest above 64 GiB, see vm.max_map_count in `checkpointd check
             {{ $labels.domain }}`.
 
       - alert: CheckpointdDaemonUnresponsive

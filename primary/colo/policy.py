@@ -11,9 +11,11 @@
 Only `active` suspends the periodic checkpoints of Remus. No decision here affects safety: output leaves only for an ack
 or an output ack.
 
-Each checkpoint causes a rollback, which may take longer than --interval. A checkpoint for a frame that waits meanwhile
+Each checkpoint causes a rollback, which may take longer than an interval. A checkpoint for a frame that waits meanwhile
 would only cause the next rollback. So a *grace period* follows each checkpoint, in which no frame counts as late. Its
 waits are measured like all others, and lead to a fallback if they outweigh the gain.
+
+An *interval* is --interval, or else 100 ms: the longest time for which Remus postpones the checkpoint of a frame.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from checkpointd.daemon.status import ColoStatus
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.pending_output import Releases
 from checkpointd.primary.machine.output_delay import MIN_INTERVALS
-from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.scheduler import MIN_QUIET_NS, Trigger
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import ColoReport, SecondaryVmState
 
@@ -78,18 +80,14 @@ class ColoPolicy:
     """After each call, the driver applies `attempt` and `transfer_ns`. Call tick() a few times a second."""
 
     def __init__(self, interval_ns: int, max_output_delay_ns: int = 0) -> None:
-        """`interval_ns`: --interval, at which Remus runs. `max_output_delay_ns`: --max-output-delay; 0: unlimited."""
-        self._interval_ns = interval_ns
-        self._max_grace_ns = GRACE_INTERVALS * interval_ns
-        if max_output_delay_ns:  # at that limit protection ends, so half of it is left for the checkpoint
-            self._max_grace_ns = min(self._max_grace_ns, max(max_output_delay_ns, MIN_INTERVALS * interval_ns) // 2)
+        """`max_output_delay_ns`: --max-output-delay; 0: unlimited."""
+        self.reconfigure(interval_ns, max_output_delay_ns, 0)
         self._phase = ColoPhase.STOPPED
         self.reason: Problem | None = problems.NOT_PROTECTED  # why Remus is in effect
         self._entered_ns = 0  # when the phase began
         self._attempts = 0
         self._retry_ns = 0  # the end of the backoff
         self._backoff_ns = FIRST_BACKOFF_NS
-        self._rate = self._wait = _Window(0)  # for the checkpoint rate; for the mean wait, which may need longer
         # This attempt's gain over Remus: for how long the mean wait could be twice that of Remus. Negative: a loss.
         self._gain_ns = 0
         self._staged = self._acked = 0  # epochs
@@ -108,6 +106,15 @@ class ColoPolicy:
         self._divergences: Counter[str] = Counter()
         self._by_comparison = self._by_checkpoint = 0
         self.fallbacks = 0
+
+    def reconfigure(self, interval_ns: int, max_output_delay_ns: int, now: int) -> None:
+        """Replace the constructor's arguments, and restart the measurements."""
+        self._interval_ns = interval_ns
+        self._max_grace_ns = GRACE_INTERVALS * interval_ns
+        if max_output_delay_ns:  # at that limit protection ends, so half of it is left for the checkpoint
+            self._max_grace_ns = min(self._max_grace_ns, max(max_output_delay_ns, MIN_INTERVALS * interval_ns) // 2)
+        self._rate = _Window(now)  # for the checkpoint rate
+        self._wait = _Window(now)  # for the mean wait, which may need longer
 
     # ------------------------------------------------------------ decisions
 
@@ -133,7 +140,7 @@ class ColoPolicy:
 
     def late_at(self, since: int) -> int:
         """Return when a frame that has waited since that time needs a checkpoint."""
-        return max(since + self._interval_ns, self._staged_ns + self._grace_ns)
+        return max(since + self._interval_ns, self._staged_ns + min(self._grace_ns, self._max_grace_ns))
 
     @property
     def has_left(self) -> bool:
@@ -164,8 +171,8 @@ class ColoPolicy:
 
     # ------------------------------------------------------------ events
 
-    def tick(self, obstacle: Problem | None, now: int) -> None:
-        """`obstacle`: what prevents COLO at present. It causes no backoff."""
+    def tick(self, obstacle: Problem | None, now: int, share: float | None = None) -> None:
+        """`obstacle`: what prevents COLO at present. It causes no backoff. `share`: see Scheduler.share."""
         if self._phase is ColoPhase.BACKOFF and now < self._retry_ns:
             return
         if obstacle is not None:
@@ -174,7 +181,7 @@ class ColoPolicy:
             self._attempts += 1
             self._vm_exists, self._gain_ns = True, 0
             self._enter(ColoPhase.STARTING, problems.CREATING, now)
-        elif self.active and (problem := self._check_wait(now) or self._check_rate(now)):
+        elif self.active and (problem := self._check_wait(now, share) or self._check_rate(now, share)):
             self.fail(problem, now)
 
     def reported(self, report: ColoReport, now: int) -> Trigger | None:
@@ -223,6 +230,7 @@ class ColoPolicy:
         """Record the frames that have left since the last call."""
         self._by_comparison += releases.by_comparison
         self._by_checkpoint += releases.by_checkpoint
+        self._rate.frames += releases.by_comparison + releases.by_checkpoint
         self._wait.frames += releases.by_comparison + releases.by_checkpoint
         self._wait.wait_ns += releases.wait_ns
 
@@ -256,20 +264,28 @@ class ColoPolicy:
             self._rate.divergences += 1
             self._wait.divergences += 1
 
-    def _check_rate(self, now: int) -> Problem | None:
+    def _remus_interval(self, share: float | None) -> int:
+        """Estimate the time between two checkpoints of Remus for a busy guest, from the duration of the last ones."""
+        if share is None or (checkpoint_ns := _mean(self._remus_acks)) is None:
+            return self._interval_ns
+        return min(self._interval_ns, max(checkpoint_ns + MIN_QUIET_NS, round(checkpoint_ns / share)))
+
+    def _check_rate(self, now: int, share: float | None) -> Problem | None:
         window, elapsed = self._rate, now - self._rate.start
         if elapsed < WINDOW_INTERVALS * self._interval_ns:
             return None
         self._rate = _Window(now)
-        if window.checkpoints * self._interval_ns < MAX_CHECKPOINT_SHARE * elapsed:
+        # Remus needs at most one checkpoint per frame. Fewer than one per interval cost too little for a fallback.
+        remus_ns = min(self._interval_ns, max(self._remus_interval(share), elapsed // max(window.frames, 1)))
+        if window.checkpoints * remus_ns < MAX_CHECKPOINT_SHARE * elapsed:
             return None
-        return problems.too_many_checkpoints(elapsed // window.checkpoints, self._interval_ns, diverged=window.diverged)
+        return problems.too_many_checkpoints(elapsed // window.checkpoints, remus_ns, diverged=window.diverged)
 
-    def _check_wait(self, now: int) -> Problem | None:
+    def _check_wait(self, now: int, share: float | None) -> Problem | None:
         window, elapsed, shortest = self._wait, now - self._wait.start, WINDOW_INTERVALS * self._interval_ns
         if elapsed < shortest:
             return None
-        remus_ns = self._interval_ns // 2 + (_mean(self._remus_acks) or 0)
+        remus_ns = self._remus_interval(share) // 2 + (_mean(self._remus_acks) or 0)
         if window.frames < WINDOW_FRAMES and window.wait_ns <= WINDOW_FRAMES * remus_ns:
             return None  # the missing frames could change the result
         self._wait = _Window(now)

@@ -166,12 +166,15 @@ class NextEpoch:
         self.stall.progressed(now)
         if self.phase is CapturePhase.CHECKPOINT:
             self.advance()
-            self.scheduler.taken(now, event.pause_ns + self.suspend.finished(), event.pages / self._policy.arena_pages)
+            pause_ns = event.pause_ns + self.suspend.finished()
+            self.scheduler.taken(now, pause_ns, event.pages / self._policy.arena_pages)
+            self.stall.progressed(now + pause_ns)  # nothing is attempted until then
             return
         self.part += event.pages > 0 or event.writes > 0
         # With the budget exhausted, try a checkpoint anyway: if it overflows, protection is aborted.
         if self._precopy.converged(event.pages - event.gone, event.left) or self._precopy.exhausted:
             self.phase = CapturePhase.CHECKPOINT
+            self.scheduler.precopied(now)
 
     def _disks_staged(self, event: Staged, now: int) -> None:
         if event.writes or event.to_copy < self._to_copy:
@@ -197,7 +200,7 @@ class NextEpoch:
     def failed(self, event: StageFailed, now: int) -> None:
         """Retry a failed capture after at least one interval."""
         self.scheduler.failed(now, event.pause_ns)
-        self._not_before = now + self.scheduler.interval.min_ns
+        self._not_before = now + self.scheduler.policy.ns
         if self.phase is CapturePhase.CHECKPOINT:
             self.suspend.finished()
 

@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from checkpointd.daemon.config import CHECKPOINT_BUFFERS, ROUND_TRIPS_LOST, PrimaryOptions
-from checkpointd.hypervisor.base import Domain
-from checkpointd.primary.machine.scheduler import (
-    LONGEST_NS,
-    AddedLatency,
-    Colo,
-    Fixed,
-    IntervalPolicy,
-    MaxOverhead,
-    OnDemand,
+from checkpointd.daemon.config import (
+    BASE_INTERVAL,
+    CHECKPOINT_BUFFERS,
+    DEFAULT_MAX_INTERVAL,
+    ROUND_TRIPS_LOST,
+    PrimaryOptions,
 )
+from checkpointd.hypervisor.base import Domain
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
 
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
 # The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.
@@ -58,7 +56,7 @@ class PrimaryPolicy:
 
 def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) -> PrimaryPolicy:
     return PrimaryPolicy(
-        interval=interval_policy(options),
+        interval=interval_policy(options, buffers_output=domain.output.table is not None),
         arenas=CHECKPOINT_BUFFERS,
         arena_pages=arena_pages,
         ram_pages=domain.info.ram_pages,
@@ -76,19 +74,15 @@ def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) ->
     )
 
 
-def interval_policy(options: PrimaryOptions) -> IntervalPolicy:
+def interval_policy(options: PrimaryOptions, *, buffers_output: bool = True) -> IntervalPolicy:
+    """Unbuffered output starts no checkpoint, and a failover loses what clients have seen. So without `buffers_output`
+    the interval is fixed.
+    """
     # The interval stays below the ack and stall timeouts, because an ack and progress each take an epoch.
-    longest = min(options.ack_timeout, options.stall_timeout // 2)
-    if options.mode != "colo":
-        longest = min(LONGEST_NS, longest)
-    if options.interval is not None:
-        most = max(options.interval, min(options.effective_max_interval, longest))
-        if options.mode == "colo":
-            return Colo(options.interval, most)
-        if options.on_demand:
-            return OnDemand(options.interval, most, options.max_overhead, longest)
-        return Fixed(options.interval)
-    if options.max_overhead is not None:
-        return MaxOverhead(options.max_overhead, longest)
-    assert options.added_latency is not None, "--interval auto has one of the two targets"
-    return AddedLatency(options.added_latency, longest)
+    longest = min(options.effective_max_interval, options.ack_timeout, options.stall_timeout // 2)
+    base = options.interval or min(BASE_INTERVAL, longest)
+    if options.interval or not buffers_output:
+        return Fixed(base, max(base, longest))
+    # With --mode colo, --max-interval is meant for the time in which COLO is in effect.
+    idle = min(longest, DEFAULT_MAX_INTERVAL["remus"]) if options.mode == "colo" else longest
+    return OutputDriven(options.max_overhead, idle, longest, base)

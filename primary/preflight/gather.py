@@ -15,7 +15,7 @@ from pathlib import Path
 import checkpointd
 from checkpointd import native
 from checkpointd.daemon import control, registry
-from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.config import BASE_INTERVAL, PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net import shared_link
@@ -111,8 +111,7 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
     try:
         domid, uuid = locate_guest(hypervisor, options)
         info = hypervisor.with_requirements(hypervisor.find(domid=domid, uuid=uuid))
-        # --interval auto has no fixed value: assume a long one.
-        domain = hypervisor.inspect(info, options.interval or options.effective_max_interval)
+        domain = hypervisor.inspect(info, options.interval or BASE_INTERVAL)
     except CheckpointdError as error:
         return error
     if domain.engine is None or not domain.engine.alive:

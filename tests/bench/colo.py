@@ -16,15 +16,15 @@ from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
 from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.embedded.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
-from tests.bench.latency import answers
+from tests.bench.latency import answers, request_rate
 from tests.support.processes import until
 
 TEXT = "COLO mode beside Remus: latency, request rate and checkpoints, divergences, and the rollback"
 
-INTERVAL = 100  # ms; of Remus, and of COLO's fallback
-REMUS = f"Remus at {INTERVAL} ms"
+SPACING = 100  # ms; the most between two occasional requests, and longer than a rollback
+REMUS = "Remus"
 REQUEST_RATE = 100  # per second, besides the diverging requests
-CLIENTS = 48  # as many requests may wait at once; under Remus about 20 do
+CLIENTS = 48  # as many requests may wait at once
 DIRTY_PAGES = 2000
 REWRITES = 10  # of each of those pages per second
 ROLLBACK_EVERY = 0.3  # s; all pages are dirty again by then, and the checkpoints cause no fallback
@@ -56,14 +56,14 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
         clients = [guest.client() for _ in range(CLIENTS)]
         unprotected = fmean(answers(clients[0], lengths.requests, 10))
 
-        guest.protect(f"{INTERVAL}ms")
-        remus_added = fmean(answers(clients[0], lengths.requests, INTERVAL)) - unprotected
+        guest.protect(None)
+        remus_added = fmean(answers(clients[0], lengths.requests, SPACING)) - unprotected
         remus_rates = [request_rate(clients[0], lengths.baseline / lengths.turns) for _ in range(lengths.turns)]
         remus_means = {rate: fmean(load(clients, rate, lengths.baseline)) for rate in lengths.divergence_rates}
         guest.unprotect()
 
         protect_with_colo(guest, lengths)
-        added = fmean(answers(clients[0], lengths.requests, INTERVAL)) - unprotected
+        added = fmean(answers(clients[0], lengths.requests, SPACING)) - unprotected
         yield Measurement("added latency, mean", "ms", Spread.of([added]), goal=Goal(1.5))
         yield compare("added latency, mean, to Remus", "ms", [added], REMUS, [remus_added])
         clients[0].random()  # its checkpoint starts the count
@@ -71,7 +71,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
         rates = [request_rate(clients[0], lengths.turn) for _ in range(lengths.turns)]
         time.sleep(lengths.settle / 2)  # includes a checkpoint that is due at the very end
         checkpoints = (guest.rig.status("primary")["epoch"] - first) * 10 / (lengths.turns * lengths.turn)
-        yield compare("rate of a waiting client", "/s", rates, REMUS, remus_rates, Goal(50, least=True))
+        yield compare("rate of a waiting client", "/s", rates, REMUS, remus_rates, Goal(1, least=True))
         yield Measurement("checkpoints meanwhile", "in 10 s", Spread.of([checkpoints]), goal=Goal(1))
         guest.unprotect()
 
@@ -80,7 +80,13 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
             mean, colo = fmean(load(clients, rate, lengths.diverging)), colo_status(guest)
             guest.unprotect()
             what = f"mean latency, divergences at {rate:g}/s; fallbacks: {colo['fallbacks']}"
-            yield compare(what, "ms", [mean], REMUS, [remus_mean], Goal(1.1))
+            yield compare(what, "ms", [mean], REMUS, [remus_mean], Goal(1.2))
+
+        protect_with_colo(guest, lengths)
+        mean = 1000 / request_rate(clients[0], lengths.diverging, ("random",))
+        what = f"mean latency, a divergence per request; fallbacks: {colo_status(guest)['fallbacks']}"
+        guest.unprotect()
+        yield compare(what, "ms", [mean], REMUS, [1000 / fmean(remus_rates)], Goal(1.2))
     yield Measurement(f"rollback of {DIRTY_PAGES:,} dirty pages", "ms", Spread.of(rollbacks(lengths)), goal=Goal(25))
 
 
@@ -90,18 +96,9 @@ def colo_status(guest: BenchGuest) -> dict[str, Any]:
 
 
 def protect_with_colo(guest: BenchGuest, lengths: Lengths) -> None:
-    guest.protect(f"{INTERVAL}ms", primary=("--mode", "colo"))
+    guest.protect(None, primary=("--mode", "colo"))
     until(lambda: colo_status(guest)["mode"] == "colo", "COLO mode", SETTLE_LIMIT)
     time.sleep(lengths.settle)
-
-
-def request_rate(client: KvClient, seconds: float) -> float:
-    """Return the requests per second of a client that waits for each response."""
-    count, started = 0, time.monotonic()
-    while (elapsed := time.monotonic() - started) < seconds or not count:
-        client.incr("bench")
-        count += 1
-    return count / elapsed
 
 
 def load(clients: list[KvClient], divergences: float, seconds: float) -> list[float]:
@@ -140,7 +137,7 @@ def rollbacks(lengths: Lengths) -> list[float]:
             time.sleep(ROLLBACK_EVERY)
             before, vm = guest.rig.status("primary")["acked_epoch"], dict[str, Any]()
             client.random()
-            time.sleep(INTERVAL / 1000)  # no polling meanwhile: it would disturb the measurement
+            time.sleep(SPACING / 1000)  # no polling meanwhile: it would disturb the measurement
 
             def rolled_back() -> bool:
                 vm.update(guest.rig.status("secondary")["domains"][0]["secondary_vm"] or {})

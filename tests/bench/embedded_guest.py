@@ -60,17 +60,19 @@ class BenchGuest(Closing):
         last, ended = self.step(), time.monotonic()
         return (last - first) / (ended - started)
 
-    def protect(self, interval: str, *, secondary: tuple[str, ...] = (), primary: tuple[str, ...] = ()) -> Daemon:
+    def protect(
+        self, interval: str | None, *, secondary: tuple[str, ...] = (), primary: tuple[str, ...] = ()
+    ) -> Daemon:
         """Protect the guest, and wait until it is. `secondary` and `primary`: further arguments of each."""
         self.begin(interval, secondary=secondary, primary=primary)
         self.engine.state("protected", timeout=SYNC_TIMEOUT)
         return self.engine
 
-    def begin(self, interval: str, *, secondary: tuple[str, ...] = (), primary: tuple[str, ...] = ()) -> Daemon:
+    def begin(self, interval: str | None, *, secondary: tuple[str, ...] = (), primary: tuple[str, ...] = ()) -> Daemon:
         """Start secondary and primary as protect() does, but wait only until both are ready."""
-        self._interval = parse_duration(interval) / 1e9
+        self._interval = parse_duration(interval) / 1e9 if interval else 0
         self.standby = self.rig.secondary(*secondary).ready()
-        self.engine = self.rig.primary(DOMID, "--interval", interval, *primary).ready()
+        self.engine = self.rig.primary(DOMID, *(("--interval", interval) if interval else ()), *primary).ready()
         return self.engine
 
     def pause(self) -> None:

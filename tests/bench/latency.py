@@ -15,25 +15,27 @@ from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.embedded.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
 
-TEXT = "the latency that protection adds to a request: half an interval plus the epoch's duration"
+TEXT = "the latency that protection adds to a request, by default and at fixed intervals"
 
 # (memory, intervals in ms, turns, requests of each)
-SIZES = {Size.SMALL: ("16MiB", (25,), 1, 20), Size.FULL: ("256MiB", (5, 25, 100), 5, 200)}
+SIZES = {Size.SMALL: ("16MiB", (25,), 1, 20), Size.FULL: ("256MiB", (5, 25, 100), 3, 50)}
 BESIDE = 3.0  # ms over half the interval: pause, wire, ack
 FIRST = 20  # requests that do not count: they meet the end of the first copy
 
-# Of --on-demand: requests a second by all clients together, and the most that protection may add to an answer, in ms.
+# Without --interval: requests a second by all clients, and the most that protection may add to an answer, in ms.
 BUSY = {1: 12.0, 10: 32.0}
-LEAST = 100  # ms; its --interval
-SECONDS = {Size.SMALL: 1, Size.FULL: 100}  # s; how long requests are sent for each rate
+LEAST = 100  # ms; the fixed interval for comparison
+SECONDS = {Size.SMALL: 1, Size.FULL: 20}  # s; how long requests are sent for each rate
 CLIENTS = 8  # as many requests may wait at once
-SETTLES = 7.0  # s; after that the interval of an idle guest is as long as it gets
-ONCE_A_SECOND = 1.05  # pauses a second of an idle guest; one at the edge of the window may count twice
+WAITING = 4  # clients that each wait for a response
+SETTLES = 2.0  # s; after that the interval of an idle guest is as long as it gets
+ONCE_A_SECOND = 1.1  # pauses a second of an idle guest; one at the edge of the window may count twice
 
 
 def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
+    yield from waiting_clients(size)
+    yield from occasional_clients(size)
     yield from at_fixed_intervals(size)
-    yield from on_demand(size)
 
 
 def at_fixed_intervals(size: Size) -> Iterator[Measurement]:
@@ -73,8 +75,42 @@ def answers(client: KvClient, requests: int, interval: int) -> list[float]:
     return found
 
 
-def on_demand(size: Size) -> Iterator[Measurement]:
-    """Measure --on-demand beside a fixed interval of the same length, with clients that come at random moments."""
+def request_rate(client: KvClient, seconds: float, request: tuple[str, ...] = ("incr", "bench")) -> float:
+    """Return the requests per second of a client that waits for each response."""
+    count, started = 0, time.monotonic()
+    while (elapsed := time.monotonic() - started) < seconds or not count:
+        client.request(*request)
+        count += 1
+    return count / elapsed
+
+
+def waiting_clients(size: Size) -> Iterator[Measurement]:
+    """Measure the default beside a fixed interval, while the guest also rewrites 200 pages ten times a second."""
+    (memory, _, turns, _), seconds = SIZES[size], SECONDS[size] / 5
+    with BenchGuest("kv:200@10", memory) as guest, ThreadPoolExecutor(WAITING) as pool:
+        clients = [guest.client() for _ in range(WAITING)]
+
+        def rate() -> float:
+            return sum(pool.map(lambda client: request_rate(client, seconds), clients))
+
+        guest.protect(f"{LEAST}ms")
+        fixed = [rate() for _ in range(turns)]
+        guest.unprotect()
+        guest.protect(None)
+        rate()  # spends the burst
+        first = guest.rig.status("primary")["epoch"]
+        rates = [rate() for _ in range(turns)]
+        status = guest.rig.status("primary")
+        guest.unprotect()
+    name, per_trip = f"rate of {WAITING} waiting clients", (status["epoch"] - first) * WAITING / sum(rates) / seconds
+    yield Measurement(name, "/s", Spread.of(rates), goal=Goal(300, least=True))
+    yield compare(f"{name}, beside", "/s", rates, f"every {LEAST} ms", fixed)
+    yield Measurement("checkpoints meanwhile", "per round trip", Spread.of([per_trip]), goal=Goal(1.2))
+    yield Measurement("overhead meanwhile", "% of a CPU", Spread.of([100 * status["overhead"]]))
+
+
+def occasional_clients(size: Size) -> Iterator[Measurement]:
+    """Measure the default beside a fixed interval, with clients that come at random moments."""
     memory, seconds = SIZES[size][0], SECONDS[size]
     with BenchGuest("kv", memory) as guest:
         clients = [guest.client() for _ in range(CLIENTS)]
@@ -87,12 +123,12 @@ def on_demand(size: Size) -> Iterator[Measurement]:
         guest.protect(f"{LEAST}ms")
         fixed = added()
         guest.unprotect()
-        guest.protect(f"{LEAST}ms", primary=("--on-demand",))
+        guest.protect(None)
         found = added()
-        idle = pauses(guest, seconds / 5)
+        idle = pauses(guest, seconds)
         guest.unprotect()
     for rate, most in BUSY.items():
-        name = f"added on demand, {rate} a second"
+        name = f"added by default, {rate} a second"
         yield Measurement(f"{name}, mean", "ms", Spread.of([found[rate]]), goal=Goal(most))
         yield compare(f"{name}, beside", "ms", [found[rate]], f"every {LEAST} ms", [fixed[rate]], Goal(1.0))
     yield Measurement("pauses of an idle guest", "/s", Spread.of([idle]), goal=Goal(ONCE_A_SECOND))

@@ -28,7 +28,7 @@ from checkpointd.admin.bench.results import Measurement, Spread
 from checkpointd.admin.bench.runner import Size
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.hypervisor.embedded.lib import ffi
-from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OnDemand, Scheduler, Trigger
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven, Scheduler
 from tests.support.rigs.network import GUEST, Network
 
 TEXT = "TCP latency and throughput while output is buffered"
@@ -38,7 +38,7 @@ PACES: Final[dict[str, IntervalPolicy | None]] = {
     "unbuffered": None,
     "25 ms": Fixed(25 * MS),
     "100 ms": Fixed(100 * MS),
-    "100 ms, on demand": OnDemand(100 * MS, 1000 * MS),
+    "100 ms, on demand": OutputDriven(),
     "500 ms": Fixed(500 * MS),
 }
 # (paces, requests of each kind, seconds of each bulk transfer)
@@ -205,7 +205,7 @@ class _Epochs(threading.Thread):
     def __init__(self, output: NetworkOutput, pace: IntervalPolicy) -> None:
         super().__init__(daemon=True)
         self._output = output
-        self._on_demand = isinstance(pace, OnDemand)
+        self._on_demand = isinstance(pace, OutputDriven)
         self._pacer = Scheduler(pace, time.monotonic_ns())
         self._stopped = False
 
@@ -231,4 +231,4 @@ class _Epochs(threading.Thread):
         waits = [self._output.fileno()] if self._on_demand else []
         if select.select(waits, [], [], min(seconds, 0.1))[0]:
             os.eventfd_read(waits[0])
-            self._pacer.request(Trigger.OUTPUT_WAITS, time.monotonic_ns())
+            self._pacer.output_waits(time.monotonic_ns(), time.monotonic_ns())

@@ -26,7 +26,15 @@ THINK = 0.02  # s between a reply and the client's next request
 EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdAgentDown": 30}
 # Panels that are empty on a healthy system, and after the loss of the primaries.
 EMPTY_WHEN_HEALTHY = {"Alerts", "Failover duration"}
-EMPTY_AFTER_FAILOVER = {"Buffered output", "Output buffer usage", "Checkpoint interval", "Replica age"}
+EMPTY_AFTER_FAILOVER = {
+    "Buffered output",
+    "Output buffer usage",
+    "Checkpoint interval",
+    "Checkpoint overhead",
+    "Client latency",
+    "Latency is limited by",
+    "Replica age",
+}
 
 
 @dataclass(frozen=True)

@@ -18,7 +18,8 @@ from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.events import CheckpointRequested
-from checkpointd.primary.machine.scheduler import ColoInterval, Trigger
+from checkpointd.primary.machine.idle_interval import IdleInterval
+from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.guest import colo_driver as vm_driver
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -47,7 +48,7 @@ class Colo:
         self.transport = RecordingTransport(self.guest.address)
         self.client = KvClient(self.transport, "client", timeout=LIMIT)
         self.checker = KvChecker()
-        until(lambda: self.engine.service._machine.scheduler.interval.ns == HOUR, "the end of periodic checkpoints")
+        until(lambda: self.engine.service._machine.scheduler.interval_ns == HOUR, "the end of periodic checkpoints")
         self.checkpoint()  # one that the packet mirror includes
         self.wait_for_rollback()
 
@@ -93,7 +94,7 @@ def start(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[...,
     monkeypatch.setattr(Comparator, "tick", lambda *_: None)  # a descheduled primary VM has not diverged
     monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
     monkeypatch.setattr(policy.ColoPolicy, "late_at", lambda _, since: since + HOUR)
-    monkeypatch.setattr(ColoInterval, "_extrapolate", lambda interval: interval._move(HOUR))
+    monkeypatch.setattr(IdleInterval, "update", lambda _, shortest_ns, longest_ns, __: longest_ns)
     made: list[Colo] = []
 
     def make(**options: int) -> Colo:

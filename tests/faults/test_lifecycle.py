@@ -21,7 +21,8 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
 from checkpointd.primary import service
-from checkpointd.primary.machine.scheduler import BURST_EPOCHS, AdaptiveInterval
+from checkpointd.primary.machine.idle_interval import IdleInterval
+from checkpointd.primary.overhead_table import OverheadTable
 from checkpointd.secondary.machine.events import OutOfSpace
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
@@ -89,15 +90,30 @@ def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pyt
     until(lambda: engine.service.status().early_epochs.get("output-full", 0) >= 2, "two early epochs")
 
 
-def test_on_demand_epochs_with_constant_output_are_limited_to_the_interval(pair: Pair) -> None:
-    """For example, a guest that sends a log line to another host at each pause."""
-    guest, _, engine = pair.protected(interval=50 * MS, on_demand=True)
+def test_without_interval_each_reply_starts_a_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(IdleInterval, "update", lambda *_: NEVER_NS)
+    guest, secondary = pair.guest(), pair.secondary()
+    engine = pair.engine(guest, secondary, interval=None)
+    engine.wait("protected")
     client = guest.client("c")
-    first, start = engine.epoch, time.monotonic()
-    for _ in range(30):
-        client.incr("key")  # each reply needs an epoch, and the next request follows immediately
-    assert engine.epoch - first <= (time.monotonic() - start) / 0.05 + BURST_EPOCHS + 2
-    assert engine.service.status().early_epochs["output-waits"] > 0
+    for _ in range(10):
+        client.incr("key")
+    until(lambda: engine.service.status().early_epochs["output-waits"] >= 9, "a checkpoint for each reply")
+    until(lambda: client.incr("key") and engine.service.status().latency_ns, "the latency in the status")
+
+
+@pytest.mark.slow
+def test_busy_neighbour_halves_the_budget_until_it_hangs(pair: Pair) -> None:
+    guest, _, engine = pair.protected(interval=None, max_overhead=0.5)
+    client, status = guest.client("c"), engine.service.status
+    with OverheadTable(engine.service._options.run_dir) as neighbour:
+        until(
+            lambda: (
+                client.incr("key") and neighbour.exchange(1, time.monotonic_ns()) and status().overhead_limit == 0.25
+            ),
+            "an exchange in both directions",
+        )
+        until(lambda: status().overhead_limit == 0.5, "the expiry of the neighbour's entry")
 
 
 def test_status_lists_unsafe_options(pair: Pair) -> None:
@@ -299,22 +315,6 @@ def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
     engine.committed()
     assert value_of(engine.metrics, "epochs_total", result="too-large")
     assert engine.settle().state == "protected"
-    assert secondary.replica(guest).equal
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("target", [{"max_overhead": 0.2}, {"added_latency": 400 * MS}])
-def test_adaptive_interval_converges_to_its_target(
-    pair: Pair, target: dict[str, Any], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The interval starts at 100 ms. It falls until pauses take 20% of the time, or rises to the allowed latency."""
-    paused, acked = AdaptiveInterval.paused, AdaptiveInterval.acked  # their samples are limited to an idle machine's
-    monkeypatch.setattr(AdaptiveInterval, "paused", lambda self, ns, *rest: paused(self, min(ns, 5 * MS), *rest))
-    monkeypatch.setattr(AdaptiveInterval, "acked", lambda self, ns: acked(self, min(ns, 20 * MS)))
-    guest, secondary, engine = pair.protected("dirty:64@20", interval=None, **target)
-    least, most = (0, 50 * MS) if "max_overhead" in target else (200 * MS, 1000 * MS)
-    until(lambda: least <= (engine.service.status().interval_ns or 0) <= most, "an interval within the target range")
-    engine.committed()
     assert secondary.replica(guest).equal
 
 

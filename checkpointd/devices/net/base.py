@@ -27,6 +27,7 @@ class OutputStats:
     released_packets: int  # total
     buffering: bool  # True: plugged. False: packets pass immediately
     repairs: int = 0  # times the output path was restored after another program changed it
+    waited_ns: int = 0  # the total time for which the released packets were buffered
 
     @classmethod
     def of(cls, state: Any) -> Self:
@@ -38,6 +39,7 @@ class OutputStats:
             dropped_packets=state.dropped_frames,
             released_packets=state.released_frames,
             buffering=bool(state.plugged),
+            waited_ns=state.waited_us * 1000,
         )
 
 
@@ -97,6 +99,10 @@ class OutputBuffer(Protocol):
         """
         ...
 
+    def quiet_ns(self) -> int | None:
+        """Return the time since the newest packet of the open epoch. None: that epoch has none. Never blocks."""
+        ...
+
     def stats(self) -> OutputStats: ...
 
     def dropped(self) -> dict[str, int]:
@@ -147,6 +153,9 @@ class NullOutput:
 
     def fileno(self) -> int:
         return _never()
+
+    def quiet_ns(self) -> None:
+        return None
 
     def dropped(self) -> dict[str, int]:
         return {}

@@ -169,6 +169,9 @@ class NetworkOutput:
     def fileno(self) -> int:
         return self._require_open().fileno()
 
+    def quiet_ns(self) -> int | None:
+        return self._require_open().quiet_ns()
+
     def stats(self) -> OutputStats:
         return replace(OutputStats.of(self._require_open().state), repairs=self._repairs)
 

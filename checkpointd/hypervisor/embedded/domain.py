@@ -189,6 +189,10 @@ class EmbeddedOutput:
     def fileno(self) -> int:
         return int(lib.client_pending_fd(self._attached()))
 
+    def quiet_ns(self) -> int | None:
+        quiet_ns = int(lib.client_quiet_ns(self._attached()))
+        return None if quiet_ns < 0 else quiet_ns
+
     def stats(self) -> OutputStats:
         stats = ffi.new("struct control_stats *")
         lib.control_read_stats(lib.client_control(self._attached()), stats)
@@ -342,6 +346,12 @@ class EmbeddedDomain:
 
     def suspend_state(self) -> SuspendState:
         return SuspendState.RUNNING  # the host suspends the guest without its cooperation
+
+    def cpu_time_ns(self) -> int | None:
+        try:
+            return time.clock_gettime_ns(~self._info.host.pid << 3 | 2)  # Linux's result of clock_getcpuclockid(3)
+        except OSError:
+            return None
 
     def is_alive(self) -> bool:
         try:

@@ -303,6 +303,12 @@ class XenDomain:
     def suspend_state(self) -> SuspendState:
         return _SUSPEND_STATES[lib.xen_suspend_state(self._attached())]
 
+    def cpu_time_ns(self) -> int | None:
+        info = ffi.new("struct xen_dominfo *")
+        if lib.xen_domain_state(self._libs, self._info.domid, info):
+            return None
+        return int(info.cpu_time // max(info.nr_online_vcpus, 1))
+
     def is_alive(self) -> bool:
         return self.ended() is None  # queries Xen each time; if the host dies, so does this process
 

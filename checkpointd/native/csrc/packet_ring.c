@@ -13,6 +13,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
+#include "clock.h"
 #include "event.h"
 
 #define LOAD(word) __atomic_load_n(&(word), __ATOMIC_SEQ_CST)
@@ -143,6 +144,15 @@ void ck_packet_ring_unplug(struct ck_packet_ring_state *state)
     ck_packet_ring_release(state, ADD(state->open_epoch, 1));
 }
 
+int64_t ck_packet_ring_quiet_ns(const struct ck_packet_ring_state *state)
+{
+    if (LOAD(state->numbered) >> NUMBER_BITS != LOAD(state->open_epoch))
+        return -1;
+    int64_t put_ns = LOAD(state->numbered_ns);  /* before the clock, so that the result is not negative */
+
+    return ck_now_ns() - put_ns;
+}
+
 /* ---- the ring ---- */
 
 int ck_packet_ring_new(struct ck_packet_ring_state *state, uint32_t most, struct ck_packet_ring **out)
@@ -265,6 +275,7 @@ bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t so
         return false;
     }
     frame->epoch = epoch;
+    frame->put_ns = ck_now_ns();
     frame->bytes = bytes;
     frame->source = source;
     ADD(state->buffered_frames, 1);
@@ -274,6 +285,7 @@ bool ck_packet_ring_put(struct ck_packet_ring *ring, uint32_t bytes, uint32_t so
     STORE(ring->head, ring->reserved + size);
     count_frame(&ring->written, epoch);
     if (epoch) {
+        __atomic_store_n(&state->numbered_ns, frame->put_ns, __ATOMIC_RELAXED);
         __atomic_store_n(&state->numbered, pack(epoch, ring->written.number), __ATOMIC_RELEASE);
         /* Last, so that an output ack finds it. Only this thread overwrites it, even if it is already popped. */
         if (LOAD(ring->mirroring))
@@ -322,6 +334,8 @@ void ck_packet_ring_pop(struct ck_packet_ring *ring, bool sent)
     uint64_t size = size_of(frame_at(ring, at)->bytes);
 
     count_frame(&ring->popped, frame_at(ring, at)->epoch);
+    if (sent)
+        ADD(state->waited_us, (uint64_t)(ck_now_ns() - frame_at(ring, at)->put_ns) / 1000);
     STORE(ring->tail, at + size);
     /* After `tail`: the writer relies on the space that this frees. */
     ADD(state->buffered_bytes, -size);

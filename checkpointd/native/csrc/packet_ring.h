@@ -30,6 +30,8 @@ struct ck_packet_ring_state {
     uint64_t buffered_bytes;    /* ring memory in use, including each struct ck_frame */
     uint64_t limit_bytes;
     uint64_t dropped_frames, released_frames;   /* totals */
+    uint64_t waited_us;         /* the total time that the released frames have spent in the ring */
+    int64_t numbered_ns;        /* when the newest numbered frame was put, by CLOCK_MONOTONIC */
 };
 
 void ck_packet_ring_init_state(struct ck_packet_ring_state *state, uint64_t limit_bytes);
@@ -48,6 +50,8 @@ void ck_packet_ring_release(struct ck_packet_ring_state *state, uint64_t closed)
 void ck_packet_ring_release_frames(struct ck_packet_ring_state *state, uint64_t epoch, uint64_t count);
 /* Release all frames and stop buffering. */
 void ck_packet_ring_unplug(struct ck_packet_ring_state *state);
+/* Return the ns since the newest frame of the open epoch was buffered; -1: that epoch has none. */
+int64_t ck_packet_ring_quiet_ns(const struct ck_packet_ring_state *state);
 
 /* ---- the ring ---- */
 
@@ -56,6 +60,7 @@ struct ck_packet_ring;
 /* One frame in the ring. */
 struct ck_frame {
     uint64_t epoch;         /* 0: sent while unplugged */
+    int64_t put_ns;         /* by CLOCK_MONOTONIC */
     uint32_t bytes;
     uint32_t source;        /* as passed to ck_packet_ring_put() */
     uint8_t data[];

@@ -14,7 +14,7 @@ from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
-from checkpointd.primary.machine.scheduler import ColoInterval
+from checkpointd.primary.machine.idle_interval import IdleInterval
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import OutputAck
@@ -28,11 +28,9 @@ HOUR = 3_600_000 * MS
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     """In COLO mode only triggers cause checkpoints, and a fallback keeps its reason."""
-
-    def stretch(interval: ColoInterval, _: float) -> None:
-        interval.ns = HOUR if interval.transfer_ns else interval.min_ns
-
-    monkeypatch.setattr(ColoInterval, "_move", stretch)
+    monkeypatch.setattr(
+        IdleInterval, "update", lambda _, shortest_ns, longest_ns, __: HOUR if longest_ns > shortest_ns else shortest_ns
+    )
     monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
     monkeypatch.setattr(Comparator, "tick", lambda *_: None)  # a descheduled primary VM has not diverged
     with pair_in(tmp_path) as pair:

@@ -223,8 +223,9 @@ def campaign(directory: Path, seed: int, count: int) -> dict[str, Any]:
     rng, applied, settled, began = random.Random(seed), Counter[str](), [], time.monotonic()
     with Cluster(directory, len(HOSTS), members=3) as cluster:
         for number in range(GUESTS):
+            fixed = ("--interval", "100ms") if (seed + number) % 3 == 0 else ()
             cluster.add_guest(
-                cluster.hosts[number % len(HOSTS)], "--mode", "colo" if number in COLO_GUESTS else "remus"
+                cluster.hosts[number % len(HOSTS)], "--mode", "colo" if number in COLO_GUESTS else "remus", *fixed
             )
         faults = Faults(cluster, rng)
         violations = cluster.settle()

@@ -42,6 +42,7 @@ from tests.support.chaos.kills import (
     FailoverScenario,
     Report,
     Scenario,
+    interval_of,
     start_fork_server,
 )
 from tests.support.clock import NEVER
@@ -144,10 +145,11 @@ class ColoInstallation(Installation):
             seed=plan.seed,
             engine_restart_timeout=ENGINE_RESTART if in_failover or not plan.returns else NEVER,
             diverging=0 if in_failover else DIVERGING,  # so that the failover reaches the points of the merge
+            interval=interval_of(plan, INTERVAL),
         )
 
     def start_primary(self, *arguments: str, domid: int = DOMID, faults: str = "") -> Daemon:
-        return super().start_primary("--mode", "colo", "--interval", INTERVAL, *arguments, domid=domid, faults=faults)
+        return super().start_primary("--mode", "colo", *arguments, domid=domid, faults=faults)
 
     def _pid_of(self, module: str) -> int:
         own = with_environment(f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}")

@@ -53,6 +53,7 @@ from tests.support.rigs.fork_server import forking
 from tests.support.rigs.installation import (
     DOMID,
     FAILOVER_STATES,
+    INTERVAL,
     QUIET,
     Installation,
     check_exit,
@@ -78,13 +79,20 @@ class _TooEarlyError(Exception):
     """A steady plan's failpoint was reached during the full sync, which takes more iterations on a busy machine."""
 
 
+def interval_of(plan: Plan, fixed: str) -> str | None:
+    """Return `fixed` for a third of the plans. The others use the default, in which output starts the checkpoints."""
+    return random.Random(f"{plan.seed} {plan.point} interval").choice([None, None, fixed])
+
+
 def run_plan(plan: Plan, directory: Path) -> Report:
     """Run the plan in `directory`, which must be new and have a short path, and check the outcome."""
     report = Report(plan)
     no_restart = not plan.returns or plan.phase is Phase.FAILOVER
     # In a resync the replica is outdated. It is promoted only if the heartbeat timeout is the shorter one.
     restart = ENGINE_RESTART if no_restart and plan.phase is not Phase.RESYNC else NEVER
-    installation = Installation(directory, seed=plan.seed, engine_restart_timeout=restart)
+    installation = Installation(
+        directory, seed=plan.seed, engine_restart_timeout=restart, interval=interval_of(plan, INTERVAL)
+    )
     try:
         if plan.phase is Phase.FAILOVER:
             FailoverScenario(plan, installation, report).run()

@@ -47,9 +47,16 @@ class Installation:
     """A guest, its clients, and the daemons that the test starts. close() stops them all."""
 
     def __init__(
-        self, directory: Path, *, seed: int, engine_restart_timeout: str = NEVER, diverging: float = 0.0
+        self,
+        directory: Path,
+        *,
+        seed: int,
+        engine_restart_timeout: str = NEVER,
+        diverging: float = 0.0,
+        interval: str | None = INTERVAL,
     ) -> None:
-        """`diverging`: see KvLoad."""
+        """`diverging`: see KvLoad. `interval`: of each primary; None: output starts the checkpoints."""
+        self._schedule = ("--interval", interval) if interval else ()
         self.rig = ClockedRig(directory)
         self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
@@ -94,7 +101,7 @@ class Installation:
         return self.secondary
 
     def start_primary(self, *arguments: str, domid: int = DOMID, faults: str = "") -> Daemon:
-        self.primary = self.rig.primary(domid, "--interval", INTERVAL, *arguments, faults=faults)
+        self.primary = self.rig.primary(domid, *self._schedule, *arguments, faults=faults)
         return self.primary
 
     def process_of(self, name: str) -> Daemon:

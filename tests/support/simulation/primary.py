@@ -166,7 +166,7 @@ class Engine(Process):
             suspend=self.machine.suspend_problem,
             since=0,
             waiting_ns=int(len(self.domain.buffer) * TICK * SECOND),
-            interval_ns=self.machine.scheduler.interval.min_ns,
+            interval_ns=self.machine.scheduler.policy.ns,
             delay_limited=True,
             reachable=self.machine.peer_up,
             fences=False,

@@ -27,6 +27,7 @@ from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.registry import Registration
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
+    LatencyLimit,
     PrimaryDiskStatus,
     PrimaryStatus,
     ReplicaDiskStatus,
@@ -181,16 +182,16 @@ def test_page_on_the_owner_has_both_hosts(fake: FakeDaemons, run: Run) -> None:
         "Guests: 1 protected",
         "Hosts:  here up, 192.0.2.2 up",
         "",
-        "GUEST  STATE      HOST  STANDBY    MODE   LAG    PAUSE",
-        "kv     protected  here  192.0.2.2  remus  120ms  22us",
+        "GUEST  STATE      HOST  STANDBY    MODE   LAG    PAUSE  LATENCY",
+        "kv     protected  here  192.0.2.2  remus  120ms  22us   -",
     ]
 
 
 def test_page_on_the_standby_and_on_loopback_has_one_line_per_guest(fake: FakeDaemons, run: Run) -> None:
     fake.secondary(replace(STANDBY, epoch_age_ns=30 * MS))
-    assert unwrapped(run()[1]).endswith("PAUSE kv protected 192.0.2.1 here remus 30ms -")
+    assert unwrapped(run()[1]).endswith("LATENCY kv protected 192.0.2.1 here remus 30ms - -")
     fake.primary()
-    assert unwrapped(run()[1]).endswith("PAUSE kv protected here here remus 120ms 22us")
+    assert unwrapped(run()[1]).endswith("LATENCY kv protected here here remus 120ms 22us -")
     assert "Hosts:  here up\n" in run()[1]
 
 
@@ -382,6 +383,16 @@ def test_long_output_wait_is_shown(fake: FakeDaemons, run: Run) -> None:
     assert "kv: Output has been waiting for 1m." in run()[1]
 
 
+@pytest.mark.parametrize("limit", LatencyLimit)
+def test_latency_is_shown_with_its_limit(fake: FakeDaemons, run: Run, limit: LatencyLimit) -> None:
+    fake.primary(latency_ns=12 * MS, latency_limit=limit, overhead=0.3, overhead_limit=0.75)
+    assert f"12ms ({limit})" in run()[1]
+    details = run("kv")[1]
+    assert "  Latency:      12ms, limited by " in details
+    assert "  Overhead:     30% of a CPU, limit 75%" in details
+    assert ("the guest keeps half of its time" in unwrapped(details)) == (limit is LatencyLimit.PAUSE)
+
+
 def test_buffered_and_dropped_packets_are_noted(fake: FakeDaemons, run: Run) -> None:
     buffer = {"output_buffered_packets": 300, "output_buffered_bytes": 16 << 20, "output_limit_bytes": 64 << 20}
     dropped = {"vif4.0": 7, "vif4.1": 0}
@@ -389,7 +400,7 @@ def test_buffered_and_dropped_packets_are_noted(fake: FakeDaemons, run: Run) -> 
     assert "kv: 300 packets are buffered: 25% of the output buffer (64MiB)" in run()[1]
     fake.primary(**buffer, output_dropped_by_interface=dropped, output_dropped_age_ns=60 * SECOND)
     text = unwrapped(run()[1])
-    assert "The output buffer (64MiB) overflowed 1m ago. Packets dropped so far: 7 on vif4.0. Shorten" in text
+    assert "The output buffer (64MiB) overflowed 1m ago. Packets dropped so far: 7 on vif4.0. Increase" in text
     assert "are buffered" not in text, "packets are always buffered for part of an interval"
     fake.primary(**buffer, output_dropped_by_interface=dropped, output_dropped_age_ns=3600 * SECOND)
     assert "overflowed" not in run()[1]
@@ -514,7 +525,7 @@ def test_blocked_guest_without_primary_is_shown(fake: FakeDaemons, run: Run, mon
 
 def test_failed_over_guest_is_noted_as_unprotected_until_it_has_a_primary(fake: FakeDaemons, run: Run) -> None:
     fake.secondary(replace(STANDBY, state=SecondaryState.ACTIVE, reason=Problem("failed-over", "Started here.")))
-    assert "unprotected here - - - - kv: Started here. See `checkpointd runbook active`." in unwrapped(run()[1])
+    assert "unprotected here - - - - - kv: Started here. See `checkpointd runbook active`." in unwrapped(run()[1])
     fake.primary()
     assert "unprotected" not in run()[1]
     assert "Started here." in run("kv")[1]

@@ -27,6 +27,7 @@ from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
     ColoStatus,
     GuestStatus,
+    LatencyLimit,
     PrimaryDiskStatus,
     PrimaryStatus,
     ReplicaStatus,
@@ -219,14 +220,18 @@ def test_unmanaged_guest_is_omitted() -> None:
 
 
 def test_page_of_healthy_cluster_has_one_line_per_guest() -> None:
-    assert page(summary(statuses=(primary(epoch_age_ns=22_000_000),))) == [
+    assert page(
+        summary(
+            statuses=(primary(epoch_age_ns=22_000_000, latency_ns=9_000_000, latency_limit=LatencyLimit.CHECKPOINT),)
+        )
+    ) == [
         "Health: HEALTHY",
         "Guests: 1 protected",
         "Hosts:  alpha up, beta up",
         "etcd:   3 of 3 members healthy",
         "",
-        "GUEST  STATE      HOST   STANDBY  MODE   LAG   PAUSE",
-        "web    protected  alpha  beta     remus  22ms  -",
+        "GUEST  STATE      HOST   STANDBY  MODE   LAG   PAUSE  LATENCY",
+        "web    protected  alpha  beta     remus  22ms  -      9ms (checkpoint)",
     ]
 
 
@@ -322,7 +327,7 @@ def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_matching_vm() -> No
         uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA, copy_to_promote="secondary-vm"
     )
     assert page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), matching)))[-1:] == [
-        "web    protected  alpha  beta     colo  -    -"
+        "web    protected  alpha  beta     colo  -    -      -"
     ]
 
 

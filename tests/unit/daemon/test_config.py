@@ -15,6 +15,8 @@ from checkpointd.daemon import config, options
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.options import ListenAddress, SecondaryAddress
 from checkpointd.daemon.units import BadValueError
+from checkpointd.primary.machine.policy import interval_policy
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
 from checkpointd.util.errors import UsageError
 from tests.support import ROOT
 
@@ -46,7 +48,7 @@ def errors_of(*argv: str, environ: Mapping[str, str] | None = None) -> list[str]
 def test_primary_defaults() -> None:
     parsed = primary("--domid", "4")
     assert parsed.domid == 4
-    assert parsed.interval == 100 * MS
+    assert (parsed.interval, parsed.max_overhead) == (None, 0.75)
     assert parsed.secondary == SecondaryAddress("127.0.0.1", 10946, 10947)
     assert parsed.metrics == ListenAddress("127.0.0.1", None)
     assert parsed.checkpoint_buffer == 32 << 20
@@ -54,7 +56,7 @@ def test_primary_defaults() -> None:
     assert parsed == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 
 
-@pytest.mark.parametrize("argv", [("web",), ("--interval", "100ms", "web")])
+@pytest.mark.parametrize("argv", [("web",), ("--max-overhead", "75%", "web")])
 def test_guest_before_or_after_options_is_accepted(argv: tuple[str, ...]) -> None:
     assert primary(*argv) == PrimaryOptions(guest="web")
 
@@ -84,40 +86,26 @@ def test_precedence_is_flag_environment_file_default(tmp_path: Path) -> None:
     assert parsed.peer_timeout == 1000 * MS
 
 
-def test_auto_interval_with_one_target_is_accepted() -> None:
-    parsed = primary("--domid", "4", "--interval", "auto", "--max-overhead", "2.5%")
-    assert (parsed.interval, parsed.max_overhead, parsed.added_latency) == (None, 0.025, None)
-    parsed = primary("--domid", "4", "--interval", "auto", "--added-latency", "30ms")
-    assert (parsed.interval, parsed.max_overhead, parsed.added_latency) == (None, None, 30 * MS)
-
-
-@pytest.mark.parametrize("targets", [[], ["--max-overhead", "1%", "--added-latency", "30ms"]])
-def test_auto_interval_without_exactly_one_target_is_rejected(targets: list[str]) -> None:
-    assert errors_of("--domid", "4", "--interval", "auto", *targets) == [
-        "--interval, --max-overhead, --added-latency: --interval auto requires exactly one of these targets"
-    ]
+@pytest.mark.parametrize(
+    ("argv", "expected"),
+    [
+        ("", OutputDriven(0.75, 1000 * MS, 1000 * MS)),
+        ("--max-overhead 150% --max-interval 50ms", OutputDriven(1.5, 50 * MS, 50 * MS, 50 * MS)),
+        ("--ack-timeout 300ms", OutputDriven(0.75, 300 * MS, 300 * MS)),
+        ("--mode colo", OutputDriven(0.75, 1000 * MS, 10_000 * MS)),
+        ("--mode colo --interval 100ms", Fixed(100 * MS, 10_000 * MS)),
+        ("--interval 2s --max-overhead 5%", Fixed(2000 * MS, 2000 * MS)),
+    ],
+)
+def test_options_select_the_interval_policy(argv: str, expected: IntervalPolicy) -> None:
+    parsed = primary("web", *argv.split())
+    assert interval_policy(parsed) == expected
+    assert interval_policy(parsed, buffers_output=False) == Fixed(expected.ns, expected.colo_ns)
 
 
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        (
-            ["--max-overhead", "1%"],
-            "--interval, --max-overhead: --max-overhead requires --interval auto or --on-demand",
-        ),
-        (["--added-latency", "30ms"], "--interval, --added-latency: --added-latency requires --interval auto"),
-        (
-            ["--on-demand", "--interval", "auto", "--max-overhead", "1%"],
-            "--on-demand, --interval: --on-demand requires a fixed --interval, not auto",
-        ),
-        (
-            ["--mode", "colo", "--interval", "auto", "--max-overhead", "1%"],
-            "--mode, --interval: --mode colo requires a fixed --interval, which limits how long output waits",
-        ),
-        (
-            ["--mode", "colo", "--on-demand"],
-            "--mode, --on-demand: --mode colo already takes checkpoints on demand. Remove --on-demand",
-        ),
         (
             ["--mode", "colo", "--unsafe-output"],
             "--mode, --unsafe-output: --mode colo cannot compare output that is not buffered",
@@ -127,10 +115,6 @@ def test_auto_interval_without_exactly_one_target_is_rejected(targets: list[str]
             "--mode, --unsafe-disk: with --mode colo, both VMs would write to a disk that is not replicated",
         ),
         (
-            ["--mode", "colo", "--max-interval", "50ms"],
-            "--max-interval, --interval: --max-interval must not be less than --interval",
-        ),
-        (
             ["--mode", "colo", "--max-interval", "30s"],
             "--max-interval, --ack-timeout: --ack-timeout must be at least --max-interval. Increase it too",
         ),
@@ -138,9 +122,9 @@ def test_auto_interval_without_exactly_one_target_is_rejected(targets: list[str]
             ["--mode", "colo", "--max-interval", "1m", "--ack-timeout", "1m"],
             "--max-interval, --stall-timeout: --stall-timeout must be at least twice --max-interval. Increase it too",
         ),
-        (["--on-demand", "--max-interval", "11s"], "--max-interval, --mode: more than 10s requires --mode colo"),
+        (["--max-interval", "11s"], "--max-interval, --mode: more than 10s requires --mode colo"),
         (
-            ["--on-demand", "--interval", "2s"],
+            ["--mode", "colo", "--max-interval", "1s", "--interval", "2s"],
             "--max-interval, --interval: --max-interval must not be less than --interval",
         ),
     ],
@@ -149,14 +133,14 @@ def test_conflicting_interval_options_are_rejected(words: list[str], expected: s
     assert errors_of("--domid", "4", *words) == [expected]
 
 
-@pytest.mark.parametrize("text", ["5", "0%", "51%", "five%", "1e1%", "5 %"])
+@pytest.mark.parametrize("text", ["5", "0%", "6401%", "five%", "1e1%", "5 %"])
 def test_invalid_percentage_is_rejected(text: str) -> None:
-    (expected,) = errors_of("--domid", "4", "--interval", "auto", "--max-overhead", text)
+    (expected,) = errors_of("--domid", "4", "--max-overhead", text)
     assert expected.startswith("--max-overhead: ")
 
 
 def test_empty_variable_is_unset() -> None:
-    assert primary("--domid", "1", environ={"CHECKPOINTD_INTERVAL": ""}).interval == 100 * MS
+    assert primary("--domid", "1", environ={"CHECKPOINTD_INTERVAL": ""}).interval is None
 
 
 def test_variables_used_in_the_sources_are_all_known() -> None:

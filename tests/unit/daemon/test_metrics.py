@@ -182,7 +182,16 @@ def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
                     "version",
                     "checkpointd_state",
                 }
-                assert set(sample.labels) <= allowed | {"role", "domain", "uuid", "interface", "by", "cause", "state"}
+                assert set(sample.labels) <= allowed | {
+                    "role",
+                    "domain",
+                    "uuid",
+                    "interface",
+                    "by",
+                    "cause",
+                    "state",
+                    "limit",
+                }
 
 
 def test_shared_metric_has_the_same_meaning_in_both_roles(primary: PrimaryMetrics) -> None:

@@ -27,7 +27,7 @@ def reported(**changes: Any) -> tuple[scenario.DemoResult, str]:
         "verdict": ProofResult(5000, 16384, ""),
         "lost": [],
         "seed": 4711,
-        "interval": 100_000_000,
+        "interval": None,
         "ram_pages": 16384,
         "failover": 1.0,
         **changes,

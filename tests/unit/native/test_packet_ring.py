@@ -6,6 +6,7 @@ import os
 import select
 import socket
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -31,8 +32,8 @@ ROOMY = 1 << 20  # bytes; a limit that no test here reaches
 
 
 def ring_bytes(size: int) -> int:
-    """Return the ring space for a frame of `size` bytes: a header of 16 bytes, and padding to a multiple of 16."""
-    return 16 + (size + 15) // 16 * 16
+    """Return the ring space for a frame of `size` bytes: a header of 24 bytes, and padding to a multiple of 16."""
+    return (24 + size + 15) // 16 * 16
 
 
 class Ring:
@@ -282,3 +283,27 @@ def test_backlog_longest_parses_softnet_stat(columns: int, seen: int, tmp_path: 
         assert lib.ck_backlog_longest(file.fileno()) == seen
         assert lib.ck_backlog_longest(file.fileno()) == seen  # from the start again
     assert lib.ck_backlog_longest(-1) == 0
+
+
+def test_quiet_time_is_the_age_of_the_newest_frame_of_the_open_epoch() -> None:
+    ring = Ring(ROOMY)
+    ring.put(b"not buffered")
+    assert lib.ck_packet_ring_quiet_ns(ring.state) == -1
+    lib.ck_packet_ring_plug(ring.state)
+    ring.put(b"first")
+    before = time.monotonic_ns()
+    ring.put(b"newest")
+    assert 0 <= lib.ck_packet_ring_quiet_ns(ring.state) <= time.monotonic_ns() - before
+    lib.ck_packet_ring_close_epoch(ring.state)
+    assert lib.ck_packet_ring_quiet_ns(ring.state) == -1
+
+
+def test_waits_of_released_frames_are_added_up() -> None:
+    ring, start = Ring(ROOMY), time.monotonic_ns()
+    for _ in range(100):
+        ring.put(b"frame")
+    put = time.monotonic_ns()
+    ring.peek()
+    shortest_us = (time.monotonic_ns() - put) // 1000
+    ring.all()
+    assert 100 * shortest_us < ring.state.waited_us <= 100 * (time.monotonic_ns() - start) // 1000

@@ -49,7 +49,7 @@ def records(tmp_path: Path) -> OwnershipStore:
     [
         ({}, None, "colo", "colo"),
         ({"mode": "remus"}, None, "remus", None),
-        ({"on_demand": True}, None, None, "colo"),
+        ({"unsafe_output": True}, None, None, "colo"),
         ({}, "It is an HVM guest.", None, None),
     ],
 )

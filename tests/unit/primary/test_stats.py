@@ -6,9 +6,9 @@ from unittest.mock import Mock
 
 from checkpointd.cli.status_page import output_notes
 from checkpointd.daemon.states import PrimaryState
-from checkpointd.daemon.status import PrimaryStatus
+from checkpointd.daemon.status import LatencyLimit, PrimaryStatus
 from checkpointd.devices.net.base import OutputStats
-from checkpointd.primary.stats import OutputDelay, PrimaryStats
+from checkpointd.primary.stats import OutputDelay, PrimaryStats, RecentLatency
 
 
 def test_released_returns_closing_time_of_each_epoch() -> None:
@@ -65,3 +65,17 @@ def test_waiting_follows_packets_that_leave_without_a_checkpoint() -> None:
     assert (delay.waited(4950), delay.waiting(4950)) == (0, 50)
     delay.seen(7, 6000, released=991)  # one packet of the last reading is still there
     assert (delay.waited(6000), delay.waiting(6000)) == (1050, 1100)
+
+
+def test_latency_covers_only_recent_packets_and_names_the_most_frequent_limit() -> None:
+    latency = RecentLatency()
+
+    def see(second: int, packets: int, waited_ns: int, limit: LatencyLimit = LatencyLimit.CHECKPOINT) -> object:
+        latency.seen(OutputStats(0, 0, 1, 0, packets, buffering=True, waited_ns=waited_ns), limit, second * 10**9)
+        return latency.read()
+
+    assert see(0, 5, 9000) == (None, "checkpoint"), "those packets belong to an earlier engine"
+    assert see(1, 15, 9700) == (70, "checkpoint")
+    assert see(2, 25, 9800, LatencyLimit.PAUSE) == (40, "checkpoint")
+    assert see(6, 25, 9800, LatencyLimit.PAUSE) == (10, "pause")
+    assert see(20, 25, 9800, LatencyLimit.PAUSE) == (None, "pause")

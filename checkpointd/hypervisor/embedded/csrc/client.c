@@ -469,6 +469,11 @@ void client_unplug(struct client *client)
     event_signal(client->wake_fd);
 }
 
+int64_t client_quiet_ns(const struct client *client)
+{
+    return ck_packet_ring_quiet_ns(&client->control->output);
+}
+
 int client_pending_fd(const struct client *client)
 {
     return client->pending_fd;

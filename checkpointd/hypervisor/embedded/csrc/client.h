@@ -36,6 +36,8 @@ void client_release(struct client *client, uint64_t closed);
 void client_release_frames(struct client *client, uint64_t epoch, uint64_t count);
 /* Release all output and stop buffering. Never blocks. */
 void client_unplug(struct client *client);
+/* See ck_packet_ring_quiet_ns(). */
+int64_t client_quiet_ns(const struct client *client);
 /* See ck_packet_ring_pending_fd(). The client owns the descriptor. */
 int client_pending_fd(const struct client *client);
 

@@ -1,13 +1,14 @@
 """The thread that keeps a warm domain up to date, by streaming the replica image to xl epoch by epoch.
 
 The thread reads the image while commits change it, as a live migration reads a running guest. It resends the pages that
-have changed, and ends (*seals*) an epoch only when no page is out of date.
+have changed, copies the last ones between two commits, and then ends (*seals*) the epoch.
 """
 
 from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 
@@ -22,7 +23,13 @@ from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.wire.stream.records import TYPE_SHIFT, BytesLike, PageType
 from checkpointd.wire.stream.remus import RemusStream, seal
 
-CHUNK_PAGES = 256  # per record: 1 MiB, which is all the memory that a feed uses in this process
+CHUNK_PAGES = 256  # per record: 1 MiB
+# Up to this many changed pages (16 MiB) are copied while commits wait, which takes milliseconds. Epochs that follow
+# each other without a gap would otherwise never let the feed catch up.
+FINAL_PAGES = 4096
+# s from one epoch for xl to the next; just below an interval of 100 ms. More frequent epochs mostly repeat the same
+# pages, and feeding each would take CPU time from the acks.
+MIN_PERIOD = 0.09
 # Size limit of one epoch, in multiples of the guest's memory. An epoch grows when commits change pages that were
 # already sent. xl buffers an epoch until it is complete, so a feed that never catches up must be aborted.
 MAX_EPOCH_GROWTH = 2
@@ -33,8 +40,8 @@ APPLY_RATE = 50_000_000
 class Feed:
     """One xl process and the thread that streams the replica to it.
 
-    Complete epochs only (invariant 2): the thread seals an epoch only when no commit is in progress and no page has
-    changed since it was read. xl then has exactly the replica's committed epoch.
+    Complete epochs only (invariant 2): the thread seals an epoch only after it has read the context, and all pages that
+    have changed since they were sent, between two commits. xl then has exactly that committed epoch.
     """
 
     def __init__(
@@ -60,7 +67,7 @@ class Feed:
         self._replica = replica
         self._limits = limits
         self._allowed = allowed
-        self._last = False  # set by catch_up(): the thread exits when xl has the replica's epoch
+        self._last = threading.Event()  # set by catch_up(): the thread exits when xl has the replica's epoch
         self._parts: list[BytesLike] = []
         self._allocated = native.Bitmap(replica.nr_pfns)  # pages that were sent, and that xl has allocated
         with ExitStack() as undo:
@@ -90,7 +97,7 @@ class Feed:
         """Wait at most `limit` seconds until xl has applied the replica's epoch; the thread then exits. The caller must
         prevent concurrent commits. Raises HypervisorError.
         """
-        self._last = True
+        self._last.set()
         self.committed()
         self._thread.join(limit)
         if self._thread.is_alive():
@@ -164,10 +171,12 @@ class Feed:
         self.receiver.hold()
         self._reservation.started(self.receiver.identity, self.receiver.domid)
         while True:
+            started = time.monotonic()
             size = self._epoch(stream, behind)
             self.receiver.wait_applied(self._limits.stall + size / APPLY_RATE)
             self.applied = self.epoch
-            while self.epoch == self._replica.epoch and not self._last:
+            self._last.wait(started + MIN_PERIOD - time.monotonic())
+            while self.epoch == self._replica.epoch and not self._last.is_set():
                 self.receiver.wait(self._wake)
                 with suppress(BlockingIOError):
                     os.eventfd_read(self._wake)
@@ -183,17 +192,21 @@ class Feed:
         while True:
             for pages in _chunks(behind, CHUNK_PAGES):
                 size += self._pages(stream, pages)
+                self._flush()
+                failpoints.point("xl.pages")
             with replica.lock:
                 assert replica.changed is not None, "set by this thread"
-                if not replica.changed and replica.is_complete:
+                behind, replica.changed = replica.changed, native.Bitmap(replica.nr_pfns)
+                if behind.count() <= FINAL_PAGES and replica.is_complete:
+                    size += sum(self._pages(stream, pages) for pages in _chunks(behind, CHUNK_PAGES))
                     context, devices, epoch = replica.context, replica.devices, replica.epoch
                     break
-                behind, replica.changed = replica.changed, native.Bitmap(replica.nr_pfns)
             if self.epoch is not None and size > most:
                 raise HypervisorError(
                     f"The guest's memory changes faster than xl receives it: one epoch has grown to {size >> 20} MiB. "
-                    "If this recurs, give this host's dom0 more CPU time, or increase --interval on the primary."
+                    "If this recurs, give this host's dom0 more CPU time, or set a longer --interval on the primary."
                 )
+        self._flush()
         self.receiver.feed(context)
         failpoints.point("xl.before-seal")
         self.receiver.seal(seal(devices), context)
@@ -202,7 +215,7 @@ class Feed:
         return size
 
     def _pages(self, stream: RemusStream, pages: list[int]) -> int:
-        """Send these pages, with unpopulated ones as XTAB. Returns the bytes of page data sent."""
+        """Copy these pages for the next _flush(), with unpopulated ones as XTAB. Returns the bytes of page data."""
         here = [pfn for pfn in pages if pfn in self._replica.populated]
         if here:
             stream.pages(self._replica.page_data(here))
@@ -211,9 +224,7 @@ class Feed:
         if len(here) < len(pages):
             gone = set(pages).difference(here)
             stream.unpopulated(_words(PageType.XTAB << TYPE_SHIFT | pfn for pfn in sorted(gone)))
-        self._flush()
         self.sent += len(here) * PAGE_SIZE
-        failpoints.point("xl.pages")
         return len(here) * PAGE_SIZE
 
     def _changed(self) -> native.Bitmap:

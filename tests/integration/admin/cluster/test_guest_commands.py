@@ -253,7 +253,11 @@ def test_protect_in_colo_mode_of_unsupported_guest_changes_nothing(cluster: Fake
     assert cluster.run("protect web")[0] == 0
     cluster.refuses("protect web --mode colo", 15, "only PVH guests")
     cluster.alpha.colo_problem = None
-    assert cluster.run("protect web --mode colo --on-demand")[0] == cluster.run("protect web --mode fast")[0] == 2
+    assert (
+        cluster.run("protect web --mode colo --interval 2s --max-interval 1s")[0]
+        == cluster.run("protect web --mode fast")[0]
+        == 2
+    )
     assert cluster.run("protect web --mode colo")[0] == 0
     assert cluster.web.spec.options == {"mode": "colo"}
     assert cluster.run("protect web --mode=")[0] == 0
@@ -307,11 +311,11 @@ def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: Fake
 
 def test_protect_again_merges_options_and_waits_for_new_term(protected: FakeCluster) -> None:
     term = protected.web.record.term
-    assert protected.run("protect web --interval auto --max-overhead 2%")[0] == 0
+    assert protected.run("protect web --ack-timeout 1s --max-overhead 2%")[0] == 0
     assert protected.web.record.term == term + 2
-    assert protected.run("protect web --interval 50ms --no-wait")[0] == 2  # contradicts the stored --max-overhead
-    assert protected.run("protect web --max-overhead= --added-latency 30ms --no-wait")[0] == 0
-    assert protected.web.spec.options == {"interval": "auto", "added-latency": "30ms"}
+    assert protected.run("protect web --interval 2s --no-wait")[0] == 2  # contradicts the stored --ack-timeout
+    assert protected.run("protect web --max-overhead= --interval 30ms --no-wait")[0] == 0
+    assert protected.web.spec.options == {"ack-timeout": "1s", "interval": "30ms"}
 
 
 def test_protect_when_agents_fail_prints_their_reason(cluster: FakeCluster) -> None:

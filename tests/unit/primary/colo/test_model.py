@@ -20,13 +20,14 @@ from checkpointd.primary.colo.pending_output import Releases, WaitingFrames
 from checkpointd.primary.colo.policy import GRACE_INTERVALS, ColoPolicy
 from checkpointd.primary.colo.problems import NOT_PROTECTED
 from checkpointd.primary.colo_driver import REQUEST_INTERVAL_NS
-from checkpointd.primary.machine.scheduler import Colo, Scheduler, Trigger
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven, Scheduler, Trigger
 from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.messages import ColoReport
 from checkpointd.wire.messages import SecondaryVmState as State
 
 MS, S, NEVER = 1_000_000, 1_000_000_000, 1 << 63
 INTERVAL, PAUSE, ACK, ROUND_TRIP, CREATION = 100 * MS, MS, 3 * MS, MS // 2, 1_050 * MS
+FIXED = Fixed(INTERVAL)
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,8 @@ class Workload:
     transfer: float = 0  # time to send an epoch, as a share of its length
     report_loss: float = 0  # share of the reports
     duration_ns: int = 100 * S
+    policy: IntervalPolicy = FIXED
+    replies_differ: bool = False  # those to the client that waits
 
 
 class Model:
@@ -48,7 +51,7 @@ class Model:
         self.workload, self.random, self.now = workload, Random(seed), 0
         self.obstacle = None if colo else NOT_PROTECTED
         self.policy = ColoPolicy(INTERVAL)
-        self.scheduler = Scheduler(Colo(INTERVAL, 10 * S), 0)
+        self.scheduler = Scheduler(workload.policy, -S)  # the full sync has taken a second
         self.frames = WaitingFrames()
         self.transfer_ns: int | None = None
         self.counted = Releases()
@@ -103,10 +106,12 @@ class Model:
     def update(self) -> None:
         self.policy.released(self.frames.releases.since(self.counted))
         self.counted = self.frames.releases
-        self.policy.tick(self.obstacle, self.now)
+        self.policy.tick(self.obstacle, self.now, self.scheduler.share)
         if self.policy.transfer_ns != self.transfer_ns:
             self.transfer_ns = self.policy.transfer_ns
             self.scheduler.stretch(self.transfer_ns, self.now)
+        if self.buffer and self.buffer[-1][0] == self.open:
+            self.scheduler.output_waits(self.buffer[-1][2], self.now)
         if self.policy.attempt != self.vm.attempt:
             self.request_vm(self.policy.attempt)
 
@@ -146,7 +151,7 @@ class Model:
             _, _, since, awaited = self.buffer.popleft()
             self.waits.append(self.now - since)
             if awaited:
-                self.after(self.workload.think_ns or 0, self.frame, False, True)
+                self.after(self.workload.think_ns or 0, self.frame, self.workload.replies_differ, True)
 
     def report(self) -> None:
         if self.random.random() < self.workload.report_loss:
@@ -281,3 +286,21 @@ def test_any_workload_delays_no_frame_beyond_the_grace_period(seed: int) -> None
     if workload.rollback_ns == MS and not workload.report_loss:
         assert max(model.waits) <= INTERVAL + 2 * PAUSE + ACK
     assert max(after - before for before, after in itertools.pairwise(model.checkpoints)) <= 10 * S
+
+
+@pytest.mark.parametrize(
+    ("workload", "mode"),
+    [
+        (Workload(frames=100, divergences=0.5), "colo"),
+        (Workload(frames=200, divergences=12, rollback_ns=MS), "colo"),  # more checkpoints than at 100 ms
+        (Workload(lag_ns=20 * MS), "remus"),  # it would be faster than a fixed interval
+        (Workload(frames=0, think_ns=MS, replies_differ=True), "remus"),
+    ],
+)
+def test_without_interval_colo_is_judged_against_output_driven_checkpoints(workload: Workload, mode: str) -> None:
+    workload = replace(workload, policy=OutputDriven(), duration_ns=12 * S)
+    colo, remus = Model(workload, 5), Model(workload, 5, colo=False)
+    status = colo.policy.status(colo.now)
+    assert (status.mode, status.fallbacks) == (mode, mode == "remus")
+    backoff = (status.retry_in_ns or 0) / colo.now
+    assert (fmean(colo.waits) + backoff * fmean(remus.waits)) / (1 + backoff) <= 1.2 * fmean(remus.waits)

@@ -13,7 +13,7 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.machine import FULL_SYNC_TIMEOUT_FACTOR
-from checkpointd.primary.machine.scheduler import AddedLatency, OnDemand, Trigger
+from checkpointd.primary.machine.scheduler import Fixed, OutputDriven, Trigger
 from checkpointd.primary.machine.states import FACTS
 from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError
 from checkpointd.util.problem import Problem
@@ -398,17 +398,20 @@ def test_slow_first_transmission_counts_as_progress() -> None:
     assert str(machine.state) == "stopped", "aborted"
 
 
-def test_adaptive_interval_follows_epoch_times() -> None:
-    machine = protected(interval=AddedLatency(1000 * MS))
-    before = machine.scheduler.interval.ns
-    (pause,) = machine.handle(e.Tick(before), before)
-    assert isinstance(pause, e.Checkpoint)
-    machine.handle(e.Staged(pause.arena, 0, 0, 2, pause_ns=MS), before)
-    assert machine.scheduler.interval.ns > before
+def test_checkpoint_that_ends_a_resync_waits_for_no_idle_interval() -> None:
+    machine = protected(interval=OutputDriven())
+    machine.scheduler.start(100 * MS)
+    machine.scheduler.taken(100 * MS, 0, 0)
+    machine.scheduler.acked(0, 100 * MS)
+    assert machine.deadline() == 1100 * MS
+    *_, precopy = machine.handle(e.WriteLogOverflow(), 110 * MS)
+    assert isinstance(precopy, e.Precopy)
+    machine.handle(e.Staged(precopy.arena, 0), 120 * MS)
+    assert machine.deadline() == 200 * MS
 
 
 def test_outage_does_not_count_as_ack_latency() -> None:
-    machine = protected(interval=AddedLatency(200 * MS))
+    machine = protected(interval=OutputDriven())
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 0, 0, closed=2, pause_ns=MS), 100 * MS)
@@ -417,10 +420,7 @@ def test_outage_does_not_count_as_ack_latency() -> None:
     machine.handle(e.HelloAcked(same_process=True, has_image=True), 60_000 * MS)
     machine.handle(e.Sent(pause.epoch, pause.part), 60_010 * MS)
     machine.handle(e.Acked(pause.epoch, pause.part), 60_010 * MS)
-    (again,) = machine.handle(e.Tick(60_200 * MS), 60_200 * MS)
-    assert isinstance(again, e.Checkpoint)
-    machine.handle(e.Staged(again.arena, 0, 0, closed=3, pause_ns=MS), 60_200 * MS)
-    assert machine.scheduler.interval.ns < 400 * MS
+    assert machine.scheduler.interval_ns > 400 * MS
 
 
 def test_no_checkpoint_without_free_arena() -> None:
@@ -430,9 +430,9 @@ def test_no_checkpoint_without_free_arena() -> None:
     assert not [s for s in machine.handle(e.Tick(300 * MS), 300 * MS) if isinstance(s, e.Checkpoint)]
 
 
-def test_on_demand_checkpoint_starts_when_arena_becomes_free() -> None:
-    machine = protected(interval=OnDemand(100 * MS, 1000 * MS))
-    waits = e.CheckpointRequested(Trigger.OUTPUT_WAITS)
+def test_requested_checkpoint_starts_when_arena_becomes_free() -> None:
+    machine = protected(interval=Fixed(1000 * MS))
+    waits = e.CheckpointRequested(Trigger.OUTPUT_FULL)
     taken = []
     for at in (150, 250):
         (pause,) = machine.handle(waits, at * MS)

@@ -74,7 +74,10 @@ class FakeReceiver:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_sealed_epoch_equals_committed_epoch_with_concurrent_commits(guest: Guest, seed: int) -> None:
+def test_sealed_epoch_equals_committed_epoch_with_concurrent_commits(
+    guest: Guest, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.xen.restore.feed.FINAL_PAGES", (0, 50, NR_PFNS)[seed % 3])
     chance = random.Random(seed)
     left = 12  # commits that happen in the middle of a feed
 
@@ -91,7 +94,7 @@ def test_sealed_epoch_equals_committed_epoch_with_concurrent_commits(guest: Gues
         for _ in range(4):
             feed.committed()
             until(lambda: feed.epoch == guest.epoch or feed.error, "not fed")
-        feed._last = True
+        feed._last.set()
         feed.committed()
         feed._thread.join(PATIENCE)
         assert feed.error is None
@@ -106,8 +109,9 @@ def test_sealed_epoch_equals_committed_epoch_with_concurrent_commits(guest: Gues
         assert {pfn: memory.get(pfn) for pfn in expected} == expected, f"epoch {epoch}"
 
 
-def test_feed_that_never_catches_up_is_aborted(guest: Guest) -> None:
+def test_feed_that_never_catches_up_is_aborted(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     """xl buffers an epoch until it is complete, and would grow without bound."""
+    monkeypatch.setattr("checkpointd.hypervisor.xen.restore.feed.FINAL_PAGES", 0)
 
     def happen() -> None:
         if receiver.seals:
@@ -124,5 +128,20 @@ def test_feed_that_never_catches_up_is_aborted(guest: Guest) -> None:
         until(lambda: not feed.alive, "the feed is still running")
         assert "changes faster than xl receives it" in str(feed.error)
         assert len(receiver.seals) == 1
+    finally:
+        feed.close()
+
+
+def test_feed_catches_up_with_small_epochs_that_leave_no_gap(guest: Guest) -> None:
+    def happen() -> None:
+        if len(receiver.seals) < 3:
+            guest.run(5)
+
+    guest.run(NR_PFNS)
+    receiver = FakeReceiver(happen)
+    feed = Feed(lambda stop: receiver, RESERVATION, INFO, STATIC, guest.replica, PATIENT)  # type: ignore[arg-type, return-value]  # a fake
+    try:
+        until(lambda: len(receiver.seals) >= 3, "three epochs")
+        feed.catch_up(PATIENCE)
     finally:
         feed.close()

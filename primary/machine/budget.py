@@ -1,0 +1,39 @@
+"""The cost budget of checkpoints, and its division among a host's guests. Pure; times are nanoseconds.
+
+The *cost* of a checkpoint is its pause plus the engine's CPU time. A *share* is cost per elapsed time: 1.0 is one CPU.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+# Debt beyond this time is cancelled, so that a full sync or a past overload delays clients for only a few checkpoints.
+MAX_DEBT_NS: Final = 300_000_000
+
+
+class TokenBucket:
+    """A token bucket that is charged after the work, stored as the time at which it is free of debt."""
+
+    def __init__(self, burst_ns: int, now: int) -> None:
+        """`burst_ns`: the cost that can be saved up."""
+        self._burst_ns = burst_ns
+        self.ready_at = now
+
+    def charge(self, cost_ns: int, share: float, now: int) -> None:
+        """Deduct the cost since the last call. The bucket has been refilled at `share`, which must be positive."""
+        self.ready_at = round(
+            min(max(self.ready_at + cost_ns / share, now - self._burst_ns / share), now + MAX_DEBT_NS)
+        )
+
+
+def fair_share(budget: float, neighbours: Sequence[float]) -> float:
+    """Return a guest's max-min fair share: an equal part of `budget`, and of what the other guests leave unused.
+    `neighbours`: the shares that they use.
+    """
+    guests = len(neighbours) + 1
+    for used in sorted(neighbours):
+        if used >= budget / guests:
+            break
+        budget, guests = budget - used, guests - 1
+    return budget / guests

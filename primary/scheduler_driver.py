@@ -1,0 +1,110 @@
+"""The driver of the scheduler: supplies it with the guest's output, the CPU times and the neighbours' overhead.
+
+These readings only move the next deadline, and occur several times per epoch. So they are no events of the state
+machine, and go to the scheduler directly.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from checkpointd.hypervisor.base import Domain
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
+from checkpointd.primary.machine.events import CheckpointRequested
+from checkpointd.primary.machine.idle_interval import MAX_FILL
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.memory.capture import MemoryCapture
+from checkpointd.primary.overhead_table import OverheadThread
+from checkpointd.primary.triggers import TriggerThread
+from checkpointd.util.clock import Clock
+
+
+class SchedulerDriver:
+    """Follows the scheduler's policy, and runs only the threads that it needs. Epoch loop thread only."""
+
+    def __init__(
+        self,
+        machine: PrimaryMachine,
+        domain: Domain,
+        memory: MemoryCapture,
+        run_dir: Path,
+        report: Callable[[CheckpointRequested | OSError], object],
+        clock: Clock,
+    ) -> None:
+        """`report`: see TriggerThread. For OUTPUT_WAITS, the epoch loop must call read_output()."""
+        self._machine = machine
+        self._scheduler = machine.scheduler
+        self._domain = domain
+        self._memory = memory
+        self._run_dir = run_dir
+        self._report = report
+        self._clock = clock
+        self._triggers: TriggerThread | None = None
+        self._overhead: OverheadThread | None = None  # None: the interval is fixed
+        self._engine_cpu_ns = self._guest_cpu_ns = 0  # totals at the last checkpoint
+        self._counted_ns = clock()  # when the dirty pages were last counted or captured
+
+    @property
+    def overhead(self) -> float | None:
+        """The share of a CPU that counts against --max-overhead. None: the interval is fixed. Thread-safe."""
+        return thread.used if (thread := self._overhead) else None
+
+    def start(self) -> None:
+        disks = self._domain.disks
+        signals = {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
+        if self._scheduler.share is not None:
+            signals[self._domain.output.fileno()] = Trigger.OUTPUT_WAITS
+            self._engine_cpu_ns, self._guest_cpu_ns = time.process_time_ns(), self._domain.cpu_time_ns() or 0
+            self._overhead = OverheadThread(self._run_dir, lambda: self._scheduler.spent_ns)
+            self._overhead.start()
+        if signals:
+            self._triggers = TriggerThread(signals, self._report)
+            self._triggers.start()
+
+    def close(self) -> None:
+        """Stop the threads. Idempotent."""
+        for thread in (self._triggers, self._overhead):
+            if thread is not None:
+                thread.close()
+        self._triggers = self._overhead = None
+
+    def read_output(self) -> bool:
+        """Report the newest waiting packet. Return True if it has postponed a checkpoint that was due."""
+        if self._overhead is None or (quiet_ns := self._domain.output.quiet_ns()) is None:
+            return False
+        now, planned = self._clock(), self._scheduler.next_start
+        self._scheduler.output_waits(now - quiet_ns, now)
+        return planned <= now < self._scheduler.next_start
+
+    def charge(self) -> None:
+        """Report the CPU times. Call this after each pause, before the state machine gets its result."""
+        self._counted_ns = self._clock()
+        if self._overhead is not None:
+            engine_ns, guest_ns = time.process_time_ns(), self._domain.cpu_time_ns() or self._guest_cpu_ns
+            # The guest's mean decreases when a vCPU is added.
+            self._scheduler.charge(engine_ns - self._engine_cpu_ns, max(0, guest_ns - self._guest_cpu_ns))
+            self._engine_cpu_ns, self._guest_cpu_ns = engine_ns, guest_ns
+
+    def maintain(self) -> CheckpointRequested | None:
+        """Do the periodic work. Call this about every 50 ms, and pass the result to the state machine."""
+        if (self._scheduler.share is None) != (self._overhead is None):
+            self.close()
+            self.start()
+        if self._overhead is not None:
+            self._scheduler.share_with(self._overhead.neighbours)
+        if not self._scheduler.output_waiting:
+            self.read_output()  # a packet from before the end of COLO is not signalled again
+        return CheckpointRequested(Trigger.MEMORY_FULL) if self._is_memory_full() else None
+
+    def _is_memory_full(self) -> bool:
+        """Check that a long epoch stays small. A quiet guest's burst could otherwise exceed the secondary's receive
+        buffer, or block output beyond --max-output-delay.
+        """
+        now, scheduler = self._clock(), self._scheduler
+        is_due = scheduler.stretched and now - self._counted_ns >= scheduler.policy.ns
+        if not is_due or self._machine.state is not PrimaryState.PROTECTED:
+            return False
+        self._counted_ns = now
+        return self._memory.count_dirty() > MAX_FILL * self._machine.policy.arena_pages
