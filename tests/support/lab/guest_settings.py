@@ -21,6 +21,7 @@ FSFREEZE = "fsfreeze -f /; (echo x >/x) & sleep 3; fsfreeze -u /"
 _START = """
 dmesg --console-level 8
 mount -t tmpfs tmpfs /var/log
+mount -t cgroup2 cgroup2 /sys/fs/cgroup
 systemd-machine-id-setup
 systemd-tmpfiles --create checkpointd-guest.conf
 /lib/systemd/systemd-sysctl --prefix=/kernel/printk
