@@ -70,7 +70,7 @@ class EpochLoop(Protocol):
 
 
 class ColoDriver:
-    """Adds COLO to one engine. Epoch loop thread only, except status()."""
+    """Adds COLO to one engine while that is its mode. Epoch loop thread only, except status()."""
 
     def __init__(
         self,
@@ -102,12 +102,13 @@ class ColoDriver:
         self._next_request_ns = 0
         self._closed = -1  # the last output epoch that a checkpoint has closed
         self._paused_at: dict[int, int] = {}  # when the pause of each unacked epoch began
-        self._recorded = self.status()  # at the last change that the history and the log show
+        self._in_use = peer.settings.colo  # stays set after a change to Remus until both hosts have left COLO
+        self._recorded = self._policy.status(clock())  # at the last change that the history and the log show
         self.deadline: int | None = None  # when to call update() at the latest, in ns
 
-    def status(self) -> ColoStatus:
-        """Thread-safe."""
-        return self._policy.status(self._clock())
+    def status(self) -> ColoStatus | None:
+        """Return None in Remus mode. Thread-safe."""
+        return self._policy.status(self._clock()) if self._in_use else None
 
     @property
     def mirroring(self) -> bool:
@@ -166,6 +167,9 @@ class ColoDriver:
 
     def update(self) -> None:
         """Advance the policy, and apply its decisions. Call this after each event of the epoch loop."""
+        enabled = self._peer.settings.colo
+        if not (enabled or self._in_use):
+            return
         now, policy = self._clock(), self._policy
         self._count_releases()
         if self._mirror is not None and self._mirror.error is not None:
@@ -173,7 +177,11 @@ class ColoDriver:
         if (parameters := self._machine.policy) is not self._parameters:
             self._parameters = parameters
             policy.reconfigure(parameters.interval.ns, parameters.max_output_delay_ns, now)
-        policy.tick(self._obstacle(), now, self._machine.scheduler.share)
+        if enabled:
+            policy.tick(self._obstacle(), now, self._machine.scheduler.share)
+        else:
+            policy.disable(now)
+        self._in_use = enabled or policy.vm_lost or not policy.has_left
         while policy.attempt != self._attempt:  # twice if the mirror cannot be opened
             self._restart_mirror(now)
         if now >= self._next_request_ns and self._machine.peer_up:
@@ -244,7 +252,7 @@ class ColoDriver:
         shown = before.reason, before.fallbacks, before.vm_lost_ns is not None
         if (policy.reason, policy.fallbacks, policy.vm_lost) == shown:
             return
-        self._recorded = status = self.status()
+        self._recorded = status = policy.status(self._clock())
         for event in history_events(before, status):
             self._loop.record_colo_event(event)
         if status.fallbacks > before.fallbacks:

@@ -36,7 +36,6 @@ class SecondaryFencer:
         """`report` is called with the result, on the background thread."""
         self.problem: Problem | None = None  # why the fence would fail; any thread may read it
         self._options = options
-        self._enabled = options.on_peer_loss == "fence"
         self._info = info
         self._peer = peer
         self._control = control
@@ -47,9 +46,16 @@ class SecondaryFencer:
         self._check_due_ns = 0
         self._connected_ns = self._clock()  # the last tick without a connection
 
+    def reconfigure(self, options: PrimaryOptions) -> None:
+        """Use these options from now on, and check their fence at the next tick. A fence in progress continues."""
+        self._options, self._check_due_ns = options, 0
+
     def check_if_due(self, now_ns: int) -> None:
         """Start a check of the fence once a minute while the secondary is connected. Call this at each tick."""
-        if not self._enabled or self._peer.hello_ack is None or self._control.lost_ns is not None:
+        enabled = self._options.on_peer_loss == "fence"
+        if not enabled:
+            self.problem = None
+        if not enabled or self._peer.hello_ack is None or self._control.lost_ns is not None:
             self._check_due_ns = 0  # its host may be off. Check again as soon as it has returned
             self._connected_ns = now_ns
         elif now_ns >= self._check_due_ns and self._check_call.start(self._check):

@@ -29,6 +29,7 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.record import EngineRecord
+from checkpointd.primary.reload import Reloader
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
@@ -38,7 +39,6 @@ from checkpointd.util.errors import (
     KeyFileError,
     NoSuchDomainError,
     StateError,
-    UnsupportedGuestError,
     UsageError,
 )
 from checkpointd.util.problem import Problem
@@ -60,8 +60,9 @@ DESTROY_TIMEOUT = 10.0  # s; time for a destroyed domain to release its volumes
 SHUTDOWN_EFFECT = "the secondary invalidates its replica, then the guest continues unprotected"  # logged on a signal
 
 
-def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None] | None = None) -> int:
+def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | None = None) -> int:
     """Protect a guest, across reboots, until it ends or protection stops. Return the exit code."""
+    options = reloader.current.options  # for those that are not reloadable
     with ExitStack() as stack:
         # Once per process, not per engine: systemd kills the process soon after this message.
         stack.callback(systemd.notify, systemd.STOPPING)
@@ -73,23 +74,22 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
             disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen
         )
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-        stop = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT))
+        stop = stack.enter_context(stop_on_signal(SHUTDOWN_EFFECT, reloader.on_hangup))
         info = _find(hypervisor, options, lambda: stop.requested)
-        if options.mode == "colo" and (problem := hypervisor.check_colo(info)):
-            raise UnsupportedGuestError(f"Cannot protect domain {info.domid} ({info.name}) in COLO mode. {problem}")
         stack.enter_context(lock_guest(options.state_dir, info))
-        stop_markers.remove(options.run_dir, info.uuid)
         records = hypervisor.records(options.state_dir)
         first = records.load(info.uuid)
-        options = _inherit_mode(options, hypervisor, info, records)
+        problem = hypervisor.check_colo(info)
+        obstacle = f"Cannot protect domain {info.domid} ({info.name}) in COLO mode. {problem}" if problem else None
+        reloader.set_guest(records, info.uuid, obstacle)
+        stop_markers.remove(options.run_dir, info.uuid)
         context = new_context()
         stack.callback(context.term)
-        fence_delay_ns = options.peer_timeout + options.fence_delay if options.on_peer_loss == "fence" else None
         unprotected = None
         while True:
-            arbiter = owner_arbiter(first.arbiter, first.term, fence_delay_ns)
+            arbiter = owner_arbiter(first.arbiter, first.term, reloader.current.options.effective_fence_delay)
             record = EngineRecord(records, info, arbiter)
-            status = _protect(options, hypervisor, info, record, context, writer, stop, on_progress, unprotected)
+            status = _protect(reloader, hypervisor, info, record, context, writer, stop, on_progress, unprotected)
             action, unprotected = status.next_action(stop_requested=stop.requested), status.unprotected
             if action is NextAction.RESIZE:
                 log.info("Protection is paused to resize the guest's disks.")
@@ -136,26 +136,6 @@ def run_primary(options: PrimaryOptions, on_progress: Callable[[int, int], None]
                     info.name,
                 )
                 return status.exit_code
-
-
-def _inherit_mode(
-    options: PrimaryOptions, hypervisor: Hypervisor, info: DomainInfo, records: OwnershipStore
-) -> PrimaryOptions:
-    """Return the options with the mode that the guest had on its other host, unless --mode replaces that mode
-    for good. Raises StateError.
-    """
-    record = records.load(info.uuid)
-    if not record.colo:
-        return options
-    if options.mode is not None:
-        records.update(info.uuid, lambda old: replace(old, colo=False))
-        return options
-    inherited = replace(options, mode="colo")
-    if obstacle := next((why for _, why in inherited.contradictions()), None) or hypervisor.check_colo(info):
-        log.warning("The guest was in COLO mode on its other host, but is protected in Remus mode here: %s", obstacle)
-        return options
-    log.info("The guest keeps COLO mode from its other host. To change that, restart with --mode remus.")
-    return inherited
 
 
 def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:
@@ -249,7 +229,7 @@ def _after_reboot(
 
 
 def _protect(
-    options: PrimaryOptions,
+    reloader: Reloader,
     hypervisor: Hypervisor,
     info: DomainInfo,
     record: EngineRecord,
@@ -264,6 +244,8 @@ def _protect(
     from checkpointd.primary.peer import SecondaryLinks
     from checkpointd.primary.service import PrimaryService
 
+    configuration = reloader.current
+    options = configuration.options
     standby = record.arbiter.standby(record.load(), info.name, unsafe=options.unsafe_disk or options.unsafe_output)
     if standby:
         options = replace(
@@ -308,7 +290,7 @@ def _protect(
         metrics.follow_logs(lambda: writer.lost)
         history = stack.enter_context(HistoryWriter(options.state_dir))
         service = PrimaryService(
-            options,
+            replace(configuration, options=options),
             domain,
             volumes=opened,
             attachments=hypervisor.attachments(domain.info),
@@ -322,7 +304,7 @@ def _protect(
             replicated=replicated,
             unprotected=unprotected,
         )
-        status = _run_engine(stack, options, info, service, metrics, stop, history)
+        status = _run_engine(stack, options, reloader, info, service, metrics, stop, history)
         used = service.disks_accepted or status.replicated or status.split_brain
         if info.disks and secondary != before.peer and not used:
             # A new secondary has received nothing. It has no record of the guest, and would object to the next boot.
@@ -390,6 +372,7 @@ def _destroy_obsolete(hypervisor: Hypervisor, domain: Domain) -> None:
 def _run_engine(
     stack: ExitStack,
     options: PrimaryOptions,
+    reloader: Reloader,
     info: DomainInfo,
     engine: PrimaryService,
     metrics: PrimaryMetrics,
@@ -397,6 +380,7 @@ def _run_engine(
     history: HistoryWriter,
 ) -> ExitStatus:
     """Run an engine with its control socket and metrics. A failure is added to the history."""
+    stack.enter_context(reloader.serving(engine))
     port = options.metrics.port
     serve(
         stack,
@@ -411,6 +395,8 @@ def _run_engine(
             requests.Metrics: metrics.text,
             requests.Status: engine.status,
             requests.Standalone: engine.standalone,
+            requests.Reload: reloader.reload,
+            requests.CheckReload: reloader.check,
             requests.Resize: engine.resize,
             requests.Detach: engine.detach,
             requests.Switchover: engine.switchover,

@@ -19,6 +19,8 @@ from checkpointd.wire.messages import SEED_BYTES
 from checkpointd.wire.mirror_client import MirrorLink
 from checkpointd.wire.sockets import Context, Endpoint
 
+SETTINGS_INTERVAL_NS = 1_000_000_000  # SETTINGS has no reply; a repetition repairs its loss, and costs one heartbeat
+
 
 @dataclass(frozen=True)
 class SecondaryLinks:
@@ -55,24 +57,15 @@ class SecondaryPeer:
     """The primary's view of its secondary. Epoch loop thread only, except receive()."""
 
     def __init__(
-        self,
-        domain: Domain,
-        record: Ownership,
-        links: SecondaryLinks,
-        part_bytes: int,
-        *,
-        colo: bool = False,
-        network: messages.ClientNetwork,
+        self, domain: Domain, record: Ownership, links: SecondaryLinks, part_bytes: int, settings: messages.Settings
     ) -> None:
-        """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary.
-        `colo`, `network`: see Hello.
-        """
+        """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary."""
         self._domain = domain
         self._record = record
         self._links = links
         self._part_bytes = part_bytes
-        self._colo = colo
-        self._network = network
+        self.settings = settings
+        self._settings_due_ns: int | None = None  # None: they are those of the session's first HELLO
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self.disks_accepted = False  # one of them has described the secondary's volumes
         self._process: HostIdentity | None = None  # the process that accepted the last session
@@ -85,26 +78,38 @@ class SecondaryPeer:
 
     def begin_session(self) -> None:
         """Choose a new session, and pass it to the supervisor before its first message."""
+        self._settings_due_ns = None
         self._seed = secrets.token_bytes(SEED_BYTES)
         number = secrets.randbits(64) or 1  # 0 means none
         record, links = self._record, self._links
         self.session = SendSession(number, record.term, DigestKey(self._seed))
         self._domain.supervisor.set_peer(PeerEndpoint(number, record.term, record.arbiter, links.endpoint, links.keys))
 
-    def hello(self, interval_ns: int, first_epoch: int, *, resume: bool = False) -> messages.Hello:
+    def change_settings(self, settings: messages.Settings, now: int) -> None:
+        if settings != self.settings:
+            self.settings, self._settings_due_ns = settings, now
+
+    def settings_to_send(self, now: int) -> messages.Settings | None:
+        """Return the changed settings if they are due. Call this while the secondary has accepted the session."""
+        if self._settings_due_ns is None or now < self._settings_due_ns:
+            return None
+        self._settings_due_ns = now + SETTINGS_INTERVAL_NS
+        return self.settings
+
+    def hello(self, first_epoch: int, *, resume: bool = False) -> messages.Hello:
         return messages.Hello(
             session=self.session.number,
             term=self._record.term,
             info=self._domain.info,
-            interval_ns=interval_ns,
+            interval_ns=self.settings.interval_ns,
             digest_seed=self._seed,
             static_records=self._domain.static_records(),
             first_epoch=first_epoch,
             resume=resume,
             generations=self._record.generations,
             arbiter=self._record.arbiter,
-            colo=self._colo,
-            network=self._network,
+            colo=self.settings.colo,
+            network=self.settings.network,
         )
 
     def receive(self, session: int, message: messages.Message) -> SessionMessage | None:

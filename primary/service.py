@@ -43,11 +43,13 @@ from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.late_acks import LateAcks
-from checkpointd.primary.machine.policy import primary_policy
+from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.states import REPLICATING
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
+from checkpointd.primary.reload import Configuration, check_heartbeat, with_reloadable
 from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
 from checkpointd.primary.stats import PrimaryStats
@@ -94,6 +96,15 @@ def _to_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | 
     return messages.End(request.reason, request.disks)
 
 
+def _probe_seconds(options: PrimaryOptions) -> float:
+    return min(HEARTBEATS_PER_PROBE * options.heartbeat, options.peer_timeout / PROBES_MIN) / 1e9
+
+
+def _settings(options: PrimaryOptions, policy: PrimaryPolicy, network: messages.ClientNetwork) -> messages.Settings:
+    network = replace(network, probe_address=options.probe_address)
+    return messages.Settings(policy.interval.ns, options.mode == "colo", network)
+
+
 class EngineObserver(Protocol):
     """Follows an engine. It is called on the epoch loop's thread."""
 
@@ -112,7 +123,7 @@ class PrimaryService:
 
     def __init__(
         self,
-        options: PrimaryOptions,
+        configuration: Configuration,
         domain: Domain,
         *,
         volumes: Mapping[str, OpenVolume],
@@ -131,7 +142,9 @@ class PrimaryService:
         `unprotected`: see PrimaryMachine.
         """
         self._clock = clock
-        self._options = options
+        self._options = options = configuration.options
+        self._options_status = configuration.status
+        self._accepted = options  # by the last reconfigure(); the loop may not have applied them yet
         self._domain = domain
         self._record = record
         self._observer = observer
@@ -140,13 +153,10 @@ class PrimaryService:
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
         self._events: queue.SimpleQueue[
-            e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | BaseException
+            e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException
         ] = queue.SimpleQueue()
         info, disks = domain.info, domain.disks
         self._attachments = attachments
-        self._network = messages.ClientNetwork(
-            options.probe_address, uplinked_bridges(attachments), options.secondary.addresses
-        )
         self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)
         self._state_probe = state_directory_probe(record.store, clock, full=Condition.UNKNOWN)
         self._storage = StorageMonitor(disks, volumes, clock) if disks else None
@@ -164,7 +174,7 @@ class PrimaryService:
             on_error=lambda error: metrics.alarm(),  # the link logs the error and continues
             on_fatal=self._events.put,
             on_rtt=metrics.heartbeat_rtt,
-            probe_s=min(HEARTBEATS_PER_PROBE * options.heartbeat, options.peer_timeout / PROBES_MIN) / 1e9,
+            probe_s=_probe_seconds(options),
             fitness=self._fitness.read,
             clock=clock,
         )
@@ -201,9 +211,9 @@ class PrimaryService:
         disk_bytes = sum(info.disks.values()) if disks else 0
         self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate, clock)
         largest_part = part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0)
-        self._peer = SecondaryPeer(
-            domain, stored, links, largest_part, colo=options.mode == "colo", network=self._network
-        )
+        network = messages.ClientNetwork(None, uplinked_bridges(attachments), options.secondary.addresses)
+        settings = _settings(options, self._machine.policy, network)
+        self._peer = SecondaryPeer(domain, stored, links, largest_part, settings)
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
@@ -228,11 +238,9 @@ class PrimaryService:
         self._scheduling = SchedulerDriver(
             self._machine, domain, self._memory, options.run_dir, self._events.put, clock
         )
-        self._colo: ColoDriver | None = None
-        if options.mode == "colo":
-            self._colo = ColoDriver(
-                self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
-            )
+        self._colo = ColoDriver(
+            self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
+        )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._stall: Stall | None = None  # of a volume on this host, at the last check
@@ -262,6 +270,21 @@ class PrimaryService:
     def resize(self) -> None:
         """Stop like stop(), so that the guest's disks can be grown before protection restarts."""
         self._events.put(e.StopRequested(resize=True))
+
+    def check_options(self, options: PrimaryOptions) -> None:
+        """See Reconfigurable."""
+        if options.heartbeat > self._accepted.heartbeat:
+            check_heartbeat(options.heartbeat, ack.peer_timeout_ns if (ack := self._peer.hello_ack) else 0)
+
+    def reconfigure(self, configuration: Configuration) -> None:
+        """See Reconfigurable."""
+        old, new = self._accepted, with_reloadable(self._accepted, configuration.options)
+        if (new.compression, new.delta_cache) != (old.compression, old.delta_cache):
+            self._sender.set_compressor(
+                create_compressor(new.compression, new.delta_cache)
+            )  # here, because it can fail
+        self._accepted = new
+        self._events.put(replace(configuration, options=new))
 
     def switchover(self) -> None:
         """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
@@ -294,7 +317,7 @@ class PrimaryService:
             )
         last_contact_ns = self._control.last_received_ns or 0
         age_ns = self._clock() - last_contact_ns
-        if self._control.connected or age_ns <= self._options.peer_timeout:
+        if self._control.connected or age_ns <= self._machine.policy.peer_timeout_ns:
             raise FenceError(
                 f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was "
                 "changed. Run `checkpointd status` on both hosts. To end the protection, stop the primary."
@@ -336,7 +359,7 @@ class PrimaryService:
     def _peer_fitness(self) -> Fitness:
         """Return the fitness in the secondary's reply to a recent heartbeat. Thread-safe."""
         ack, options = self._peer.heartbeat_ack, self._options
-        max_age_ns = options.peer_timeout + options.heartbeat + 2 * self._control.round_trip_ns
+        max_age_ns = self._machine.policy.peer_timeout_ns + options.heartbeat + 2 * self._control.round_trip_ns
         return ack.fitness if ack and self._clock() - ack.sent_ns <= max_age_ns else NO_EVIDENCE
 
     def _links(self) -> tuple[LinkStatus, ...]:
@@ -348,7 +371,7 @@ class PrimaryService:
 
     def unpublished_problem(self) -> Problem | None:
         """See StatusSource."""
-        return self._readiness(self._snapshot.status.since, self._colo.status() if self._colo else None)
+        return self._readiness(self._snapshot.status.since, self._colo.status())
 
     # ------------------------------------------------------------ the published state
 
@@ -373,7 +396,7 @@ class PrimaryService:
     def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
         machine, options, info = self._machine, self._options, self._domain.info
         since = previous.status.since if previous and previous.status.state == machine.state else time.time()
-        colo = self._colo.status() if self._colo else None
+        colo = self._colo.status()
         status = PrimaryStatus(
             uuid=info.uuid,
             domain=info.name,
@@ -400,6 +423,8 @@ class PrimaryService:
             awaits_storage=machine.awaits_storage,
             peer_lost=machine.peer_lost,
             standby_slow=self._late_acks.is_slow,
+            arbiter=self._stored.arbiter,
+            options=self._options_status,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
             colo=colo,
@@ -415,7 +440,7 @@ class PrimaryService:
         )
 
     def _readiness(self, since: float, colo: ColoStatus | None) -> Problem | None:
-        machine, state, timeout = self._machine, self._machine.state, self._options.peer_timeout
+        machine, state, timeout = self._machine, self._machine.state, self._machine.policy.peer_timeout_ns
         problem = problems.readiness(
             state,
             machine.reason,
@@ -458,7 +483,7 @@ class PrimaryService:
             if self._storage:
                 self._storage.start()
             self._state_probe.start()
-            self._network_monitor.follow(self._attachments, self._network)
+            self._network_monitor.follow(self._attachments, self._peer.settings.network)
             self._sender.start()
             self._control.start()
             self._scheduling.start()
@@ -487,7 +512,7 @@ class PrimaryService:
     def _run_once(self) -> None:
         now = self._clock()
         tick_at = min(now + self._options.heartbeat, self._ticked_ns + TICK_NS)
-        for deadline in (self._machine.deadline(), self._colo.deadline if self._colo else None):
+        for deadline in (self._machine.deadline(), self._colo.deadline):
             if deadline is not None:
                 tick_at = min(tick_at, deadline)
         wait = self._clock.seconds_until(tick_at)
@@ -517,7 +542,9 @@ class PrimaryService:
             assert self._comparer is not None, "only the comparer reads checksums"
             self._comparer.on_local(event)
             return
-        if translated := self._on_message(event) if isinstance(event, SessionMessage) else event:
+        if isinstance(event, Configuration):
+            self._apply(event)
+        elif translated := self._on_message(event) if isinstance(event, SessionMessage) else event:
             self.handle(translated)
         self._update_fitness()
         ended = self._domain.ended() if self._exit_status is None else None
@@ -530,6 +557,28 @@ class PrimaryService:
             self.handle(e.Unprotectable(problem))
         self._observe()
         self._publish()
+
+    def _apply(self, configuration: Configuration) -> None:
+        """Pass reloaded options to each part that uses them. The COLO and scheduler drivers follow by themselves."""
+        old, options = self._options, configuration.options
+        if options != old:
+            self._options, now = options, self._clock()
+            policy = primary_policy(options, self._domain, self._machine.policy.arena_pages)
+            self._peer.change_settings(_settings(options, policy, self._peer.settings.network), now)
+            self._network_monitor.follow(self._attachments, self._peer.settings.network)
+            self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options))
+            self._record.arbiter.set_fence_delay(options.effective_fence_delay)
+            self._fencer.reconfigure(options)
+            self._memory.suspend_timeout_ns = options.suspend_timeout
+            self._memory.audit_rate = options.audit_pages
+            self._metrics.max_output_delay(options.max_output_delay)
+            self._stats.set_resync_rate(options.resync_rate)
+            if self._disk_capture:
+                self._disk_capture.rate_limit.set_rate(options.resync_rate)
+            if options.peer_timeout != old.peer_timeout:
+                self._late_acks = LateAcks(options.peer_timeout, now)
+            self.handle(e.PolicyChanged(policy))
+        self._options_status = configuration.status
 
     def handle(self, event: e.PrimaryEvent) -> None:
         """See EpochLoop."""
@@ -559,7 +608,7 @@ class PrimaryService:
                 self._capture_problem = (
                     problems.capture_failed(step.epoch, result.error) if isinstance(result, e.StageFailed) else None
                 )
-                if self._colo and isinstance(result, e.Staged):
+                if isinstance(result, e.Staged):
                     self._colo.staged(step.epoch, result)
                 return result
             case e.CaptureDisks():
@@ -578,14 +627,12 @@ class PrimaryService:
             case e.ClearDirty(arena, epoch):
                 self._checkpointer.complete_epoch(arena)
                 self._stats.acked(epoch)
-                if self._colo:
-                    self._colo.acked(epoch)
+                self._colo.acked(epoch)
             case e.ReleaseOutput(closed):
                 failpoints.point("primary.before-release")
                 self._unless_ended(lambda: self._domain.output.release(closed))
                 self._stats.released(closed)
-                if self._colo:
-                    self._colo.released(closed)
+                self._colo.released(closed)
                 failpoints.point("primary.after-release")
             case e.DiscardInFlight():
                 if not self._sender.discard(DISCARD_TIMEOUT):
@@ -619,9 +666,7 @@ class PrimaryService:
                 self._fencer.start()
             case e.PauseGuest():
                 self._domain.pause()
-            case e.SendSwitchoverRequest() if (
-                self._machine.needs_last_checkpoint and self._colo and not self._colo.has_left
-            ):
+            case e.SendSwitchoverRequest() if self._machine.needs_last_checkpoint and not self._colo.has_left:
                 pass  # the secondary VM must go first; the state machine repeats the request
             case e.SendSwitchoverRequest():
                 self._control.send(messages.SwitchoverRequest())
@@ -675,7 +720,7 @@ class PrimaryService:
                 self._comparer.on_remote(message, self._peer.session.key)
             case messages.ContentRequest() if self._content:
                 self._content.respond(message)
-            case messages.ColoReport() if self._colo:
+            case messages.ColoReport():
                 self._colo.on_report(message)
         return self._peer.to_event(received)
 
@@ -701,8 +746,7 @@ class PrimaryService:
             log.debug("The guest has ended: %s", error)
 
     def _send_hello(self, *, resume: bool = False) -> None:
-        interval_ns = self._machine.scheduler.policy.ns
-        self._control.hello(self._peer.hello(interval_ns, self._machine.epoch, resume=resume))
+        self._control.hello(self._peer.hello(self._machine.epoch, resume=resume))
 
     def _deliver(self, message: messages.Message) -> None:
         """Queue a message from the secondary. Runs on the control link's thread, which stays in the old session until
@@ -720,8 +764,10 @@ class PrimaryService:
         machine = self._machine
         ready_until_ns = 0 if self._snapshot.status.not_ready else self._snapshot.expires_ns
         self._control.progress(machine.epoch, _PHASES[machine.state], self._progress, ready_until_ns)
-        if self._colo and self._exit_status is None:
+        if self._exit_status is None:
             self._colo.update()
+        if machine.state in REPLICATING and (settings := self._peer.settings_to_send(self._clock())):
+            self._control.send(settings)
         now = self._clock() / 1e9
         is_awaited = machine.in_flight > 0 and machine.output.buffering
         self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
@@ -735,7 +781,7 @@ class PrimaryService:
                     self.handle(request)
             if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._record)):
                 self.handle(found)
-            if self._colo and self._colo.mirroring and self._exit_status is None:
+            if self._colo.mirroring and self._exit_status is None:
                 self._read_output()  # no periodic ack shows that output leaves
         if now - self._stats_read_at >= STATS_INTERVAL and self._exit_status is None:
             self._stats_read_at = now
@@ -769,7 +815,7 @@ class PrimaryService:
         self._stats.latency.seen(stats, self._machine.scheduler.limit, self._clock())
         if stats.buffered_bytes > stats.limit_bytes // 2:
             self.handle(e.CheckpointRequested(Trigger.OUTPUT_FULL))
-        elif self._colo:
+        else:
             self._colo.on_output_read(self._stats.output_waited())
 
     def _narrow_change_logs(self) -> None:
@@ -786,8 +832,7 @@ class PrimaryService:
         disks.narrow_change_logs()
 
     def _close(self) -> None:
-        if self._colo is not None:
-            self._colo.close()
+        self._colo.close()
         self._scheduling.close()
         self._sender.close()
         if self._storage is not None:

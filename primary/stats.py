@@ -98,7 +98,7 @@ class ResyncProgress:
     def __init__(self, disk_bytes: int, rate: int | None) -> None:
         """`disk_bytes`: the total size of the replicated disks. `rate`: --resync-rate, in bytes/s; None: unlimited."""
         self._bytes = disk_bytes
-        self._rate = rate
+        self.rate = rate
         self._left = 0  # bytes
         # (bytes left, time) at the start of the previous window and of the current one
         self._marks = ((0, 0), (0, 0))
@@ -122,7 +122,7 @@ class ResyncProgress:
             bytes=self._bytes,
             out_of_sync_bytes=left,
             resync_bytes_per_s=round(speed * 1e9) if left else None,
-            resync_rate=self._rate,
+            resync_rate=self.rate,
             resync_eta_ns=round(left / speed) if left and speed else None,
             sent_bytes=self.sent,
             scrub=self.scrubbed,
@@ -249,6 +249,10 @@ class PrimaryStats:
         """Record how many epochs the replica is behind. `epoch` is the one that is being captured."""
         if acked_epoch is not None:
             self._metrics.lag(epoch - 1 - (self.committed or acked_epoch))
+
+    def set_resync_rate(self, rate: int | None) -> None:
+        """`rate`: see ResyncProgress."""
+        self._disks.rate = rate
 
     def disks(self, to_copy: int) -> None:
         """Record how many bytes the disk resync has left."""

@@ -71,14 +71,18 @@ def query_all(run_dir: Path) -> tuple[DaemonStatus, ...]:
         return tuple(pool.map(query, registry.running(run_dir)))
 
 
+def tolerant_timeout_factor() -> int:
+    """Return this host's timeout-factor, or 1 if the configuration file is invalid: `status` must work even then."""
+    with suppress(UsageError):
+        return timeout_factor()
+    return 1
+
+
 def query(entry: registry.DaemonEntry) -> DaemonStatus:
     """Query one daemon. A failure is returned in `error`."""
     daemon = DaemonStatus(**asdict(entry))
-    factor = 1
-    with suppress(UsageError):  # `status` must work with an invalid configuration file
-        factor = timeout_factor()
     try:
-        reply = send_command(entry, requests.Status(), factor)
+        reply = send_command(entry, requests.Status(), tolerant_timeout_factor())
         if entry.role == "primary":
             primary = codec.decode(PrimaryStatus, reply, lenient=True)
             return replace(daemon, unsafe=primary.unsafe, domains=(primary,))

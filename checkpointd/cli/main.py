@@ -24,6 +24,7 @@ GROUPS = {
         "status": "show the guests, their protection and their hosts",
         "check": "check whether a guest can be protected and would fail over",
         "protect": "protect a guest with the cluster, or change its options",
+        "reload": "apply changed options to a running primary",
         "unprotect": "take a guest out of the cluster",
         "start": "boot a stopped guest of the cluster",
         "switchover": "move a running guest to its standby host",

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
+from functools import partial
 
 from checkpointd.cli.progress import Progress
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.primary.reload import Reloader
 
 DESCRIPTION = """\
 Protect a guest on this host. When the guest has sent network output, or at a fixed --interval, the primary briefly
@@ -18,8 +21,8 @@ runs the guest, and output leaves as soon as both have produced it.
   checkpointd primary web --secondary beta.lan     after `keys trust`
   checkpointd primary --domid 4 --interval 100ms   with a local secondary
 
-SIGTERM or Ctrl-C stops protection cleanly, and the guest continues unprotected. SIGHUP is ignored. Restart the primary
-to apply changed options."""
+SIGTERM or Ctrl-C stops protection cleanly, and the guest continues unprotected. `checkpointd reload` changes options
+while the guest stays protected. SIGHUP reloads the configuration file."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,10 +33,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    parsed = options.load(PrimaryOptions, args)
+    reloader = Reloader(partial(options.load, PrimaryOptions, args, os.environ), options.initial_overrides())
     from checkpointd.primary import main  # imported late, so that invalid options are reported quickly
 
     if not sys.stderr.isatty():
-        return main.run_primary(parsed)
+        return main.run_primary(reloader)
     with Progress("initial sync") as progress:
-        return main.run_primary(parsed, progress.update)
+        return main.run_primary(reloader, progress.update)

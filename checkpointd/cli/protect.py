@@ -33,7 +33,8 @@ Run this on any host. Interrupting the command does not stop the copy.
 
 --mode, --interval and the tuning options override [primary] in /etc/checkpointd.toml, and stay with the guest after a
 failover or a switchover. Repeat the command to change them; an empty value, such as --interval=, removes the override.
-The guest is then unprotected until it has been resynced."""
+The guest stays protected. If an option is not reloadable, it applies from the primary's next start, and the exit
+code is 1."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

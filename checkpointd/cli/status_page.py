@@ -145,6 +145,7 @@ def _role(label: str, role: GuestStatus, guest: GuestSummary, now: float) -> Ite
 def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
     links = (f"{each.address} {'up' if each.up else 'down'}{' (active)' * each.active}" for each in primary.links)
     yield "  Links", ", ".join(links)
+    yield "  Options", primary.options.flags
     if primary.pause_p50_ns is not None:
         yield "  Pause", f"median {duration(primary.pause_p50_ns)}, 99th percentile {duration(primary.pause_p99_ns)}"
     if primary.latency_ns is not None and primary.latency_limit:
@@ -224,6 +225,7 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
                 "Pauses exceed half of the interval. Checkpoints are postponed, so that the guest keeps half of its "
                 "time. See `checkpointd runbook CheckpointdLongPauses`."
             )
+        yield from map(str, filter(None, (primary.options.problem, primary.options.restart_problem)))
         if primary.yield_obstacle:
             yield str(primary.yield_obstacle)
         if primary.standby_slow:

@@ -66,7 +66,8 @@ class EngineReport(RoleReport):
     term: int = 0  # 0: not known
     unfit: bool = False  # a resource of this host has failed
     awaits_storage: bool = False  # as in PrimaryStatus
-    outdated: bool = False  # the guest's options or the standby's addresses have changed since its start
+    outdated: bool = False  # the host's settings or the standby's addresses have changed since its start
+    options: Mapping[str, str] = field(default_factory=dict)  # those of the GuestSpec that it has loaded
     standby_slow: bool = False  # as in PrimaryStatus
 
 

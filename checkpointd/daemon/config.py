@@ -72,7 +72,9 @@ class DaemonOptions:
     state_dir: Path = setting(
         directory(), paths.default_state_dir, "directory for keys and ownership records; must survive a reboot"
     )
-    log_level: str = setting(choice("debug", "info", "warning", "error"), "info", "minimum level logged to stderr")
+    log_level: str = setting(
+        choice("debug", "info", "warning", "error"), "info", "minimum level logged to stderr", reloadable=True
+    )
     config: Path | None = setting(
         directory(),
         "",
@@ -118,17 +120,20 @@ class CommonOptions(DaemonOptions):
         "",
         "command that powers off a peer host that has no [[fence]] table in the configuration file; exit code 0 means "
         "fenced. The environment identifies the guest and the host: CHECKPOINTD_FENCE_UUID, _HOST, ...",
+        reloadable=True,
     )
     fence_check: tuple[str, ...] | None = setting(
         command(),
         "",
         "with --fence-command: command that tests the fence device once a minute without fencing; a non-zero exit "
         "code marks the guest as not ready",
+        reloadable=True,
     )
     fence_timeout: int = setting(
         duration("100ms", "10m"),
         "60s",  # as Pacemaker's stonith-timeout. Each call of ipmitool may take 20 s, and a power-off needs several
         "how long each fence device, or the fence command, may take to power off the peer's host",
+        reloadable=True,
     )
     fence_devices: tuple[FenceDevice, ...] = ()  # the [[fence]] tables of the file; there is no flag
 
@@ -169,17 +174,20 @@ class PrimaryOptions(CommonOptions):
         "remus: network output waits for the next checkpoint; colo: the secondary also runs the guest, and output "
         "leaves as soon as both have produced it. COLO falls back to Remus while that is faster. "
         "By default remus; after a failover or a switchover, the mode that the guest had on the other host",
+        reloadable=True,
     )
     interval: int | None = setting(
         duration("5ms", "10s"),
         "",
         "fixed time between two checkpoints. By default a checkpoint starts as soon as network output waits for one",
+        reloadable=True,
     )
     max_overhead: float = setting(
         percentage(1, 6400),
         f"{DEFAULT_MAX_OVERHEAD:.0%}",
         "without --interval: the budget that this host's guests share for the pauses and CPU time of checkpoints, "
         "where 100% is one CPU. A guest that has spent its part gets a checkpoint every 100ms",
+        reloadable=True,
     )
     max_interval: int | None = setting(
         duration("5ms", "10m"),
@@ -187,22 +195,30 @@ class PrimaryOptions(CommonOptions):
         "maximum time between two checkpoints while no output needs one; by default 1s, and 10s with --mode colo. Only "
         "that mode allows more than 10s, up to --ack-timeout and half of --stall-timeout",
         advanced=True,
+        reloadable=True,
     )
-    heartbeat: int = setting(duration("5ms", "10s"), "50ms", "time between two heartbeats", advanced=True)
+    heartbeat: int = setting(
+        duration("5ms", "10s"), "50ms", "time between two heartbeats", advanced=True, reloadable=True
+    )
     ack_timeout: int = setting(
         duration("100ms", "1h"),
         "10s",
         "raise an alarm and consider the secondary lost if an epoch is not acknowledged within this time",
         advanced=True,
+        reloadable=True,
     )
     peer_timeout: int = setting(
-        duration("100ms", "1h"), "1s", "consider the secondary lost after this long without a message from it"
+        duration("100ms", "1h"),
+        "1s",
+        "consider the secondary lost after this long without a message from it",
+        reloadable=True,
     )
     on_peer_loss: str = setting(
         choice("block", "fence"),
         "block",
         "what to do when the secondary is lost. block: block network output until a secondary returns; fence: "
         "power off its host, and continue unprotected",
+        reloadable=True,
     )
     max_output_delay: int = setting(
         duration("0s", "1h"),
@@ -210,32 +226,41 @@ class PrimaryOptions(CommonOptions):
         "maximum delay of network output while the secondary is reachable. Beyond it the replica is invalidated, the "
         "output is released, and the guest is unprotected until the resync completes. At least 3 intervals; 0s: no "
         "limit",
+        reloadable=True,
     )
     probe_address: str | None = setting(
         unicast_address(),
         "",
         "an address in the guest's network, such as its router, that both hosts probe. A host that gets no reply is "
         "unfit to run the guest. By default only the uplink's carrier is checked",
+        reloadable=True,
     )
     fence_delay: int = setting(
         duration("100ms", "1h"),
         "10s",
         "with --on-peer-loss fence: how long to wait after --peer-timeout. If only the link has failed, the secondary "
         "powers this host off within that time",
+        reloadable=True,
     )
     hold_down: int = setting(
         duration("1s", "24h"),
         "5m",
         "after the guest has moved here from an unfit host: how long until a fault of this host moves it again",
         advanced=True,
+        reloadable=True,
     )
     suspend_timeout: int = setting(
-        duration("10ms", "10m"), "5s", "how long the guest may take to suspend for a checkpoint", advanced=True
+        duration("10ms", "10m"),
+        "5s",
+        "how long the guest may take to suspend for a checkpoint",
+        advanced=True,
+        reloadable=True,
     )
     stall_timeout: int = setting(
         duration("1s", "24h"),
         "60s",
         "exit with an error after this long without progress; the guest continues unprotected",
+        reloadable=True,
     )
     checkpoint_buffer: int = setting(
         size("1MiB", "64GiB"), "32MiB", "buffer for the dirty pages of one epoch; increase it for write-heavy guests"
@@ -252,23 +277,27 @@ class PrimaryOptions(CommonOptions):
         "80",
         "number of clean pages compared with the replica per second, to detect writes that the dirty log missed",
         advanced=True,
+        reloadable=True,
     )
     max_precopy_iterations: int = setting(
         integer(1, 10_000),
         "30",
         "limit of pre-copy, in multiples of the guest's memory; protection stops if pre-copy has not converged by then",
         advanced=True,
+        reloadable=True,
     )
     compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
         "delta-encode and compress pages; auto: only when that is faster than sending them uncompressed",
+        reloadable=True,
     )
     delta_cache: int = setting(
         size("1MiB", "1TiB"),
         "64MiB",
         "cache of previously sent pages for delta encoding; allocated on demand",
         advanced=True,
+        reloadable=True,
     )
     output_buffer: int = setting(
         size("1MiB", "64GiB"),
@@ -283,6 +312,7 @@ class PrimaryOptions(CommonOptions):
         "maximum bytes per second that a disk resync reads and sends; unlimited by default, and not applied while "
         "network output waits for the resync",
         advanced=True,
+        reloadable=True,
     )
     unsafe_disk: bool = setting(
         switch(),
@@ -306,6 +336,11 @@ class PrimaryOptions(CommonOptions):
     def effective_max_interval(self) -> int:
         """--max-interval in ns, or its default for the mode."""
         return self.max_interval or DEFAULT_MAX_INTERVAL[self.mode or "remus"]
+
+    @property
+    def effective_fence_delay(self) -> int | None:
+        """The ns from the secondary's last message to its fence. None: it is never fenced."""
+        return self.peer_timeout + self.fence_delay if self.on_peer_loss == "fence" else None
 
     def _colo_contradictions(self) -> Iterator[tuple[tuple[str, ...], str]]:
         if self.unsafe_output:
@@ -407,6 +442,10 @@ class SecondaryOptions(CommonOptions):
         if self.control_port == self.bulk_port:
             yield ("control_port", "bulk_port"), "the two ports must differ"
         yield from self._fence_contradictions()
+
+
+# The fields of PrimaryOptions that a reload changes.
+RELOADABLE = ("fence_devices", *(name for name, row in rows(PrimaryOptions).items() if row.reloadable))
 
 
 def timeout_factor() -> int:

@@ -39,10 +39,10 @@ class StopRequest:
 
 
 @contextmanager
-def stop_on_signal(consequence: str) -> Iterator[StopRequest]:
-    """Yield a StopRequest that SIGTERM or SIGINT triggers. `consequence` is logged with the signal."""
+def stop_on_signal(consequence: str, reload: Callable[[], None] | None = None) -> Iterator[StopRequest]:
+    """Yield a StopRequest that SIGTERM or SIGINT triggers. For the arguments, see shutdown_on_signal()."""
     stop = StopRequest()
-    with signals.shutdown_on_signal(stop.request, consequence):
+    with signals.shutdown_on_signal(stop.request, consequence, reload):
         yield stop
 
 

@@ -96,6 +96,11 @@ class LogWriter(QueueHandler):
         super().close()
 
 
+def set_level(level: str) -> None:
+    """`level`: --log-level."""
+    logging.getLogger("checkpointd").setLevel(level.upper())
+
+
 @contextmanager
 def started(level: str, descriptor: int = 2) -> Iterator[LogWriter]:
     """Write all logs to `descriptor` for the duration of the context. `level`: --log-level."""
@@ -103,7 +108,7 @@ def started(level: str, descriptor: int = 2) -> Iterator[LogWriter]:
     logger = logging.getLogger("checkpointd")
     before = logger.level, logger.propagate
     logger.addHandler(writer)
-    logger.setLevel(level.upper())
+    set_level(level)
     logger.propagate = False
     try:
         yield writer

@@ -3,7 +3,7 @@
 A role's options are a frozen dataclass of setting() fields (checkpointd.daemon.config). That one table defines the
 flags (``--stall-timeout``), the keys of the file (``stall-timeout`` in the role's table), the environment variables
 (``CHECKPOINTD_STALL_TIMEOUT``), the help and the validation. A flag overrides the environment, which overrides the
-file. Overridden values are validated too.
+file. Overridden values are validated too. A running primary has a fourth source above these, its *overrides*.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from typing import Any, ClassVar, Protocol, TypeVar
 
 from checkpointd.daemon import fence_tables, paths
 from checkpointd.daemon.units import BadValueError, format_duration, format_size, parse_duration, parse_size
+from checkpointd.util import codec
 from checkpointd.util.errors import UsageError
 from checkpointd.util.fence_device import FenceDevice, normalized_address
 from checkpointd.util.spelling import suggestion
@@ -32,6 +33,7 @@ ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 # Variables with that prefix that are not options: failpoints, invariants, the SIMD implementation, and the environment
 # of fence commands. TEST_PREFIXES: variables of the test suite.
 NON_OPTIONS = ("FAULTS", "STRICT", "SIMD", "FENCE_UUID", "FENCE_NAME", "FENCE_DOMID", "FENCE_HOST", "FENCE_BOOT_ID")
+OVERRIDES = "overrides"  # CHECKPOINTD_OVERRIDES: those with which the agent starts a primary, as a JSON object
 TEST_PREFIXES = ("LAB_", "CAMPAIGN_")
 TABLES = ("primary", "secondary", "agent")  # of the file; each role reads its own table
 POSITIONAL = "guest"  # the field that is given without a flag
@@ -53,6 +55,8 @@ class ValueType:
     parse: Callable[[str], Any]  # raises BadValueError
     toml: type = str  # of the value in a TOML file
     bounds: str = ""  # for --help
+    show: Callable[[Any], str] = str  # formats a parsed value
+    is_secret: bool = False  # the value may contain a password
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +67,7 @@ class Setting:
     help: str
     default: str  # as an operator would type it; empty: no default
     advanced: bool  # listed in the reference, but not in --help
+    reloadable: bool  # a running primary applies a change
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,15 +122,17 @@ OptionsT = TypeVar("OptionsT", bound=Options)
 Number = TypeVar("Number", int, float)
 
 
-def setting(kind: ValueType, default: str | Callable[[], Any], text: str, *, advanced: bool = False) -> Any:
+def setting(
+    kind: ValueType, default: str | Callable[[], Any], text: str, *, advanced: bool = False, reloadable: bool = False
+) -> Any:
     """Return the dataclass field of an option. `default`: as an operator would type it (empty: None), or a function
-    that returns the value. `advanced`: omit the option from --help.
+    that returns the value. For the keywords, see Setting.
     """
     if callable(default):
-        row = Setting(kind, text, str(default()), advanced)
+        row = Setting(kind, text, str(default()), advanced, reloadable)
         return dataclasses.field(default_factory=default, metadata={"setting": row})
     value = kind.parse(default) if default else None
-    return dataclasses.field(default=value, metadata={"setting": Setting(kind, text, default, advanced)})
+    return dataclasses.field(default=value, metadata={"setting": Setting(kind, text, default, advanced, reloadable)})
 
 
 def _bounded(low: Number, high: Number, show: Callable[[Number], str], value: Number) -> Number:
@@ -138,7 +145,10 @@ def duration(low: str, high: str) -> ValueType:
     """A duration from `low` to `high`, such as 100ms. Parses to integer nanoseconds."""
     least, most = parse_duration(low), parse_duration(high)
     return ValueType(
-        "TIME", lambda text: _bounded(least, most, format_duration, parse_duration(text)), bounds=f"{low} to {high}"
+        "TIME",
+        lambda text: _bounded(least, most, format_duration, parse_duration(text)),
+        bounds=f"{low} to {high}",
+        show=format_duration,
     )
 
 
@@ -150,14 +160,17 @@ def percentage(low: float, high: float) -> ValueType:
             raise BadValueError(f"{text!r} is not a percentage, such as 5% or 0.5%")
         return _bounded(low, high, "{:g}%".format, float(text[:-1])) / 100
 
-    return ValueType("PERCENT", parse, bounds=f"{low:g}% to {high:g}%")
+    return ValueType("PERCENT", parse, bounds=f"{low:g}% to {high:g}%", show=lambda share: f"{100 * share:g}%")
 
 
 def size(low: str, high: str) -> ValueType:
     """A size from `low` to `high`, such as 64KiB. Parses to integer bytes."""
     least, most = parse_size(low), parse_size(high)
     return ValueType(
-        "SIZE", lambda text: _bounded(least, most, format_size, parse_size(text)), bounds=f"{low} to {high}"
+        "SIZE",
+        lambda text: _bounded(least, most, format_size, parse_size(text)),
+        bounds=f"{low} to {high}",
+        show=format_size,
     )
 
 
@@ -188,7 +201,7 @@ def switch() -> ValueType:
             raise BadValueError(f"{text!r} is neither yes nor no")
         return words[text.lower()]
 
-    return ValueType("yes|no", parse, toml=bool)
+    return ValueType("yes|no", parse, toml=bool, show=lambda on: "yes" if on else "no")
 
 
 def unicast_address() -> ValueType:
@@ -225,7 +238,7 @@ def command() -> ValueType:
             raise BadValueError(f"{text!r} is not a command line")
         return words
 
-    return ValueType("COMMAND", parse)
+    return ValueType("COMMAND", parse, is_secret=True)
 
 
 def uuid_value() -> ValueType:
@@ -344,9 +357,17 @@ def rows(cls: type[Options]) -> dict[str, Setting]:
 
 
 def in_effect(options: Any) -> dict[str, str]:
-    """Return the parsed value of each option as text, by its name. Commands are omitted: they may contain passwords."""
-    names = (name for name, row in rows(type(options)).items() if row.kind.metavar != "COMMAND")
-    return {name_of(name): str(getattr(options, name)) for name in names}
+    """Return the value of each option as text, by its name; empty: unset. Those that may be secret are omitted."""
+    return {
+        name_of(name): "" if (value := getattr(options, name)) is None else row.kind.show(value)
+        for name, row in rows(type(options)).items()
+        if not row.kind.is_secret
+    }
+
+
+def differences(old: OptionsT, new: OptionsT) -> list[str]:
+    """Return the names of the fields that differ."""
+    return [name for name in old.__dataclass_fields__ if getattr(old, name) != getattr(new, name)]
 
 
 def add_arguments(
@@ -413,8 +434,16 @@ class OptionErrors:
             raise UsageError("\n  ".join(["Invalid arguments or configuration:", *self.lines]))
 
 
-def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, str] = os.environ) -> OptionsT:
-    """Parse the options of a role. Raises one UsageError that lists all errors, each with its source."""
+def load(
+    cls: type[OptionsT],
+    args: argparse.Namespace,
+    environ: Mapping[str, str] = os.environ,
+    overrides: Mapping[str, str] | None = None,
+) -> OptionsT:
+    """Parse the options of a role. Raises one UsageError that lists all errors, each with its source.
+
+    Each of `overrides`, by option name, replaces the flag and the variable. An empty one only removes them.
+    """
     table, errors = rows(cls), OptionErrors()
     for flag in getattr(args, "unknown", ()):
         errors.add(flag, "no such option" + suggestion(flag, (argument_of(name) for name in table if name in args)))
@@ -426,6 +455,13 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
         for name in table
         if (text := environ.get(variable := ENVIRONMENT_PREFIX + name.upper()))  # empty is unset
     ]
+    for name, text in (overrides or {}).items():
+        field = name.replace("-", "_")
+        flags, variables = ([given for given in source if given.field != field] for source in (flags, variables))
+        if field not in table:
+            errors.add(f"--{name}", "no such option")
+        elif text:
+            flags.append(OptionValue(f"--{name}", field, text))
     _check_variables(environ, cls.names_of_all_roles(), errors)
     file = next((given.text for given in flags if given.field == "config"), None) or paths.config_file(environ)
     in_file, devices = _read_file(Path(file), cls, errors) if file else ([], ())
@@ -438,18 +474,33 @@ def load(cls: type[OptionsT], args: argparse.Namespace, environ: Mapping[str, st
         except BadValueError as error:
             errors.add(given.where, str(error), given.field)
     options = cls(**values)
+    check_consistent(options, errors)
+    return options
+
+
+def check_consistent(options: Options, errors: OptionErrors | None = None) -> None:
+    """Raise one UsageError for the contradictions between these options, and for any earlier `errors`."""
+    errors = errors or OptionErrors()
     for fields, why in options.contradictions():
         if not errors.fields.intersection(fields):
             errors.add(", ".join(argument_of(name) for name in fields), why)
     errors.raise_if_any()
-    return options
+
+
+def initial_overrides(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
+    """Return the overrides with which this process was started. Raises UsageError."""
+    variable = ENVIRONMENT_PREFIX + OVERRIDES.upper()
+    try:
+        return codec.loads(dict[str, str], os.fsencode(environ.get(variable) or "{}"))
+    except codec.CodecError as error:
+        raise UsageError(f"{variable} is invalid: {error}. Unset it: it is reserved for the agent.") from None
 
 
 def _check_variables(environ: Mapping[str, str], options: set[str], errors: OptionErrors) -> None:
     """Report unknown variables that have our prefix. A typing error would otherwise leave an option, such as the fence
     command, at its default.
     """
-    known = {ENVIRONMENT_PREFIX + name.upper() for name in (*options, *NON_OPTIONS)}
+    known = {ENVIRONMENT_PREFIX + name.upper() for name in (*options, *NON_OPTIONS, OVERRIDES)}
     test_prefixes = tuple(ENVIRONMENT_PREFIX + prefix for prefix in TEST_PREFIXES)
     for variable, text in environ.items():
         has_prefix = variable.startswith(ENVIRONMENT_PREFIX) and not variable.startswith(test_prefixes)

@@ -36,7 +36,7 @@ class DaemonEntry:
     http: str | None  # the base URL of its metrics, unless HTTP is disabled
     control_socket: str  # the path of the Unix socket that accepts commands
     state_dir: str = field(default="", kw_only=True)  # the absolute path of its state directory
-    settings: Mapping[str, str] = field(default_factory=dict, kw_only=True, hash=False)  # its options, as parsed
+    settings: Mapping[str, str] = field(default_factory=dict, kw_only=True, hash=False)  # its options at the start
 
 
 class Registration(Closing):

@@ -25,14 +25,18 @@ def handled(*numbers: signal.Signals, by: Callable[[int, object], None]) -> Iter
 
 
 @contextmanager
-def shutdown_on_signal(end: Callable[[], None], consequence: str) -> Iterator[None]:
+def shutdown_on_signal(
+    end: Callable[[], None], consequence: str, reload: Callable[[], None] | None = None
+) -> Iterator[None]:
     """Call `end` on SIGTERM and SIGINT, and log the signal with its `consequence`.
 
-    SIGHUP is ignored. It means a closed terminal or a reload request, and neither should cost a guest its protection.
+    SIGHUP calls `reload`, or is ignored. It may also mean a closed terminal, which must not end any protection.
     """
 
     def act(number: signal.Signals) -> None:
-        if number == signal.SIGHUP:
+        if number == signal.SIGHUP and reload:
+            reload()
+        elif number == signal.SIGHUP:
             log.warning("SIGHUP is ignored. Restart this process to apply changed options, or send SIGTERM to stop it.")
         else:
             log.info("Received %s, shutting down: %s", number.name, consequence)

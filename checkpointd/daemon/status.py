@@ -15,6 +15,7 @@ from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Ve
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 
@@ -177,6 +178,34 @@ class LatencyLimit(StrEnum):
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OptionsStatus:
+    """The options of a primary, by their names."""
+
+    in_effect: Mapping[str, str] = field(default_factory=dict)  # the tuning options that differ from their defaults
+    overrides: Mapping[str, str] = field(default_factory=dict)  # those given to `reload` or `protect`; empty: removed
+    pending_restart: tuple[str, ...] = ()  # those that have changed, and are not reloadable
+    reloads: int = 0  # successful reloads since the primary started
+    problem: Problem | None = None  # why the last reload of the configuration file has failed
+
+    @property
+    def flags(self) -> str:
+        """`in_effect`, for an operator."""
+        return " ".join(f"--{name}={text}" for name, text in self.in_effect.items()) or "the defaults"
+
+    @property
+    def restart_problem(self) -> Problem | None:
+        if not self.pending_restart:
+            return None
+        names = ", ".join(f"--{name}" for name in self.pending_restart)
+        return Problem(
+            "restart-pending",
+            f"The change of {names} applies only from the primary's next start.",
+            "A restart needs a resync. See `checkpointd runbook restart-pending`.",
+        )
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PrimaryStatus(GuestStatus):
     """A guest on its primary."""
 
@@ -211,6 +240,8 @@ class PrimaryStatus(GuestStatus):
     peer_lost: bool = False  # the secondary has timed out, or does not accept a session
     standby_ready: bool = False  # whether the secondary's last heartbeat has confirmed that it could fail over
     standby_slow: bool = False  # whether the secondary keeps acknowledging epochs later than their size explains
+    arbiter: ArbiterKind = ArbiterKind.PAIR  # `pair` or `cluster`
+    options: OptionsStatus = field(default_factory=OptionsStatus)  # what the epoch loop runs with
     on_peer_loss: str = ""  # `--on-peer-loss`
     secondary: str = ""  # `--secondary`
     secondary_volumes: Mapping[str, int] = field(default_factory=dict)  # size of each volume open on the secondary

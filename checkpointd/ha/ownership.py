@@ -309,13 +309,17 @@ class Ownership:
 
     # ------------------------------------------------------------ as the secondary
 
+    def with_peer_mode(self, *, colo: bool) -> Ownership:
+        """Return the record with the mode in which the peer protects the guest. A cluster keeps that in etcd."""
+        return replace(self, colo=colo and self.arbiter is ArbiterKind.PAIR)
+
     def standing_by(
         self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord], *, colo: bool = False
     ) -> Ownership:
         """Return the record from the moment at which the secondary may write the source's data to these volumes."""
         record = replace(self, volumes=self._relabel(TRACKED, VolumeContent.UNKNOWN)).with_volumes(volumes)
         return replace(
-            record._with_roles(peer, self.host),
+            record._with_roles(peer, self.host).with_peer_mode(colo=colo),
             copy=Copy.STALE,
             has_replica=True,
             replicated=False,
@@ -323,7 +327,6 @@ class Ownership:
             since=0.0,
             domain=source.domain,
             peer=PeerAddress(peer),
-            colo=colo and self.arbiter is ArbiterKind.PAIR,  # a cluster keeps the mode in etcd
             conflict=None,
             unbuffered=False,
         )

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.status import OptionsStatus
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
@@ -52,6 +53,20 @@ class Standalone(Request[int]):
 @dataclass(frozen=True)
 class Switchover(Request[None]):
     """Begin to move the guest to the secondary's host."""
+
+
+@dataclass(frozen=True)
+class Reload(Request[OptionsStatus]):
+    """Read the options again, and apply all or none. Return what the status reports once they are in effect."""
+
+    overrides: Mapping[str, str] | None = None  # all of them, as in OptionsStatus; None: unchanged
+
+
+@dataclass(frozen=True)
+class CheckReload(Request[None]):
+    """Fail if Reload would. Nothing changes."""
+
+    overrides: Mapping[str, str]
 
 
 @dataclass(frozen=True)
@@ -217,6 +232,15 @@ class CheckColo(Request[Problem | None]):
 
     info: DomainInfo
     timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class CheckOptions(Request[None]):
+    """Fail if the guest has a primary on the host, and that would refuse these options."""
+
+    uuid: str
+    options: Mapping[str, str]  # as in GuestSpec
+    timeout = PREPARE_TIMEOUT
 
 
 @dataclass(frozen=True)

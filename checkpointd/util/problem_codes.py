@@ -118,7 +118,7 @@ ProblemCode: TypeAlias = (
     ], "Internal error"]
     | Annotated[Literal[
         "colo-starting", "colo-not-protected", "colo-switchover", "colo-diverges", "colo-slow", "secondary-vm-failed",
-        "colo-mirror-failed", "colo-no-output",
+        "colo-mirror-failed", "colo-no-output", "colo-disabled",
     ], "COLO is not in effect"]
     | Annotated[Literal["daemon-unresponsive", "invalid-status", "daemon-error"], "Daemon is unresponsive"]
     | Annotated[Literal[
@@ -160,6 +160,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "unsafe-disk", "unsafe-output", "unsafe-no-fencing", "unsafe-untested-xen", "failpoint-armed",
     ], "Unsafe option is enabled"]
+    | Annotated[Literal["reload-failed", "restart-pending"], "Changed option is not in effect"]
     | Annotated[Literal[
         "shared-link", "link-unknown", "no-secondary", "no-keys", "suspend-not-advertised", "possible-network-disk",
         "map-count-limit", "policer-burst", "outdated-driver", "autostart", "no-peer-fence", "fence-untested",

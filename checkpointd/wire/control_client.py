@@ -75,7 +75,8 @@ class ControlLink:
         self._on_fatal = on_fatal
         self._on_rtt = on_rtt
         self._clock = clock
-        self._session = ControlSession(int(heartbeat_s * 1e9), fitness)
+        self._heartbeat_ns = round(heartbeat_s * 1e9)
+        self._session = ControlSession(self._heartbeat_ns, fitness)
         self._progress = LoopProgress()
         self._queue: deque[tuple[FromPrimary, Hello]] = deque()  # for the thread to send, each with its session
         self._hello: Hello | None = None  # the last one passed to hello(); the thread may not have sent it yet
@@ -119,6 +120,11 @@ class ControlLink:
         self._queue.append((message, self._hello))
         self._wake.set()
         return True
+
+    def set_periods(self, heartbeat_s: float, probe_s: float) -> None:
+        """Change the time between two heartbeats, and between two probes. Thread-safe."""
+        self._heartbeat_ns, self._probe_ns = round(heartbeat_s * 1e9), round(probe_s * 1e9)
+        self._wake.set()
 
     def progress(self, epoch: int, phase: int, count: int, ready_until_ns: int = 0) -> None:
         """Set the progress that the next heartbeats report. Thread-safe, and costs one assignment."""
@@ -198,6 +204,7 @@ class ControlLink:
                 self._serve_once()
 
     def _serve_once(self) -> None:
+        self._session.set_heartbeat(self._heartbeat_ns, self._clock())
         for connection in self._connections:
             connection.watch()
         self._follow_connection()

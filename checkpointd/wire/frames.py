@@ -76,6 +76,7 @@ class Kind(IntEnum):
     HANDOVER = 0x09
     COLO_REQUEST = 0x0A
     CONTENT_REPLY = 0x0B
+    SETTINGS = 0x0C
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
@@ -174,6 +175,7 @@ _SHAPES: Final = {
     Kind.HANDOVER: _json("epoch"),
     Kind.COLO_REQUEST: _json(),
     Kind.CONTENT_REPLY: _json(),
+    Kind.SETTINGS: _json(),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=CONTROL_PAYLOAD_MAX),

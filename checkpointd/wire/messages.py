@@ -316,6 +316,16 @@ class ColoRequest:
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class Settings:
+    """Replaces these fields of the session's Hello after a reload. It is repeated, and has no reply."""
+
+    interval_ns: Positive
+    colo: bool
+    network: ClientNetwork
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class CheckRequest:
     """Asks whether the secondary could protect a guest. It belongs to no session, and the secondary stores nothing."""
 
@@ -369,6 +379,7 @@ class HelloAck:
     epoch_limit_bytes: Positive  # the most memory that one part may take on the secondary
     secondary: HostIdentity
     disks: SyncedDisks | None = None  # None: the guest has none
+    peer_timeout_ns: Count = 0  # the secondary's --peer-timeout, which limits the primary's --heartbeat; 0: not known
 
 
 @serializable
@@ -586,6 +597,7 @@ FromPrimary: TypeAlias = (
     | SwitchoverRequest
     | Handover
     | ColoRequest
+    | Settings
 )
 FromSecondary: TypeAlias = (
     HelloAck
@@ -622,6 +634,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.SWITCHOVER_REQUEST: SwitchoverRequest,
     Kind.HANDOVER: Handover,
     Kind.COLO_REQUEST: ColoRequest,
+    Kind.SETTINGS: Settings,
     Kind.CONTENT_REPLY: ContentReply,
     Kind.CHECK_REQUEST: CheckRequest,
     Kind.START_REQUEST: StartRequest,

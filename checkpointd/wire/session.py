@@ -83,6 +83,13 @@ class ControlSession:
         """The shortest round trip to the secondary on this connection; 0: not known yet."""
         return self._shortest_ns if self._replies >= ROUND_TRIPS else 0
 
+    def set_heartbeat(self, heartbeat_ns: int, now: int) -> None:
+        """Set the time between two heartbeats. After a change, the next one is due at once."""
+        if heartbeat_ns != self._heartbeat_ns:
+            self._heartbeat_ns, self._heartbeat_at = heartbeat_ns, now
+            self._min_timeout_ns = max(REPLY_TIMEOUT_NS, 3 * heartbeat_ns)
+            self._set_timeout(self._timeout_ns)
+
     def open(self, hello: Hello, now: int) -> None:
         """Open the session of this Hello, in place of any earlier one."""
         self._hello = hello

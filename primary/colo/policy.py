@@ -7,6 +7,7 @@
     active            backoff   Remus would do better, by the checkpoint rate or by the mean wait of output
     backoff           stopped   the delay has passed
     starting, active  stopped   the guest is not protected, or a switchover starts
+    any               stopped   a reload changes the mode to Remus
 
 Only `active` suspends the periodic checkpoints of Remus. No decision here affects safety: output leaves only for an ack
 or an output ack.
@@ -28,7 +29,7 @@ from typing import Final
 from checkpointd.daemon.status import ColoStatus
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.pending_output import Releases
-from checkpointd.primary.machine.output_delay import MIN_INTERVALS
+from checkpointd.primary.machine.policy import MIN_INTERVALS
 from checkpointd.primary.machine.scheduler import MIN_QUIET_NS, Trigger
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import ColoReport, SecondaryVmState
@@ -245,6 +246,11 @@ class ColoPolicy:
         self._retry_ns = now + min(max(self._backoff_ns, -self._gain_ns * BACKOFF_PER_LOSS), MAX_BACKOFF_NS)
         self._backoff_ns = min(2 * self._backoff_ns, MAX_BACKOFF_NS)
         self._enter(ColoPhase.BACKOFF, problem, now)
+
+    def disable(self, now: int) -> None:
+        """Call this instead of tick() with --mode remus. It also resets the backoff."""
+        self._backoff_ns = FIRST_BACKOFF_NS
+        self._enter(ColoPhase.STOPPED, problems.DISABLED, now)
 
     def _on_running(self, report: ColoReport, now: int) -> None:
         if not self.active:

@@ -8,6 +8,7 @@ from checkpointd.util.problem import Problem
 NOT_PROTECTED = Problem("colo-not-protected", "COLO starts when the guest is protected.")
 CREATING = Problem("colo-starting", "The secondary VM is being created.")
 SWITCHOVER = Problem("colo-switchover", "COLO is stopped for a switchover.")
+DISABLED = Problem("colo-disabled", "The mode was changed to Remus.")
 NO_OUTPUT = Problem(
     "colo-no-output",
     "The guest has no buffered network interface, so there is no output to compare.",

@@ -56,7 +56,7 @@ class DiskCapture:
         self._unsent = OutOfSync(self._write_log.sizes)  # announced to the secondary, and in no part yet
         self._announcement: list[RegionRange] = []  # of a resync that starts with the next part
         self._clock = clock
-        self._rate = ResyncRateLimit(resync_rate)
+        self.rate_limit = ResyncRateLimit(resync_rate)
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began
         # The secondary has, or will receive, all writes up to this write log epoch, except for a resync in progress.
@@ -129,11 +129,11 @@ class DiskCapture:
         self._scrub.cancel()
         self._announcement = self._resync.start(self._since) or [RegionRange(0, 0, 0)]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
-        self._rate.start(self.to_copy, self._clock())
+        self.rate_limit.start(self.to_copy, self._clock())
 
     def throttle(self, *, unthrottled: bool) -> None:
         """Let the resync advance as far as --resync-rate allows, or without limit."""
-        self._resync.pause_at(self._rate.pause_at(self.to_copy, self._clock(), unthrottled=unthrottled))
+        self._resync.pause_at(self.rate_limit.pause_at(self.to_copy, self._clock(), unthrottled=unthrottled))
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
         """Turn all writes so far into frames for the part in `arena`, and return their size in bytes.

@@ -20,6 +20,11 @@ class ResyncRateLimit:
         self._pause_at = 0  # the resync pauses when this many bytes are left
         self._since: int | None = None  # when that was computed; None: the last call was unthrottled
 
+    def set_rate(self, per_s: int | None) -> None:
+        """Change the limit, also during a resync. What the old one has allowed and is still unused expires."""
+        if per_s != self._per_s:
+            self._per_s, self._since = per_s, None
+
     def start(self, left: int, now: int) -> None:
         """Start a resync of `left` bytes."""
         self._pause_at, self._since = left, now

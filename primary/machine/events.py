@@ -16,6 +16,7 @@ from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.exit_status import ExitStatus
+    from checkpointd.primary.machine.policy import PrimaryPolicy
     from checkpointd.primary.machine.scheduler import Trigger
 
 # ---------------------------------------------------------------- events
@@ -45,6 +46,13 @@ class FitnessChanged(PrimaryEvent):
 
     own: Fitness
     peer: Fitness
+
+
+@dataclass(frozen=True, slots=True)
+class PolicyChanged(PrimaryEvent):
+    """The options were reloaded."""
+
+    policy: PrimaryPolicy
 
 
 @dataclass(frozen=True, slots=True)

@@ -220,6 +220,8 @@ class PrimaryMachine:
         self._now, self._out = now, []
         if isinstance(event, e.DetachRequested):
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
+        elif isinstance(event, e.PolicyChanged):
+            self._set_policy(self.policy.changed_to(event.policy, now))
         elif isinstance(event, e.FitnessChanged):
             self.fitness, self.peer_fitness = self._yield.own, self._yield.peer = event.own, event.peer
         elif isinstance(event, e.PeerFenced | e.FenceFailed):
@@ -334,7 +336,13 @@ class PrimaryMachine:
 
     # ------------------------------------------------------------ timers
 
+    def _set_policy(self, policy: PrimaryPolicy) -> None:
+        if policy is not self.policy:
+            self.policy = self._yield.policy = policy
+            self._next.reconfigure(policy, self._now)
+
     def _on_tick(self, event: e.Tick) -> None:
+        self._set_policy(self.policy.at(self._now))
         if (policy := self.policy.allowing_for(event.round_trip_ns)) is not self.policy:
             self.policy = policy
             self._emit(e.Warn(problems.peer_timeout_raised(event.round_trip_ns, policy.peer_timeout_ns)))

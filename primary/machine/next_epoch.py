@@ -51,7 +51,7 @@ class StallTimer:
     """Implements --stall-timeout. Periods in which no progress is possible do not count."""
 
     def __init__(self, now: int, limit_ns: int) -> None:
-        self._limit_ns = limit_ns
+        self.limit_ns = limit_ns
         self._progress_ns = now  # time of the last progress; in the future during a backoff
         self._sent = 0  # bytes confirmed at the last tick
         self._suspended_ns: int | None = None  # set while the secondary is unreachable
@@ -82,7 +82,7 @@ class StallTimer:
 
     def expired(self, now: int) -> bool:
         until = now if self._suspended_ns is None else self._suspended_ns
-        return until - self._progress_ns > self._limit_ns
+        return until - self._progress_ns > self.limit_ns
 
 
 class CapturePhase(Enum):
@@ -130,6 +130,11 @@ class NextEpoch:
         """Return whether a checkpoint has been due for longer than --ack-timeout."""
         since = self.scheduler.overdue_since
         return since is not None and now - since > self._policy.ack_timeout_ns
+
+    def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
+        """Replace the policy. An epoch keeps its pre-copy budget, because it may have used more than the new one."""
+        self._policy, self.stall.limit_ns = policy, policy.stall_timeout_ns
+        self.scheduler.reconfigure(policy.interval, now)
 
     def advance(self) -> None:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""

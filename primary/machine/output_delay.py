@@ -5,10 +5,9 @@ from __future__ import annotations
 from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.events import SuspendDelayed
+from checkpointd.primary.machine.policy import MIN_INTERVALS
 from checkpointd.util.problem import Problem
 
-# Lower bound of the limit, in intervals. Output normally waits for one interval and an ack, and one epoch may be late.
-MIN_INTERVALS = 3
 RECONNECT_GRACE_NS = 1_000_000_000  # time for a reconnected secondary to send its outstanding acks
 BACKOFF_RESET_NS = 60_000_000_000  # the backoff is reset once the guest has been protected for this long
 BACKOFF_NS = 60_000_000_000  # after the limit is exceeded twice in a row; doubles with each further time

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, replace
+from typing import Any
 
 from checkpointd.daemon.config import (
     BASE_INTERVAL,
@@ -17,7 +19,18 @@ from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputD
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
 # The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.
 SUSPEND_FRACTION = 0.4
+# Lower bound of --max-output-delay. Output normally waits for one interval and an ack, and one epoch may be late.
+MIN_INTERVALS = 3
 INVALIDATE_TIMEOUT_NS = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
+
+
+@dataclass(frozen=True, slots=True)
+class DeferredLimit:
+    """A time limit that a reload has shortened, and that does not apply yet."""
+
+    field: str  # of PrimaryPolicy
+    ns: int
+    applies_at: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +53,41 @@ class PrimaryPolicy:
     hold_down_ns: int = 0
     invalidate_timeout_ns: int = INVALIDATE_TIMEOUT_NS
     retry_interval_ns: int = 500_000_000  # for unanswered requests, which a broken connection may have lost
+    deferred: tuple[DeferredLimit, ...] = ()  # see changed_to()
 
     @property
     def buffered_suspend_timeout_ns(self) -> int | None:
         """The limit on a suspend while output is buffered. None: only --suspend-timeout applies."""
         return round(self.max_output_delay_ns * SUSPEND_FRACTION) or None
+
+    def changed_to(self, new: PrimaryPolicy, now: int) -> PrimaryPolicy:
+        """Return the policy after a reload. Each shortened limit applies once it has elapsed since `now`: see at().
+
+        A wait that began earlier may already exceed it, for example under a longer interval or rarer heartbeats. The
+        reload itself would then end the protection.
+        """
+        old = self._time_limits()
+        shortened = {field: ns for field, ns in new._time_limits().items() if 0 < ns < (old[field] or math.inf)}
+        kept: dict[str, Any] = {field: old[field] for field in shortened}
+        deferred = tuple(DeferredLimit(field, getattr(new, field), now + ns) for field, ns in shortened.items())
+        return replace(new, deferred=deferred, **kept)
+
+    def at(self, now: int) -> PrimaryPolicy:
+        """Return this policy with the deferred limits that apply by `now`."""
+        due: dict[str, Any] = {each.field: each.ns for each in self.deferred if now >= each.applies_at}
+        if not due:
+            return self
+        return replace(self, deferred=tuple(each for each in self.deferred if each.field not in due), **due)
+
+    def _time_limits(self) -> dict[str, int]:
+        """Return the limits whose expiry ends the protection, by field. 0: unlimited."""
+        delay_ns = self.max_output_delay_ns
+        return {
+            "peer_timeout_ns": self.peer_timeout_ns,
+            "ack_timeout_ns": self.ack_timeout_ns,
+            "stall_timeout_ns": self.stall_timeout_ns,
+            "max_output_delay_ns": delay_ns and max(delay_ns, MIN_INTERVALS * self.interval.ns),
+        }
 
     def allowing_for(self, round_trip_ns: int) -> PrimaryPolicy:
         """Return this policy with a peer timeout of at least a few round trips, so that one lost packet does not make a

@@ -35,7 +35,7 @@ class YieldPolicy:
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
         self.end_deferred = False  # the last result of defer_end()
         self._resync_fault: Problem | None = None  # like `damage`, but it ends if the guest cannot move
-        self._policy = policy
+        self.policy = policy
         self._last = last
         self._confirmed_ns: dict[Resource, int] = {}  # when each present fault has lasted long enough
         self._shared_until_ns = 0
@@ -65,7 +65,7 @@ class YieldPolicy:
 
     @property
     def _replica_is_sound(self) -> bool:
-        return self._policy.lossless_failover and not self.peer.storage.failed
+        return self.policy.lossless_failover and not self.peer.storage.failed
 
     def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
         """`disconnected`: the secondary has timed out. One switch may serve both the clients and replication.
@@ -111,14 +111,14 @@ class YieldPolicy:
         """
         if (fault := self.fault) is None:
             return None
-        if not self._policy.lossless_failover:
+        if not self.policy.lossless_failover:
             return problems.YIELD_UNSAFE
         if not has_replica:
             return problems.YIELD_WITHOUT_REPLICA
         if not self.peer.ok:
             return problems.yield_to_unfit_standby(self.peer.failure)
         if self._is_held_down(fault, now):
-            return problems.yield_held_down(self._policy.hold_down_ns)
+            return problems.yield_held_down(self.policy.hold_down_ns)
         if now < self._shared_until_ns and not self.damage:
             return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
         if self._failure and now < self._retry_ns:
@@ -131,4 +131,4 @@ class YieldPolicy:
         last = self._last
         if last is None or (fault.resource is Resource.STORAGE and last.resource is not Resource.STORAGE):
             return False
-        return now < last.at_ns + self._policy.hold_down_ns
+        return now < last.at_ns + self.policy.hold_down_ns

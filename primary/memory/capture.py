@@ -89,7 +89,7 @@ class MemoryCapture:
         self._table = table
         self._nr_pfns = nr_pfns
         self.key = key  # for digests; replaced with each session
-        self._suspend_timeout_ns = suspend_timeout_ns
+        self.suspend_timeout_ns = suspend_timeout_ns
         self._with_digests = sealed
         self.mappings = native.Mappings(table, nr_pfns, mapping_budget)
         self._copy_threads = native.CopyThreads(native.default_copy_threads())
@@ -133,7 +133,7 @@ class MemoryCapture:
             arena,
             key=self.key,
             audit_cursor=self._audit_cursor,
-            suspend_timeout_ns=min(self._suspend_timeout_ns, timeout_ns or self._suspend_timeout_ns),
+            suspend_timeout_ns=min(self.suspend_timeout_ns, timeout_ns or self.suspend_timeout_ns),
             outputs=outputs,
             keep_suspended=stay,
             copy_threads=self._copy_threads,

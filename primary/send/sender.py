@@ -75,6 +75,11 @@ class _Position:
 
 
 @dataclass(frozen=True, slots=True)
+class _SetCompressor:
+    compressor: Compressor | None
+
+
+@dataclass(frozen=True, slots=True)
 class _Fetch:
     session: SendSession
     nr_pfns: int
@@ -118,7 +123,7 @@ class Sender:
         self._compressor = compressor
         # Total payload bytes after and before compression.
         self.sent_bytes = self.staged_bytes = 0
-        self._jobs: queue.SimpleQueue[_Job | _Fetch | _Discard | None] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[_Job | _Fetch | _Discard | _SetCompressor | None] = queue.SimpleQueue()
         self._discarding = threading.Event()  # set by discard(), cleared by the thread
         self._aborted: tuple[int, int] | None = None  # (epoch, part) of abort_part()
         self._last: _Position | None = None  # of the last part that was begun
@@ -138,6 +143,10 @@ class Sender:
     def abort_part(self, epoch: int, part: int) -> None:
         """Skip the remaining frames of this part if it is being sent, except PART_END."""
         self._aborted = (epoch, part)
+
+    def set_compressor(self, compressor: Compressor | None) -> None:
+        """Use this new compressor from the next part on, and close the old one. Thread-safe."""
+        self._jobs.put(_SetCompressor(compressor))
 
     def fetch_digests(self, session: SendSession, nr_pfns: int) -> None:
         self._jobs.put(_Fetch(session, nr_pfns))
@@ -171,14 +180,20 @@ class Sender:
                     self._invalidate_cache()
                     self._discarding.clear()
                     job.done.set()
+                elif isinstance(job, _SetCompressor):
+                    self._replace_compressor(job.compressor)
                 elif not self._discarding.is_set():
                     self._perform(job)
         except BaseException as error:  # noqa: BLE001 - the daemon cannot continue without this thread
             self._fatal(error)
         finally:
             self._link.close()
-            if self._compressor is not None:
-                self._compressor.close()
+            self._replace_compressor(None)
+
+    def _replace_compressor(self, compressor: Compressor | None) -> None:
+        if self._compressor is not None:
+            self._compressor.close()
+        self._compressor = compressor
 
     def _invalidate_cache(self) -> None:
         if self._compressor is not None:

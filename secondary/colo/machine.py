@@ -43,9 +43,9 @@ class VmPhase(Enum):
 
 @dataclass(frozen=True, slots=True)
 class VmRequested:
-    """The session's primary has sent COLO_REQUEST."""
+    """The session's primary has sent COLO_REQUEST, or with the attempt None has changed to Remus mode."""
 
-    attempt: int  # 0: no VM
+    attempt: int | None  # 0: no VM
 
 
 @dataclass(frozen=True, slots=True)

@@ -121,8 +121,8 @@ class SecondaryVmDriver:
         building = warm is not None and warm.applied_epoch is None and warm.alarm is None
         return building or self.machine.phase is not colo.VmPhase.NONE
 
-    def on_request(self, attempt: int, interval_ns: int) -> NextEvent:
-        """Handle a COLO_REQUEST. `interval_ns`: the primary's --interval."""
+    def on_request(self, attempt: int | None, interval_ns: int) -> NextEvent:
+        """See VmRequested. `interval_ns`: the primary's --interval."""
         self._interval_ns = interval_ns
         if self.machine.attempt and not attempt:
             self._switchover_by_ns = self._clock() + SWITCHOVER_DELAY_NS

@@ -53,7 +53,7 @@ from checkpointd.secondary.guest.receiver import (
     PartCommitted,
     PartRejected,
 )
-from checkpointd.secondary.guest.record_writer import store_conflict
+from checkpointd.secondary.guest.record_writer import store_conflict, store_mode
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -361,6 +361,8 @@ class GuestDriver:
                     self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, split_brain)
             case messages.End(reason, disks):
                 self._handle(ev.EndReceived(session, reason, disks))
+            case messages.Settings() if has_live_session(self.machine):
+                self._on_settings(message)
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
@@ -401,6 +403,17 @@ class GuestDriver:
             disks = self._worker.disks
             facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready, self._fitness.read())
             self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *facts))
+
+    def _on_settings(self, settings: messages.Settings) -> None:
+        old, network = self._hello, settings.network
+        self._connections.hello = replace(old, interval_ns=settings.interval_ns, colo=settings.colo, network=network)
+        if network != old.network:
+            self._network_monitor.follow(self._host.hypervisor.attachments(old.info), network)
+        if settings.colo != old.colo:  # on this thread, it follows the job that stores the mode of the HELLO
+            self._jobs.replica.submit(store_mode, self._host.records, self._hello)
+        if not settings.colo and self._colo.machine.attempt is not None:
+            self._reporter.in_colo_mode = False
+            self._handle(self._colo.on_request(None, settings.interval_ns))
 
     def _send_digests(self, peer: Peer) -> None:
         if self._digests:
@@ -695,6 +708,7 @@ class GuestDriver:
                 self._host.budget.limit,
                 self._host.identity,
                 self._worker.disks.synced_disks,
+                self._host.timeouts.peer_ns,
             )
         )
 

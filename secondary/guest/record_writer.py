@@ -12,6 +12,7 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
+from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +56,14 @@ class RecordWriter(OwnershipStore):
 
     def _on_thread_start(self, uuid: str) -> None:
         self._current.uuid = uuid
+
+
+def store_mode(records: OwnershipStore, hello: Hello) -> None:
+    """Store the primary's new mode, which the guest keeps if it moves to this host. Errors are logged."""
+    try:
+        records.update(hello.info.uuid, lambda record: record.with_peer_mode(colo=hello.colo))
+    except StateError as error:
+        log.error("%s: Cannot record the guest's mode. After a failover, give --mode. %s", hello.info.uuid, error)
 
 
 def store_conflict(records: OwnershipStore, uuid: str, name: str, conflict: Problem | None) -> None:

@@ -267,3 +267,16 @@ def test_leftover_vm_that_is_taken_for_the_guest_is_detected(
         assert_detected(colo.fail_over(), planted, "an answered write vanished")
     finally:
         close(leftover)
+
+
+@pytest.mark.parametrize("ended", [False, True], ids=["at once", "after the end of COLO"])
+def test_failover_after_change_to_remus_keeps_output_of_the_secondary_vm(
+    start: Callable[..., Colo], ended: bool
+) -> None:
+    colo = start()
+    colo.request("incr", "n")
+    if not ended:
+        colo.engine.gate.hold(lambda _: True)  # so no checkpoint covers that reply
+    colo.engine.reload(mode="remus", max_interval=None)
+    until(lambda: colo.status is None if ended else not colo.driver._colo.machine.attempt, "the change of the mode")
+    assert colo.fail_over() == ""

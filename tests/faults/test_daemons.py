@@ -123,6 +123,42 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
             made.close()
 
 
+# -------------------------------------------------------------------- reload
+
+
+def test_reload_by_command_and_signal_keeps_the_session_and_survives_a_reboot(site: Site, tmp_path: Path) -> None:
+    file = tmp_path / "primary.toml"
+    file.write_text("")
+    primary, _ = site.protect("--config", str(file))
+    session = site.rig.status("secondary")["domains"][0]["session"]
+
+    def options() -> Any:
+        return status_of(site.rig, primary)["options"]
+
+    done = site.checkpointd("reload", str(DOMID), "--interval", "30ms")
+    assert (done.returncode, "--interval=30ms" in done.stdout) == (0, True), done.stderr
+    assert status_of(site.rig, primary)["interval_ns"] == 30_000_000
+    for bad in ("--compression=some", "--checkpoint-buffer=8MiB", "--fence-command=ipmitool"):
+        done = site.checkpointd("reload", str(DOMID), "--interval=40ms", bad)
+        assert (done.returncode, "Nothing was changed" in done.stderr) == (UsageError.exit_code, True)
+
+    file.write_text('[primary]\ncompression = "of"')
+    os.kill(primary.pid, signal.SIGHUP)
+    until(lambda: options()["problem"], "the failure in the status")
+    assert "The reload has failed" in site.checkpointd("status").stdout
+    file.write_text('[primary]\ncompression = "off"\noutput-buffer = "1GiB"')
+    assert site.checkpointd("reload").returncode == 1
+    before = options()
+    assert before["in_effect"].items() >= {("interval", "30ms"), ("compression", "off")}
+    assert (before["pending_restart"], before["problem"]) == (["output-buffer"], None)
+    assert site.rig.status("secondary")["domains"][0]["session"] == session
+
+    since = primary.catch_up()
+    site.send("operator 1 reboot")
+    primary.state("protected", since=since)
+    assert (options(), status_of(site.rig, primary)["interval_ns"]) == (before, 30_000_000)
+
+
 # -------------------------------------------------------------------- shutdown
 
 

@@ -26,6 +26,7 @@ LENGTHENED = {
     "admin.cluster.client": ("TIMEOUT",),
     "admin.cluster.guest_commands": ("PATIENCE",),
     "admin.cluster.overrides": ("LIVENESS_TIMEOUT",),
+    "admin.reload": ("APPLY_TIMEOUT",),
     "admin.state_directory": ("READ_TIMEOUT",),
     "cli.diagnose": ("PROGRAM_TIMEOUT",),
     "cli.disk_online": ("CAPACITY_TIMEOUT",),

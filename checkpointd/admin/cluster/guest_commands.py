@@ -74,12 +74,14 @@ class Operations:
         if known := survey.find(guest):
             uuid = self._select(survey, guest)
             old = survey.state.guests[uuid].spec.options
-            self._reconfigure(survey, uuid, wanted, options(old), overwrite=overwrite, wait=wait)
+            self._reconfigure(survey, uuid, wanted, options(old), overwrite=overwrite)
         else:
             uuid = self._add(survey, guest, wanted, options({}), overwrite=overwrite)
         should_run = known is None or known.state is not GuestState.STOPPED
         if wait and should_run and (problem := self._await_protection(uuid)):
             raise ProtectionLostError(problem)
+        if wait and should_run and known:
+            self._await_options(uuid)
 
     def _await_secondaries(self, standby: str | None) -> Survey:
         """Return the current state. If the only possible standbys have just joined or booted, first wait for their
@@ -119,12 +121,14 @@ class Operations:
         return info.uuid
 
     def _reconfigure(
-        self, survey: Survey, uuid: str, wanted: Host | None, options: Options, *, overwrite: bool, wait: bool
+        self, survey: Survey, uuid: str, wanted: Host | None, options: Options, *, overwrite: bool
     ) -> None:
         guest = survey.state.guests[uuid]
         spec, chosen = replace(guest.spec, options=options), None
         if spec.options != guest.spec.options:
             self._require_mode(spec, survey.owner(uuid))
+            if survey.guest(uuid).primary:
+                self._require_reloadable(spec, survey.owner(uuid))
         needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
         if needs_standby or (wanted and wanted.id != guest.record.standby):
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
@@ -135,10 +139,29 @@ class Operations:
         if spec.options != guest.spec.options:
             flags = " ".join(f"--{name}={value}" for name, value in sorted(spec.options.items()))
             self._output.line(f"Options of {spec.name}: {flags or 'none'}.")
-            if wait and guest.record.standby:  # the primary restarts in a new term
-                for now in self._surveys(f"{spec.name} still has its old options"):
-                    if now.guest(uuid).term > guest.record.term or self.is_stuck(now, uuid):
-                        break
+
+    def _require_reloadable(self, spec: GuestSpec, owner: Host) -> None:
+        """Raise what the guest's running primary would, which has its own configuration file and its standby."""
+        try:
+            self._client.rpc.call(owner, requests.CheckOptions(spec.info.uuid, spec.options))
+        except CheckpointdError as error:
+            raise type(error)(
+                f"The primary on {owner.name} has not accepted the options. {UNCHANGED} {error}"
+            ) from error
+
+    def _await_options(self, uuid: str) -> None:
+        """Wait until the guest's primary reports the options of its spec. Raises if any of them is not in effect."""
+        for survey in self._surveys("The options are stored, but not in effect yet"):
+            guest, spec = survey.guest(uuid), survey.state.guests[uuid].spec
+            if guest.primary and guest.primary.options.overrides == spec.options:
+                if pending := guest.primary.options.restart_problem:
+                    raise CheckpointdError(f"{guest.name}: {pending}")
+                return
+            problem = survey.report(survey.state.guests[uuid].record.owner, uuid).problem
+            if self._has_lasted("options", problem is not None) or self.is_stuck(survey, uuid):
+                raise ClusterError(
+                    f"The options of {guest.name} are stored, but not in effect. {problem or guest.detail}"
+                )
 
     def _require_mode(self, spec: GuestSpec, owner: Host) -> None:
         """Raise UnsupportedGuestError if the guest's primary would refuse its --mode."""

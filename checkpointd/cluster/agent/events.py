@@ -40,6 +40,8 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = f"preparing {host.name} as its standby"
         case a.StartEngine():
             text = "starting its primary"
+        case a.ReloadEngine():
+            text = "reloading the options of its primary"
         case a.StopEngine():
             text = "stopping its primary"
         case a.UnblockOutput():

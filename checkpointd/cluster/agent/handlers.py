@@ -39,6 +39,7 @@ class BlockingHandlers:
             requests.PrepareStandby: lambda spec, owner, overwrite: local.prepare_standby(spec, owner, overwrite),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.CheckColo: lambda info: local.hypervisor.check_colo(info),
+            requests.CheckOptions: lambda uuid, options: local.check_options(uuid, options),
             requests.ReadPairState: lambda uuid: pair_state(local.records.load(uuid)),
             requests.PurgeVolumes: lambda uuid: local.purge_volumes(uuid),
         }

@@ -122,6 +122,7 @@ class _Daemons:
             unfit=bool(status.fitness.fault),
             awaits_storage=status.awaits_storage,
             standby_slow=status.standby_slow,
+            options=status.options.overrides,
             term=status.term,
         )
         return _with_evidence(report, status)
@@ -356,11 +357,11 @@ class LocalHost:
 
     # ------------------------------------------------------------ actual and desired settings
 
-    def _start(self, service: Service, settings: Mapping[str, str]) -> None:
-        """Start a daemon, and store its options for _drift(). Raises DaemonError and OSError."""
+    def _start(self, service: Service, settings: Mapping[str, str], overrides: Mapping[str, str]) -> None:
+        """Start a daemon, and store its `settings` for _drift(). Raises DaemonError and OSError."""
         file = self._options_file(service)
         put(paths.private(file.parent), file.name, json.dumps(settings).encode())
-        self._services.start(service, settings)
+        self._services.start(service, _with_overrides(settings, overrides))
 
     def _options_file(self, service: Service) -> Path:
         return self._run_dir / "services" / f"{service.name}.json"
@@ -393,7 +394,7 @@ class LocalHost:
             address = options.SecondaryAddress(host.address, host.control_port, host.bulk_port, host.fallbacks)
             if status.secondary != str(address):
                 return True
-        return self._drift(Service(uuid), daemons.entries[uuid], self._engine_options(guest.spec)).needs_restart
+        return self._drift(Service(uuid), daemons.entries[uuid], self._engine_options()).needs_restart
 
     # ------------------------------------------------------------ the secondary
 
@@ -428,7 +429,7 @@ class LocalHost:
             problem = Problem("secondary-failed", message, self._services.last_error(SECONDARY))
         if last is None or now - last >= RESTART_DELAY:
             self._secondary_started = now
-            self._start(SECONDARY, self._secondary_options())
+            self._start(SECONDARY, self._secondary_options(), {})
         return problem
 
     def _correct_secondary(self, entry: DaemonEntry, *, may_restart: bool) -> Problem | None:
@@ -511,6 +512,8 @@ class LocalHost:
                 permits.unmanage(self.records, self._run_dir, uuid)
             case a.StartEngine(spec=spec):
                 self._start_engine(uuid, spec)
+            case a.ReloadEngine(options=overrides):
+                self._reload_engine(uuid, overrides)
             case a.StopEngine():
                 self._stop_engine(uuid)
             case a.UnblockOutput():
@@ -572,8 +575,8 @@ class LocalHost:
 
     # ------------------------------------------------------------ engines
 
-    def _engine_options(self, spec: GuestSpec) -> dict[str, str]:
-        return {**spec.options, **self._common, "on-peer-loss": "block"}
+    def _engine_options(self) -> dict[str, str]:
+        return {**self._common, "on-peer-loss": "block"}
 
     def _start_engine(self, uuid: str, spec: GuestSpec) -> None:
         """Start the primary, and wait for its control socket, so that a failure is reported with its message."""
@@ -582,7 +585,7 @@ class LocalHost:
             return
         if self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.RUNNING:
             self._release_hold(uuid)  # left by a switchover that was interrupted
-        self._start(service, self._engine_options(spec))
+        self._start(service, self._engine_options(), spec.options)
         deadline, seen = time.monotonic() + START_TIMEOUT * self._factor, not self._services.queues_starts
         while not self._daemon(service):
             exists, late = self._services.exists(service), time.monotonic() >= deadline
@@ -592,6 +595,12 @@ class LocalHost:
                 return
             seen |= exists
             time.sleep(START_POLL)
+
+    def _reload_engine(self, uuid: str, overrides: Mapping[str, str]) -> None:
+        service = Service(uuid)
+        if entry := self._daemon(service):
+            send_command(entry, requests.Reload(overrides), self._factor)
+            self._services.store_options(service, _with_overrides(self._engine_options(), overrides))
 
     def _stop_engine(self, uuid: str) -> None:
         service = Service(uuid)
@@ -752,6 +761,11 @@ class LocalHost:
             admission.require_protectable(found, os.environ | variables(self._common))
         return self._description(found)
 
+    def check_options(self, uuid: str, options: Mapping[str, str]) -> None:
+        """Raise CheckpointdError if the guest has a primary here that would refuse these options of its spec."""
+        if entry := self._daemon(Service(uuid)):
+            send_command(entry, requests.CheckReload(options), self._factor)
+
     def purge_volumes(self, uuid: str) -> list[str]:
         """Remove the volumes with a guest's replica, and return their paths. Raises OwnershipError while this host is
         the guest's owner or has a replica of its memory, and VolumeError.
@@ -766,6 +780,10 @@ class LocalHost:
             self._command(requests.Evict(uuid, reason="The operator has purged the replica.", replica=False))
         with self._preparing:
             return volumes.purge(self.records, uuid)
+
+
+def _with_overrides(settings: Mapping[str, str], overrides: Mapping[str, str]) -> Mapping[str, str]:
+    return {**settings, options.OVERRIDES: json.dumps(dict(overrides))} if overrides else settings
 
 
 def _process_of(entry: DaemonEntry) -> HostIdentity:

@@ -58,6 +58,10 @@ class Services(Protocol):
         """Start a service with these options, by their names, without waiting for it. Raises DaemonError."""
         ...
 
+    def store_options(self, service: Service, options: Mapping[str, str]) -> None:
+        """Set the options for a restart that does not go through start(). Raises DaemonError."""
+        ...
+
     def exists(self, service: Service) -> bool:
         """Return whether the service is starting, running or exiting. Starts no process."""
         ...
@@ -113,6 +117,9 @@ class ChildServices:
                 f"Cannot start the {service.name}: {error}. Check this host's free memory and disk space."
             ) from error
 
+    def store_options(self, service: Service, options: Mapping[str, str]) -> None:
+        pass  # only start() restarts a child
+
     def exists(self, service: Service) -> bool:
         process = self._process(service)
         return process is not None and is_alive(process)
@@ -151,7 +158,7 @@ class SystemdServices:
         self._children = children
         self._started_as_child: set[Service] = set()
 
-    def start(self, service: Service, options: Mapping[str, str]) -> None:
+    def store_options(self, service: Service, options: Mapping[str, str]) -> None:
         file = paths.private(self._directory) / f"{service.name}.env"
         escaped = str.maketrans({character: f"\\{character}" for character in '"\\`$'})
         lines = (f'{name}="{value.translate(escaped)}"\n' for name, value in variables(options).items())
@@ -160,6 +167,9 @@ class SystemdServices:
             file.with_suffix(".new").rename(file)
         except OSError as error:
             raise DaemonError(f"Cannot write {file}: {error.strerror}. Free space there.") from error
+
+    def start(self, service: Service, options: Mapping[str, str]) -> None:
+        self.store_options(service, options)
         try:
             _run("systemctl", "start", "--no-block", service.unit)
         except DaemonError:

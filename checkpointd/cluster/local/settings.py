@@ -30,6 +30,7 @@ def drift(
 
 def _canonical(role: type[options.Options], name: str, text: str) -> str:
     try:
-        return str(options.rows(role)[name.replace("-", "_")].kind.parse(text))
+        kind = options.rows(role)[name.replace("-", "_")].kind
+        return kind.show(kind.parse(text))
     except (KeyError, BadValueError):  # an option of a later release
         return text

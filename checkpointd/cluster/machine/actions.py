@@ -116,6 +116,14 @@ class StartEngine:
 
 
 @dataclass(frozen=True, slots=True)
+class ReloadEngine:
+    """Pass the options of the guest's spec to its running primary."""
+
+    uuid: str
+    options: Mapping[str, str]
+
+
+@dataclass(frozen=True, slots=True)
 class StopEngine:
     """End the guest's primary, also a hung one, without a message to its standby. Blocked output stays blocked."""
 
@@ -227,6 +235,7 @@ Action: TypeAlias = (
     | Unmanage
     | PrepareStandby
     | StartEngine
+    | ReloadEngine
     | StopEngine
     | UnblockOutput
     | StartSwitchover

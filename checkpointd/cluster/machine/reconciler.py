@@ -271,7 +271,7 @@ class _GuestStep:
     def decide(self) -> a.Action | None:
         memory = self.memory
         memory.problem = memory.deadline = None
-        action = self._follow_record()
+        action = self._follow_record() or self._reload_engine()
         if action and not _is_due(memory, action, self.now):
             action = None
         if self._reports_switchover():
@@ -609,6 +609,14 @@ class _GuestStep:
             return self._remove_standby()  # one engine serves one term
         in_term.standby_failed = False
         return None
+
+    def _reload_engine(self) -> a.Action | None:
+        """Apply changed options. This comes last, so that options which the primary refuses delay nothing else."""
+        engine = self.local.engine
+        if engine is None or engine.state not in (EngineState.SYNCING, EngineState.PROTECTED) or not self.view.quorum:
+            return None
+        is_due = engine.term == self.record.term and engine.options != self.spec.options
+        return a.ReloadEngine(self.uuid, self.spec.options) if is_due else None
 
     def _is_reboot_blocked(self, standby: HostId) -> bool:
         """Return whether a reboot seems to wait at the start gate, which needs a reply from the standby."""

@@ -62,6 +62,9 @@ class OwnerArbiter(Protocol):
     def has_ended(self, record: Ownership) -> bool:
         """Return whether the stored record has ended the engine's right to change it, and to use its secondary."""
 
+    def set_fence_delay(self, fence_delay_ns: int | None) -> None:
+        """Set the time from the last contact to a fence; None: never fence. A changed delay starts again."""
+
     def must_fence(self, report: OwnerReport, now: int) -> bool:
         """Return whether to power off the secondary's host now. Call this at each tick."""
 

@@ -36,6 +36,9 @@ class ClusterOwnerArbiter:
     def has_ended(self, record: Ownership) -> bool:
         return (record.arbiter, record.term) != (ArbiterKind.CLUSTER, self._term)
 
+    def set_fence_delay(self, fence_delay_ns: int | None) -> None:
+        pass  # a cluster does not fence
+
     def must_fence(self, report: OwnerReport, now: int) -> bool:
         return False
 

@@ -29,6 +29,10 @@ class PairOwnerArbiter:
         self._tick_ns: int | None = None
         self._running_since_ns = 0  # without a stall
 
+    def set_fence_delay(self, fence_delay_ns: int | None) -> None:
+        if fence_delay_ns != self._fence_delay_ns:
+            self._fence_delay_ns, self._tick_ns = fence_delay_ns, None
+
     def standby(self, record: Ownership, name: str, *, unsafe: bool) -> PeerAddress | None:
         return None
 

@@ -121,3 +121,26 @@ def test_colo_guest_after_loss_of_both_vms_boots_with_its_writes_without_a_comma
             alpha.power_on()
             assert await_colo(cluster, "beta") == "alpha"
             assert int(client.get("counter").value) == value
+
+
+@pytest.mark.slow
+def test_protect_changes_mode_and_interval_within_one_session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    use_skipping_clocks(tmp_path, monkeypatch)
+    with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), ("alpha", "beta"), members=1) as rig:
+        alpha, beta = rig.hosts.values()
+        alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
+        alpha.run("protect", "web", "--interval", "50ms")
+        session = replica_on(beta)["session"]
+
+        beta.run("protect", "web", *OPTIONS)
+        assert alpha.rig.status("primary")["options"]["in_effect"]["interval"] == "500ms"
+        until(lambda: alpha.rig.status("primary")["colo"]["mode"] == "colo", "COLO mode")
+        beta.run("protect", "web", "--mode=", "--interval=")
+        assert not alpha.rig.status("primary")["options"]["in_effect"].keys() & {"mode", "interval"}
+        until(lambda: alpha.rig.status("primary")["colo"] is None, "the end of COLO")
+
+        assert "Use `checkpointd protect web`" in alpha.call("reload", "web", "--interval", "1s").stdout
+        assert "applies only from" in beta.call("protect", "web", "--checkpoint-buffer", "4MiB").stdout
+        assert replica_on(beta)["session"] == session
+        beta.run("switchover", "web")
+        assert beta.rig.status("primary")["options"]["in_effect"]["checkpoint-buffer"] == "4MiB"

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native import CaptureResult
 from checkpointd.primary import main, service
 from checkpointd.primary.memory.capture import MemoryCapture
+from checkpointd.primary.reload import Reloader
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util.errors import NoSuchDomainError, RefusedError
 from checkpointd.util.proc import identify
@@ -131,7 +132,7 @@ def test_refusal_after_failover_skips_toolstack_and_records_peer_as_owner(pair: 
         patch.object(main, "choose_hypervisor", return_value=hypervisor),
         patch.object(main, "_protect", return_value=ending),
     ):
-        assert main.run_primary(options) == RefusedError.exit_code
+        assert main.run_primary(Reloader(lambda _: options, {})) == RefusedError.exit_code
     hypervisor.handle_shutdown.assert_not_called()
     assert records.load(uuid).copy is Copy.STALE
 

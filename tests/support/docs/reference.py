@@ -44,7 +44,9 @@ OPTIONS = """\
 Each option can be set on the command line (`--log-level=debug`), in the environment
 (`CHECKPOINTD_LOG_LEVEL=debug`), or in the configuration file (`log-level = "debug"` in the daemon's
 table). A flag overrides the environment, which overrides the file. Options marked *advanced* are
-not listed in `--help`.
+not listed in `--help`. A running primary applies a
+[change](../guide/operations.md#change-options) of those that are *reloadable*. Any other change
+needs a restart of the daemon.
 
 Every command reads `/etc/checkpointd.toml` if it exists. `--config` or `CHECKPOINTD_CONFIG` selects
 another file, or none with `/dev/null`. `check` uses the table `[primary]`, and has flags for the
@@ -86,6 +88,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Guest, in both roles": (status.GuestStatus,),
     "Guest on its primary": (status.PrimaryStatus,),
     "Entry of `links` on the primary": (status.LinkStatus,),
+    "`options` on the primary": (status.OptionsStatus,),
     "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),
@@ -133,7 +136,8 @@ def page() -> str:
 
 def option_table(cls: type[options.Options], names: set[str]) -> str:
     rows = options.rows(cls).items()
-    return table(("Option", "Values", "Default", "Description"), (option(*row) for row in rows if row[0] in names))
+    heads = ("Option", "Values", "Default", "Reloadable", "Description")
+    return table(heads, (option(*row) for row in rows if row[0] in names))
 
 
 def option(name: str, setting: Setting) -> tuple[str, ...]:
@@ -144,6 +148,7 @@ def option(name: str, setting: Setting) -> tuple[str, ...]:
         f"`{options.argument_of(name)}`",
         values,
         setting.default,
+        ("primary only" if name in CommonOptions.__dataclass_fields__ else "yes") if setting.reloadable else "no",
         setting.help + (" (*advanced*)" if setting.advanced else ""),
     )
 

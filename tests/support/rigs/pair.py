@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +42,7 @@ from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.peer import SecondaryLinks
 from checkpointd.primary.record import EngineRecord
+from checkpointd.primary.reload import Reloader
 from checkpointd.primary.service import PrimaryService
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState
@@ -449,14 +450,16 @@ class Engine:
             self.gate = Gate(context, endpoint, own)
             self.metrics = PrimaryMetrics(guest.info.name, guest.info.uuid, list(PrimaryState))
             self.clock = SkippingClock(step_ns=EXPIRY_NS)  # in one step, because a tick may wait for a stopped guest
+            self.options = PrimaryOptions(
+                domid=guest.info.domid,
+                state_dir=state,
+                run_dir=directory / "run",
+                secondary=SecondaryAddress("127.0.0.1", *ports),
+                **chosen,
+            )
+            self._reloader = Reloader(lambda _: self.options, {})
             self.service = PrimaryService(
-                PrimaryOptions(
-                    domid=guest.info.domid,
-                    state_dir=state,
-                    run_dir=directory / "run",
-                    secondary=SecondaryAddress("127.0.0.1", *ports),
-                    **chosen,
-                ),
+                self._reloader.current,
                 Tapped(domain, self._table.address if tap else domain.table, info or domain.info),
                 volumes=opened,
                 attachments=(),
@@ -558,6 +561,13 @@ class Engine:
         until(reached, f"the engine in {' or '.join(states)}; it was in {self.states}")
         assert seen[-1].state in states, f"the engine ended instead: {self.thread.ending or self.thread.error!r}"
         return seen[-1]
+
+    def reload(self, **changes: Any) -> None:
+        """Change these fields of PrimaryOptions, and wait until they are in effect. Raises what a reload does."""
+        self.options = replace(self.options, **changes)
+        with self._reloader.serving(self.service):
+            accepted = self._reloader.reload()
+        until(lambda: self.service.status().options == accepted, "the reload")
 
     def committed(self) -> None:
         """Wait until the replica includes the guest's current state."""

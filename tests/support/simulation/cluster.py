@@ -93,6 +93,8 @@ class Cluster(World):
                 etcd.delay = float(seconds)
             case ["switchover-to", name]:
                 etcd.edit_spec(move_to=host(name).id)
+            case ["reload", name]:
+                etcd.edit_spec(options={"policy": name})
             case ["drain", name]:
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.OPERATOR)
             case ["undrain", name]:
@@ -281,6 +283,7 @@ class ClusterHost(Host):
             unfit=bool(engine.machine.fitness.fault),
             awaits_storage=engine.machine.awaits_storage,
             term=engine.term,
+            options=engine.overrides,
         )
 
     def execute(self, action: a.Action) -> Problem | None:
@@ -299,6 +302,8 @@ class ClusterHost(Host):
             case a.StartEngine() if domain and not engine:
                 assert self.record.peer is not None, "the record names a standby"
                 self.engine = primary.Engine(self, self.record.peer)
+            case a.ReloadEngine(_, options) if engine:
+                engine.reload(options)
             case a.StopEngine() if engine:
                 self.frozen.discard("engine")
                 engine.detach()

@@ -7,11 +7,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
-from typing import cast
 
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
 from checkpointd.ha.owner.arbiter import SwitchedOver
-from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Ownership, PeerAddress
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
@@ -57,7 +55,11 @@ class Pair(World):
                 self.fence_delay_ns = FENCE_DELAY_NS if policy == "fence" else None
                 for each in self.hosts:
                     if each.engine:
-                        cast("PairOwnerArbiter", each.engine.arbiter)._fence_delay_ns = self.fence_delay_ns
+                        each.engine.arbiter.set_fence_delay(self.fence_delay_ns)
+            case ["reload", name]:
+                for each in self.hosts:
+                    if each.engine:
+                        each.engine.reload({"policy": name})
             case ["fence-of", name, "works" | "fails" | "hangs" as condition]:
                 host(name).switch.condition, host(name).switch.delay = condition, SWITCHING
             case ["fence-of", name, "takes", seconds]:

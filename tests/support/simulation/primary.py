@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from checkpointd.daemon.status import PrimaryStatus
@@ -15,7 +15,7 @@ from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
-from checkpointd.primary.machine.scheduler import Fixed
+from checkpointd.primary.machine.scheduler import Fixed, OutputDriven
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
@@ -30,6 +30,13 @@ from tests.support.simulation.secondary import Epoch, Secondary
 
 # An epoch is due at each tick.
 POLICY = replace(BASE, interval=Fixed(round(0.9 * TICK * SECOND)), hold_down_ns=60 * SECOND)
+# The sets of options between which the command `reload` changes.
+POLICIES = {
+    "initial": POLICY,
+    "output-driven": replace(POLICY, interval=OutputDriven(ns=POLICY.interval.ns)),
+    "long": replace(POLICY, interval=Fixed(SECOND), peer_timeout_ns=2 * SECOND, max_output_delay_ns=0),
+    "short": replace(POLICY, ack_timeout_ns=2 * SECOND, stall_timeout_ns=30 * SECOND, max_output_delay_ns=3 * SECOND),
+}
 
 
 class Connection:
@@ -103,6 +110,7 @@ class Engine(Process):
         )
         if handed_over:
             host.pause(domain)
+        self.overrides: Mapping[str, str] = {}
         self.contact_ns = 0  # of the last reply
         self.lost_ns: int | None = None  # when the connection of that reply ended; None: it is open
         self.peer_process: Secondary | None = None  # the last one that has accepted a session
@@ -123,12 +131,14 @@ class Engine(Process):
             self._send_hello_if_due()
             self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=self.host.fitness, ready=not self._not_ready()))
         waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
-        if self.loop.now - self.contact_ns > POLICY.peer_timeout_ns:
+        if self.loop.now - self.contact_ns > self.machine.policy.peer_timeout_ns:
             self._peer_fitness = NO_EVIDENCE
         if (fitness := (self.host.fitness, self._peer_fitness)) != (self.machine.fitness, self.machine.peer_fitness):
             self.handle(e.FitnessChanged(*fitness))
         if self.domain.damaged:
             self.handle(e.VolumeFailed(FAULT))
+        if self.domain.buffer:
+            self.machine.scheduler.output_waits(self.loop.now - waiting_ns, self.loop.now)
         self._poll_suspend()
         self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
 
@@ -142,6 +152,11 @@ class Engine(Process):
     def _resume(self) -> None:
         self.domain.freezer.resume()
         self._suspend_state = SuspendState.RUNNING
+
+    def reload(self, overrides: Mapping[str, str]) -> None:
+        """Change to the one of POLICIES that the option "policy" names, once the engine runs."""
+        self.overrides = overrides
+        self.after(0, lambda: self.handle(e.PolicyChanged(POLICIES[overrides.get("policy", "initial")])))
 
     def status(self) -> PrimaryStatus:
         machine = self.machine

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -10,10 +11,12 @@ from typing import NamedTuple
 from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.event_loop import LATENCY
 from tests.support.simulation.pair import Pair
+from tests.support.simulation.primary import POLICIES
 from tests.support.simulation.world import STABLE, World
 
 FAULTS = 12  # per schedule
 PAUSES = (0.0, 0.01, 0.1, 1.0, 3.0, 6.0, 12.0)  # s between two faults, or until a repair; on both sides of each timeout
+RELOAD_SHARE = 0.25  # of the faults, during or after which the options change
 MESSAGES = ("Ack", "Epoch", "HelloAck", "Handover", "HandoverReply", "Invalidated")  # that a schedule drops
 
 
@@ -98,7 +101,7 @@ def explore(name: str, seed: int) -> World:
     """
     mode = MODES[name]
     world = mode.create(seed)
-    rng = world.rng
+    rng, reloads = world.rng, random.Random(f"reloads {seed}")
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):
         apply_all(world, rng.choice(mode.configurations))
         for fault in rng.choices(mode.faults, [fault.weight for fault in mode.faults], k=FAULTS):
@@ -106,6 +109,9 @@ def explore(name: str, seed: int) -> World:
             apply_all(world, fault.commands.format_map(fields))
             duration = rng.choice(PAUSES[2:]) * rng.choice((1, 1, 3))
             world.after(duration, partial(apply_all, world, fault.repair.format_map(fields)))
+            if reloads.random() < RELOAD_SHARE:
+                change = f"reload {reloads.choice(list(POLICIES))}; {reloads.choice(mode.configurations)}"
+                world.after(reloads.choice(PAUSES[:5]), partial(apply_all, world, change))
             _pause(world)
         world.apply("recover")
     return world

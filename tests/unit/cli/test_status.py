@@ -578,6 +578,7 @@ def test_details_have_the_measurements_of_both_roles(fake: FakeDaemons, run: Run
         "Primary:        syncing for 3m, peer 192.0.2.2",
         "  Epoch:        7, 120ms old",
         "  Interval:     100ms",
+        "  Options:      the defaults",
         "  Pause:        median 1.2ms, 99th percentile 22us",
         "  Output:       waiting for 90ms, 70,000 bytes buffered",
         "  Disks:        10GiB, 60% in sync",

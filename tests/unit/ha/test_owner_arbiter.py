@@ -44,6 +44,16 @@ def test_fencing_is_due_after_the_delay_and_then_every_second() -> None:
     assert Engine().due(12 * S) == [10_000, 11_000, 12_000]
 
 
+@pytest.mark.parametrize(("old", "new", "due"), [(None, 2 * S, 7050), (10 * S, 2 * S, 7050), (7 * S, 7 * S, 7000)])
+def test_changed_fence_delay_starts_again(old: int | None, new: int, due: int) -> None:
+    engine = Engine(delay_ns=old)
+    assert engine.due(5 * S) == []
+    engine.arbiter.set_fence_delay(new)
+    assert engine.due(7500 * MS) == [due]
+    engine.arbiter.set_fence_delay(None)
+    assert engine.due(20 * S) == []
+
+
 def test_running_fence_is_not_started_again() -> None:
     assert Engine(hangs=True).due(12 * S) == [10_000]
 

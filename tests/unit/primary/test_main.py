@@ -25,6 +25,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.primary import main
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.record import EngineRecord
+from checkpointd.primary.reload import Reloader
 from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.util.problem import Problem, ProblemCode
@@ -57,11 +58,10 @@ def test_mode_of_other_host_applies_unless_replaced_or_impossible(
     records: OwnershipStore, given: dict[str, Any], refusal: str | None, first: str | None, later: str | None
 ) -> None:
     records.update(UUID, lambda old: replace(old, colo=True))
-    hypervisor = Mock(check_colo=lambda _: refusal)
     for options, mode in ((given, first), ({}, later)):
-        assert (
-            main._inherit_mode(PrimaryOptions(guest="web", **options), hypervisor, guest("xen"), records).mode == mode
-        )
+        reloader = Reloader(Mock(return_value=PrimaryOptions(guest="web", **options)), {})
+        reloader.set_guest(records, UUID, refusal)
+        assert reloader.current.options.mode == mode
 
 
 class Toolstack:
@@ -85,6 +85,9 @@ class Toolstack:
             if domid in (None, found.domid) and uuid in (None, found.uuid):
                 return found
         raise NoSuchDomainError("no guest")
+
+    def check_colo(self, info: DomainInfo) -> None:
+        return None
 
     def records(self, state_dir: Path) -> OwnershipStore:
         return OwnershipStore(state_dir)
@@ -139,8 +142,9 @@ def test_primary_of_a_pair_protects_the_domain_that_on_crash_has_started(
     records.update(UUID, lambda old: replace(old, term=1, arbiter=arbiter))
     hypervisor, reason = Toolstack(EndReason.CRASH, returns=restarts), Problem("guest-ended", "The guest has ended.")
     protect = Mock(side_effect=[ExitStatus(1, reason, EndReason.CRASH), ExitStatus(0, reason, EndReason.POWEROFF)])
+    reloader = Reloader(lambda _: PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path), {})
     with patch.multiple(main, choose_hypervisor=lambda *_: hypervisor, _find=lambda *_: guest("xen"), _protect=protect):
-        assert main.run_primary(PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path)) == exit_code
+        assert main.run_primary(reloader) == exit_code
     assert [call.args[2].domid for call in protect.call_args_list] == domids
     assert bool(hypervisor.settled) == (arbiter is ArbiterKind.PAIR)
 
@@ -200,7 +204,7 @@ def attached(tmp_path: Path, *unsafe: Problem, before: Ownership | None = None) 
         patch("checkpointd.primary.service.PrimaryService") as service,
         pytest.raises(StateError, match="here the test ends"),
     ):
-        main._protect(options, hypervisor, guest("xen"), *others, None)
+        main._protect(Reloader(lambda _: options, {}), hypervisor, guest("xen"), *others, None)
     hypervisor.attach.assert_called_with(4, output_limit=options.output_buffer)
     return hypervisor.attach.return_value
 

@@ -98,6 +98,7 @@ def test_kind_values_match_specification() -> None:
         "DIGESTS": 0xC1,
         "BULK_ACK": 0xC2,
         "COLO_REQUEST": 0x0A,
+        "SETTINGS": 0x0C,
         "COLO_REPORT": 0x4E,
         "MIRROR": 0x8D,
         "OUTPUT_ACK": 0xC3,

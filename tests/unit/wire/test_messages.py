@@ -29,6 +29,7 @@ from checkpointd.wire.messages import (
     Ack,
     CheckReply,
     CheckRequest,
+    ClientNetwork,
     ColoReport,
     ColoRequest,
     Committed,
@@ -56,6 +57,7 @@ from checkpointd.wire.messages import (
     RegionsRequest,
     ResyncRequest,
     SecondaryVmState,
+    Settings,
     ShutdownRequest,
     StartReply,
     StartRequest,
@@ -155,6 +157,7 @@ messages = st.one_of(
     st.just(ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)})),
     st.just(SwitchoverRequest()),
     st.builds(ColoRequest, i63),
+    st.builds(Settings, st.just(1), st.booleans(), st.just(ClientNetwork("192.0.2.1"))),
     st.builds(
         ColoReport, i63, st.sampled_from(SecondaryVmState), i63, i63, st.sampled_from([None, "payload"]), problems
     ),

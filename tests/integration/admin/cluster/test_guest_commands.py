@@ -35,7 +35,7 @@ from checkpointd.daemon import waiting
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
-from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, Host
@@ -43,7 +43,7 @@ from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import NoSuchDomainError, OwnershipError
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
@@ -79,6 +79,7 @@ class FakeAgent:
             requests.DescribeGuest: self.describe_guest,
             requests.PrepareStandby: self.prepare_standby,
             requests.CheckColo: lambda info: self.colo_problem,
+            requests.CheckOptions: self.check_options,
             requests.ReadPairState: lambda uuid: pair_state(self.record),
             requests.PurgeVolumes: self.purge_volumes,
         }
@@ -102,6 +103,10 @@ class FakeAgent:
         self.prepared.append(overwrite)
         return self.refusal
 
+    def check_options(self, uuid: str, options: dict[str, str]) -> None:
+        if "heartbeat" in options:
+            raise UsageError("--heartbeat is too long for the secondary.")
+
     def purge_volumes(self, uuid: str) -> list[str]:
         self.purged = True
         return ["/dev/vg/web"]
@@ -109,7 +114,9 @@ class FakeAgent:
     def status(self) -> dict[str, object]:
         guests = self.report().guests.items()
         primaries = [
-            PrimaryStatus(uuid=uuid, state=PrimaryState.PROTECTED, since=0, **READY_PRIMARY)
+            PrimaryStatus(
+                uuid=uuid, state=PrimaryState.PROTECTED, since=0, options=self.cluster.options, **READY_PRIMARY
+            )
             for uuid, it in guests
             if it.engine
         ]
@@ -145,6 +152,7 @@ class FakeCluster:
     ) -> None:
         self.state = ClusterState()  # as the agents have last read it
         self.problem: Problem | None = None  # while it is set, the agents report it, and take no step
+        self.options = OptionsStatus()  # of the guest's primary
         self.late_until = 0.0  # until this time the engine's checkpoint is overdue
         self._now, self._capsys = 0.0, capsys
         self.agents = [FakeAgent(self, name, directory) for name in ("alpha", "beta", "gamma")]
@@ -184,7 +192,8 @@ class FakeCluster:
         spec, old = guest.spec, guest.record
         usable = [host.id for host in self.store.read().hosts.values() if not host.drain]
         others = sorted(set(usable) - {old.owner}, key=lambda host: host not in (spec.move_to, spec.preferred_standby))
-        seen = self.state.guests.get(uuid, guest)
+        if not self.problem:
+            self.options = replace(self.options, overrides=spec.options)
         if spec.move_to and (self.problem or spec.move_to == old.owner):
             self.store.update_spec(uuid, spec, replace(spec, move_to=None))
         elif self.problem or spec.desired is not Desired.RUNNING:
@@ -192,7 +201,7 @@ class FakeCluster:
         elif old.standby is None:
             if others:
                 self.store.compare_and_swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
-        elif old.standby not in usable or spec.move_to not in (None, old.standby) or seen.spec.options != spec.options:
+        elif old.standby not in usable or spec.move_to not in (None, old.standby):
             self.store.compare_and_swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
         elif spec.move_to or old.owner not in usable:
             self.store.compare_and_swap(uuid, old, old.next(old.standby, None, Cause.SWITCHOVER))
@@ -309,13 +318,30 @@ def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: Fake
     assert (cluster.web.record.term, cluster.web.record.cause, cluster.beta.prepared) == (7, Cause.PROTECT, [True])
 
 
-def test_protect_again_merges_options_and_waits_for_new_term(protected: FakeCluster) -> None:
+def test_protect_again_merges_options_and_waits_for_the_primary(protected: FakeCluster) -> None:
     term = protected.web.record.term
     assert protected.run("protect web --ack-timeout 1s --max-overhead 2%")[0] == 0
-    assert protected.web.record.term == term + 2
+    assert (protected.web.record.term, protected.options.overrides) == (term, protected.web.spec.options)
     assert protected.run("protect web --interval 2s --no-wait")[0] == 2  # contradicts the stored --ack-timeout
     assert protected.run("protect web --max-overhead= --interval 30ms --no-wait")[0] == 0
     assert protected.web.spec.options == {"ack-timeout": "1s", "interval": "30ms"}
+
+
+def test_protect_with_options_that_the_primary_refuses_changes_nothing(protected: FakeCluster) -> None:
+    protected.refuses("protect web --interval 50ms --heartbeat 300ms", 2, "too long for the secondary")
+
+
+def test_protect_fails_until_the_options_are_in_effect(protected: FakeCluster) -> None:
+    protected.problem = Problem("daemon-error", "The primary did not respond.")
+    for _ in range(2):  # the second command changes nothing in etcd
+        code, output = protected.run("protect web --interval 50ms")
+        assert code
+        assert "stored, but not in effect. The primary did not respond." in output
+    protected.problem = None
+    assert protected.run("protect web --interval 50ms")[0] == 0
+    protected.options = replace(protected.options, pending_restart=("output-buffer",))
+    code, output = protected.run("protect web --output-buffer 1GiB")
+    assert (code, "--output-buffer applies only from" in output) == (1, True)
 
 
 def test_protect_when_agents_fail_prints_their_reason(cluster: FakeCluster) -> None:

@@ -73,7 +73,7 @@ def test_changed_entry_of_a_standby_outdates_both_daemons(tmp_path: Path, change
     assert [after._secondary_drift(each).needs_restart for each in secondaries] == [True, False]
 
     guest = example_guest(1, replace(old, key="a"), old)
-    engine = options.load(PrimaryOptions, Namespace(), variables(after._engine_options(guest.spec) | {"domid": "4"}))
+    engine = options.load(PrimaryOptions, Namespace(), variables(after._engine_options() | {"domid": "4"}))
     daemons = Mock(
         primaries={"web": Mock(term=guest.record.term, secondary="192.0.2.1,192.0.2.2:7002:7003")},
         entries={"web": Mock(settings=in_effect(engine))},

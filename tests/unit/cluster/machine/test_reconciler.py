@@ -206,6 +206,17 @@ def test_outdated_engine_ends_the_term_unless_handed_over(state: EngineState) ->
     assert Reconciler().step(replace(outdated, quorum=False), 0) == []
 
 
+@pytest.mark.parametrize("state", [EngineState.SYNCING, EngineState.PROTECTED])
+def test_engine_with_other_options_is_reloaded_in_its_term(state: EngineState) -> None:
+    other = replace(engine(state), options={"interval": "1s"})
+    reconciler, reload, refusal = Reconciler(), a.ReloadEngine(UUID, SPEC.options), Problem("usage-error", "Invalid.")
+    assert reconciler.step(replace(view(PAIRED, engine=other), quorum=False), 0) == []
+    assert reconciler.step(view(PAIRED, engine=other), 0) == [reload]
+    reconciler.completed(reload, refusal, 0)
+    assert (reconciler.step(view(PAIRED, engine=other), 1), reconciler.problem(UUID)) == ([], refusal)
+    assert reconciler.step(view(PAIRED, engine=replace(other, outdated=True)), 2) == [a.StoreIntent(UUID, 6)]
+
+
 def test_domain_paused_by_operator_is_not_resumed() -> None:
     reconciler = Reconciler()
     assert reconciler.step(view(ALONE, domain=DomainState.PAUSED), 0) == []

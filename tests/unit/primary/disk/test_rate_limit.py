@@ -70,3 +70,12 @@ def test_status_estimates_remaining_time_after_speed_change() -> None:
     began = copy.now
     copy.run(3600 * SECOND)
     assert status.resync_eta_ns == pytest.approx(copy.now - began, rel=0.05)
+
+
+@pytest.mark.parametrize("old", [None, 1 << 36, 1])
+def test_changed_rate_applies_to_the_running_resync(old: int | None) -> None:
+    limit, left, second = ResyncRateLimit(old), 1 << 30, 10**9
+    limit.start(left, 0)
+    limit.pause_at(left, second, unthrottled=False)
+    limit.set_rate(1000)
+    assert [limit.pause_at(left, now, unthrottled=False) for now in (second, 2 * second)] == [left, left - 1000]

@@ -1,0 +1,63 @@
+"""Reloads the options of a primary on this host, and waits for the evidence that they are in effect."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from checkpointd.admin import daemons
+from checkpointd.admin.daemons import DaemonStatus
+from checkpointd.daemon import registry
+from checkpointd.daemon.control import send_command
+from checkpointd.daemon.status import OptionsStatus, PrimaryStatus
+from checkpointd.ha import requests
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import DaemonError, NoSuchDomainError, UnsupportedGuestError, UsageError
+
+POLL: Final = 0.05  # s; an engine applies a reload after its current checkpoint
+APPLY_TIMEOUT: Final = 60.0  # s; covers a guest that is slow to suspend, or that reboots at this moment
+
+
+def primaries(run_dir: Path, guest: str | None) -> list[DaemonStatus]:
+    """Return the primary of `guest`; None: of each guest. Raises CheckpointdError if there is none."""
+    if guest is None:
+        found = [daemon for daemon in daemons.query_all(run_dir) if daemon.role == "primary"]
+    else:
+        found = [match[0]] if (match := daemons.find(run_dir, PrimaryStatus, guest)) else []
+    if not found:
+        raise NoSuchDomainError(
+            f"No primary on this host protects {guest or 'a guest'}. Nothing was changed. See `checkpointd status`. If "
+            "the guest is rebooting, retry."
+        )
+    return found
+
+
+def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> OptionsStatus:
+    """Reload with these further overrides, and return the options once they are in effect. Raises CheckpointdError."""
+    if (status := _status(primary)) is None:
+        raise DaemonError(f"{primary.error} Nothing was changed.")
+    if changes and status.arbiter is ArbiterKind.CLUSTER:  # the agent would revert them
+        raise UsageError(
+            "The cluster keeps this guest's options. Nothing was changed. Use `checkpointd protect "
+            f"{shlex.quote(status.name)}`, or the configuration file."
+        )
+    request = requests.Reload({**status.options.overrides, **changes} if changes else None)
+    try:
+        accepted = send_command(primary, request, daemons.tolerant_timeout_factor())
+    except (UsageError, UnsupportedGuestError) as error:
+        raise type(error)(f"Nothing was changed. {error}") from error
+    deadline = time.monotonic() + APPLY_TIMEOUT * daemons.tolerant_timeout_factor()
+    while time.monotonic() < deadline:
+        for entry in registry.running(run_dir):
+            now = _status(daemons.query(entry)) if (entry.id, entry.pid) == (primary.id, primary.pid) else None
+            if now and now.options.reloads >= accepted.reloads:
+                return now.options
+        time.sleep(POLL)
+    raise DaemonError("The primary has accepted the options, but has not applied them. See `checkpointd status`.")
+
+
+def _status(primary: DaemonStatus) -> PrimaryStatus | None:
+    return next((each for each in primary.domains if isinstance(each, PrimaryStatus)), None)

@@ -1,0 +1,187 @@
+"""The options of a running primary, and their reload (docs/design/primary.md, "Reload")."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Final, Protocol
+
+from checkpointd.daemon import logs
+from checkpointd.daemon.config import HEARTBEATS_MISSED, RELOADABLE, PrimaryOptions
+from checkpointd.daemon.options import check_consistent, differences, in_effect, name_of
+from checkpointd.daemon.status import OptionsStatus
+from checkpointd.daemon.units import format_duration
+from checkpointd.util.errors import CheckpointdError, StateError, UnsupportedGuestError, UsageError
+from checkpointd.util.problem import Problem
+
+if TYPE_CHECKING:
+    from checkpointd.ha.store import OwnershipStore
+
+log = logging.getLogger(__name__)
+
+# They identify the guest, its hosts and the daemon, which the status has in other fields.
+_NOT_LISTED: Final = (
+    *("guest", "domid", "uuid", "namespace", "hypervisor", "secondary"),
+    *("run-dir", "state-dir", "config", "metrics", "no-metrics"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Configuration:
+    """The options of an engine, and what its status reports while they are in effect."""
+
+    options: PrimaryOptions
+    status: OptionsStatus
+
+
+class Reconfigurable(Protocol):
+    """An engine. Both methods are called from other threads, one at a time, and do not block."""
+
+    def check_options(self, options: PrimaryOptions) -> None:
+        """Raise CheckpointdError if these options would end the session."""
+
+    def reconfigure(self, configuration: Configuration) -> None:
+        """Apply the options between two events. Raises CheckpointdError, and has then changed nothing."""
+
+
+def with_reloadable(running: PrimaryOptions, wanted: PrimaryOptions) -> PrimaryOptions:
+    """Return `running` with the reloadable options of `wanted`."""
+    return replace(running, **{name: getattr(wanted, name) for name in RELOADABLE})
+
+
+def check_heartbeat(heartbeat_ns: int, secondary_timeout_ns: int) -> None:
+    """Raise UsageError if the secondary could time out between heartbeats. A timeout of 0 is unknown."""
+    if HEARTBEATS_MISSED * heartbeat_ns > secondary_timeout_ns:
+        timeout = format_duration(secondary_timeout_ns) if secondary_timeout_ns else "unknown until it has connected"
+        raise UsageError(
+            f"--heartbeat {format_duration(heartbeat_ns)} could cause a failover, because the secondary's "
+            f"--peer-timeout is {timeout}. Set that to at least {HEARTBEATS_MISSED} heartbeats first."
+        )
+
+
+class Reloader:
+    """Keeps the options of one process, across its engines. Thread-safe."""
+
+    def __init__(self, load: Callable[[Mapping[str, str]], PrimaryOptions], overrides: Mapping[str, str]) -> None:
+        """`load` reads all sources of options, as options.load() does with these overrides. Raises UsageError."""
+        self._load = load
+        self._lock = threading.Lock()
+        self._engine: Reconfigurable | None = None
+        self._colo_obstacle: str | None = None  # why the guest cannot run in COLO mode
+        self._inherited: tuple[OwnershipStore, str] | None = None  # its record, if that has COLO mode from the peer
+        self.current = _configuration(load(overrides), OptionsStatus(overrides=overrides))
+
+    def set_guest(self, records: OwnershipStore, uuid: str, colo_obstacle: str | None) -> None:
+        """Choose the mode, once the guest is found and locked. Without --mode, it keeps the one that it had on its
+        other host. Raises UnsupportedGuestError and StateError.
+        """
+        with self._lock:
+            self._colo_obstacle = colo_obstacle
+            self._inherited = (records, uuid) if records.load(uuid).colo else None
+            wanted = self.current.options
+            self.current = _configuration(self._with_mode(wanted), self.current.status)
+            self._end_inheritance(wanted)
+
+    @contextmanager
+    def serving(self, engine: Reconfigurable) -> Iterator[None]:
+        """Pass reloads on to this engine, also one that has happened while it was built."""
+        with self._lock:
+            engine.reconfigure(self.current)
+            self._engine = engine
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._engine = None
+
+    def check(self, overrides: Mapping[str, str]) -> None:
+        """Raise the CheckpointdError with which reload() would refuse these overrides."""
+        with self._lock:
+            self._prepare(self._load(overrides), overrides)
+
+    def reload(self, overrides: Mapping[str, str] | None = None) -> OptionsStatus:
+        """Read the configuration file again, and replace the overrides unless they are None. Return what the status
+        reports once the engine has applied the result. Raises CheckpointdError, and has then changed no option.
+        """
+        with self._lock:
+            old = self.current
+            overrides = old.status.overrides if overrides is None else overrides
+            try:
+                wanted = self._load(overrides)
+                self._commit(self._prepare(wanted, overrides))
+            except CheckpointdError as error:
+                message = f"The reload has failed, and no option was changed. {' '.join(str(error).split())}"
+                problem = Problem("reload-failed", f"{message.removesuffix('.')}.", "Correct that, and reload again.")
+                log.error("%s", problem)
+                if overrides == old.status.overrides:  # the fault is in the file, so it outlasts this request
+                    self._commit(replace(old, status=replace(old.status, problem=problem)))
+                raise
+            _log_reload(old, self.current)
+            logs.set_level(wanted.log_level)
+            with suppress(StateError):  # the probe of the state directory reports that
+                self._end_inheritance(wanted)
+            return self.current.status
+
+    def on_hangup(self) -> None:
+        """Reload for SIGHUP. The log and the status have the result."""
+        log.info("Received SIGHUP, reloading the options.")
+        with suppress(CheckpointdError):
+            self.reload()
+
+    def _prepare(self, wanted: PrimaryOptions, overrides: Mapping[str, str]) -> Configuration:
+        options = with_reloadable(self.current.options, wanted)
+        check_consistent(options)  # a new option may contradict an old one whose change is pending
+        status = OptionsStatus(
+            reloads=self.current.status.reloads + 1,
+            overrides=overrides,
+            pending_restart=tuple(map(name_of, differences(options, wanted))),
+        )
+        if self._engine:
+            self._engine.check_options(options)
+        return _configuration(self._with_mode(options), status)
+
+    def _commit(self, configuration: Configuration) -> None:
+        if self._engine:
+            self._engine.reconfigure(configuration)
+        self.current = configuration
+
+    def _with_mode(self, options: PrimaryOptions) -> PrimaryOptions:
+        if options.mode == "colo" and self._colo_obstacle:
+            raise UnsupportedGuestError(self._colo_obstacle)
+        if options.mode is not None or not self._inherited:
+            return options
+        inherited = replace(options, mode="colo")
+        if obstacle := next((why for _, why in inherited.contradictions()), self._colo_obstacle):
+            log.warning(
+                "The guest was in COLO mode on its other host, but is protected in Remus mode here: %s", obstacle
+            )
+            return options
+        log.info("The guest keeps COLO mode from its other host. To change that, use --mode remus.")
+        return inherited
+
+    def _end_inheritance(self, wanted: PrimaryOptions) -> None:
+        """Let --mode replace the mode of the other host for good. Raises StateError."""
+        if self._inherited and wanted.mode is not None:
+            records, uuid = self._inherited
+            records.update(uuid, lambda old: replace(old, colo=False))
+            self._inherited = None
+
+
+def _configuration(options: PrimaryOptions, status: OptionsStatus) -> Configuration:
+    changed = in_effect(options).items() - in_effect(PrimaryOptions()).items()
+    listed = {name: text for name, text in sorted(changed) if name not in _NOT_LISTED}
+    return Configuration(options, replace(status, in_effect=listed))
+
+
+def _log_reload(old: Configuration, new: Configuration) -> None:
+    before, after = in_effect(old.options), in_effect(new.options)
+    changes = (
+        f"{name} ({before[name] or 'unset'} -> {after[name] or 'unset'})" if name in after else name
+        for name in map(name_of, differences(old.options, new.options))
+    )
+    log.info("The options were reloaded. Changed: %s.", ", ".join(changes) or "none")
+    if problem := new.status.restart_problem:
+        log.warning("%s", problem)
