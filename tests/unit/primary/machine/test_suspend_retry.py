@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.scheduler import Fixed, Trigger
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven, Trigger
 from checkpointd.primary.machine.suspend_retry import FIRST_RUN_NS, MAX_BACKOFF_NS, PENDING_LIMIT_NS
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, reason_code
 from tests.support.simulation.event_loop import SECOND
@@ -39,6 +39,8 @@ class Engine:
             if (state := self.guest.state(self.now)) is not self._state:
                 self._state = state
                 self._handle(e.SuspendDelayed(state, output_waiting=self._clients))
+            if self._clients:
+                self.machine.scheduler.output_waits(self.now - POLL, self.now)
             self._handle(e.Tick(self.now, waiting_ns=(self.now - self.checkpoints[-1]) * self._clients))
 
     def _handle(self, event: e.PrimaryEvent) -> None:
@@ -76,8 +78,9 @@ class Engine:
 
 
 @pytest.mark.parametrize(("timeout_ns", "needs_thaw"), [(SETTINGS, True), (SETTINGS, False), (STOCK, False)])
-def test_repeated_short_blocks_keep_the_replica(timeout_ns: int, needs_thaw: bool) -> None:
-    engine = Engine(timeout_ns)
+@pytest.mark.parametrize("interval", [BASE.interval, OutputDriven()], ids=["fixed", "default"])
+def test_repeated_short_blocks_keep_the_replica(interval: IntervalPolicy, timeout_ns: int, needs_thaw: bool) -> None:
+    engine = Engine(timeout_ns, interval=interval)
     for duration_ns in range(300 * MS, 3600 * MS, 70 * MS):  # it ends in each phase of the retries
         engine.logged.clear()
         engine.guest.block(engine.now + duration_ns, needs_thaw=needs_thaw)
@@ -148,6 +151,22 @@ def test_undetected_refusal_is_retried_after_the_guest_has_run() -> None:
     assert (str(machine.state), reason_code(machine)) == ("syncing", "suspend-incomplete")
     machine.handle(e.StageFailed("suspend"), now)
     assert machine.deadline() == now + 100 * MS, "a guest that has not started to suspend is retried soon"
+
+
+def test_guest_that_is_always_late_is_checkpointed_and_keeps_half_of_its_time() -> None:
+    machine, now, run_ns = protected(), 0, []
+    for closed in range(2, 6):
+        resumed, now = now, machine.deadline() or 0
+        run_ns.append(now - resumed)
+        machine.handle(e.Tick(now), now)
+        machine.handle(PENDING, now + 2 * SECOND)
+        now += 3 * SECOND
+        (step,) = machine.handle(LATE, now)
+        assert isinstance(step, e.Checkpoint)
+        for event in (e.Staged(step.arena, 1, closed=closed), e.Sent(step.epoch, 0), e.Acked(step.epoch, 0)):
+            machine.handle(event, now)
+    assert run_ns[1] <= 100 * MS
+    assert min(run_ns[2:]) >= 3 * SECOND
 
 
 @pytest.mark.parametrize("event", [PENDING, REFUSED])
