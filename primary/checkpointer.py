@@ -100,9 +100,12 @@ class Checkpointer:
                 output.plug()
             except CheckpointdError as error:
                 return e.StageFailed(f"cannot buffer the guest's output: {error}")
+        waiting = output.quiet_ns() is not None
         self.pauses += 1
         self.pausing = True
-        outcome = self._memory.take(step.arena, disks + tables, stay=step.keep_suspended, timeout_ns=step.timeout_ns)
+        outcome = self._memory.take(
+            step.arena, disks + tables, stay=step.keep_suspended, timeout_ns=step.timeout_ns, output_waiting=waiting
+        )
         self.pausing = False
         self._stats.paused(outcome)
         if outcome.step != "suspend":

@@ -33,7 +33,8 @@ def test_checkpoint_plugs_output_before_capture(*, buffering: bool) -> None:
     assert isinstance(staged, e.Staged)
     assert staged.closed == 7
     assert calls.mock_calls[0] == call.output.plug()
-    assert calls.mock_calls[1][0] == "take"
+    assert [each[0] for each in calls.mock_calls[1:3]] == ["output.quiet_ns", "take"]
+    assert calls.take.call_args.kwargs["output_waiting"]
 
 
 @pytest.fixture

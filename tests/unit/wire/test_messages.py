@@ -116,7 +116,7 @@ def pairs(numbers: list[int]) -> tuple[tuple[int, int], ...]:
 evidence = st.sampled_from([OK, UNKNOWN, Evidence.of(Problem("storage-stalled", "It hangs.", "Check it."))])
 fitnesses = st.builds(Fitness, evidence, evidence, evidence)
 messages = st.one_of(
-    st.builds(Heartbeat, u64, u64, i63, u64, u32, u32, fitnesses),
+    st.builds(Heartbeat, u64, u64, i63, u64, st.integers(0, 0xFFFF), u32, fitnesses),
     st.builds(Query, i63, u32),
     st.builds(Invalidate, text),
     st.builds(End, st.sampled_from(EndReason), st.booleans()),
