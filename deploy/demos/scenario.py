@@ -23,7 +23,7 @@ DISK = "8MiB"
 # Each client has one request outstanding, and a response takes one epoch. So this is also the writes per epoch.
 CLIENTS = 12
 # The host is killed in this epoch, counted by parts, after its pages are sent and before its end marker.
-FATAL_PART = 600
+FATAL_PART = 400
 FATAL_PART_AT_INTERVAL = 80  # with --interval, which takes fewer epochs
 # s; Ctrl-C reaches the processes one after the other. The demo waits this long for its own SIGINT, so that it does not
 # report the exit of a daemon instead.

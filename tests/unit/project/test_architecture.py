@@ -35,6 +35,7 @@ BACKENDS = re.compile(r"checkpointd\.hypervisor\.(xen|embedded)\b")
 READS_SYSTEM_CLOCK = re.compile(r"\b(monotonic|perf_counter|clock_gettime|uptime)(_ns)?\b")
 # These create a daemon's clock, run outside its drivers, or only time their own blocking calls.
 MAY_READ_SYSTEM_CLOCK = {
+    "primary.overhead_table",  # other processes read its times
     *("primary.main", "primary.send.compressor", "primary.send.sender", "secondary.main"),
     *("wire.bulk_client", "wire.one_shot_client", "wire.supervisor_client"),
 }
