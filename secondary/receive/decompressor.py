@@ -1,8 +1,8 @@
 """Decompresses frames of pages before their part is acked (docs/reference/wire-protocol.md, section 6).
 
 A delta is applied to the replica's page. A guest's jobs run in order, so that page is from the previous epoch. If the
-primary assumed another base, the digest of the result is wrong. The pages that the primary has omitted as unchanged are
-then in doubt too, so the replica is invalidated.
+primary assumed another base, the digest of the result is wrong. The pages that the primary has omitted as unchanged may
+then be wrong too, so the replica is invalidated.
 """
 
 from __future__ import annotations

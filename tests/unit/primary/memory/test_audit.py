@@ -51,7 +51,7 @@ def test_audit_without_clean_pages_starts_later() -> None:
     assert audit.epoch(b"", KEY, 10 * WAIT) == entries(2)
 
 
-def test_page_that_is_sampled_again_waits_anew_only_after_a_change() -> None:
+def test_page_that_is_sampled_again_restarts_its_delay_only_after_a_change() -> None:
     audit = AuditQueue(PFNS, wait_ns=WAIT)
     audit.epoch(entries(1, 2), KEY, 0)
     audit.changed(pages(1))
