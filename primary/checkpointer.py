@@ -265,11 +265,11 @@ class Checkpointer:
                 error,
             )
 
-    def scrub(self, record: EngineRecord) -> e.Unprotectable | e.ReplicaUnreadable | None:
+    def scrub(self, record: EngineRecord, *, output_waiting: bool) -> e.Unprotectable | e.ReplicaUnreadable | None:
         """Advance the disk scrub, and store a split brain. Call this periodically while the guest is protected."""
         if self._disks is None:
             return None
-        found, info = self._disks.scrub(self._clock() / 1e9), self._domain.info
+        found, info = self._disks.scrub(self._clock() / 1e9, output_waiting=output_waiting), self._domain.info
         self._stats.scrubbed(self._disks.scrubbed)
         if not (regions := found.diverged or found.unreadable):
             return None

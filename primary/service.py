@@ -779,7 +779,9 @@ class PrimaryService:
                 self._checkpointer.maintain()
                 if request := self._scheduling.maintain():
                     self.handle(request)
-            if machine.state is PrimaryState.PROTECTED and (found := self._checkpointer.scrub(self._record)):
+            if machine.state is PrimaryState.PROTECTED and (
+                found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
+            ):
                 self.handle(found)
             if self._colo.mirroring and self._exit_status is None:
                 self._read_output()  # no periodic ack shows that output leaves

@@ -289,7 +289,7 @@ class PrimaryOptions(CommonOptions):
     compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
-        "delta-encode and compress pages; auto: only when that is faster than sending them uncompressed",
+        "compress disk writes, and delta-encode and compress pages; auto: pages only when that saves time",
         reloadable=True,
     )
     delta_cache: int = setting(

@@ -12,12 +12,13 @@ from checkpointd.native.library import ffi, lib
 from checkpointd.util.errors import NativeError
 
 if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
     from checkpointd._native import CData
 
 REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # the granularity at which the last write to a disk is tracked
-# Bytes of records per frame, the same as for a frame of pages.
 _RECORD = struct.Struct("<IIQQ8x")  # disk, flags, offset and bytes of struct ck_write
-FRAME_BYTES: Final = 1 << 20
+FRAME_BYTES: Final = 1 << 20  # of records per frame, the same as for a frame of pages
 # s; logging a write takes under a millisecond, unless the writer is stopped or starved of CPU time.
 WRITER_TIMEOUT: Final = 0.5
 
@@ -58,6 +59,9 @@ class WriteLog:
             )
         self._log: CData = ffi.gc(out[0], lib.ck_write_log_free)
         self._state = lib.ck_write_log_state(self._log)
+        # One call must list all runs, because the failure of a second one would lose those of the first. Any two
+        # adjacent runs exceed one frame, unless the ring wraps between them.
+        self._runs = ffi.new("struct ck_run[]", 2 * (self.ring_bytes // FRAME_BYTES + 2))
 
     @property
     def table(self) -> int:
@@ -91,17 +95,16 @@ class WriteLog:
 
     def take(self, closed: int) -> tuple[list[memoryview], int]:
         """Return the new records of all epochs up to `closed`, in pieces of at most FRAME_BYTES, and the mark for
-        reclaim(). The pieces are views of the shared memory, valid until then.
+        reclaim(). The pieces are views of the shared memory, valid until then. They are merged, and so must be applied
+        atomically (csrc/write_records.h).
 
         Raises WriteLogOverflowError, and NativeError if the writer is stalled.
         """
-        # One call must list everything, because the failure of a second one would lose the runs of the first. Any two
-        # adjacent runs exceed one frame, unless the ring wraps between them.
-        most = 2 * (self.ring_bytes // FRAME_BYTES + 2)
-        runs = ffi.new("struct ck_run[]", most)
-        count = lib.ck_write_log_take(self._log, closed, runs, most, FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
+        runs = self._runs
+        count = lib.ck_write_log_take(self._log, closed, runs, len(runs), FRAME_BYTES, round(WRITER_TIMEOUT * 1e9))
         _check(count)
-        pieces = [memoryview(ffi.buffer(run.records, run.bytes)) for run in runs[0:count]]
+        lib.ck_write_records_merge(runs, count)
+        pieces = [memoryview(ffi.buffer(run.records, run.bytes)) for run in runs[0:count] if run.bytes]
         return pieces, int(lib.ck_write_log_taken(self._log))
 
     def reclaim(self, mark: int) -> None:
@@ -240,6 +243,15 @@ def extents(piece: memoryview) -> Iterator[tuple[int, int, int]]:
         disk, zeros, offset, length = _RECORD.unpack_from(piece, at)
         at += _RECORD.size + (0 if zeros else length)
         yield disk, offset, length
+
+
+def check_records(records: ReadableBuffer, sizes: list[int]) -> str | None:
+    """Return the `problem` of a FrameError if an untrusted WRITES payload is malformed. `sizes`: bytes of each disk."""
+    view, record = ffi.from_buffer("uint8_t[]", records), ffi.new("struct ck_write *")
+    if not (fault := lib.ck_write_records_check(view, len(view), sizes, len(sizes), record)):
+        return None
+    write = f"{record.bytes} bytes at {record.offset} of disk {record.disk}"
+    return f"has a write of {write} that {ffi.string(fault).decode()}"
 
 
 def _check(status: int) -> None:

@@ -73,10 +73,10 @@ def unpack(payload: BytesLike) -> CompressedPayload:
 
 
 class ZstdCodec:
-    """Zstandard compression for the bodies of COMPRESSED frames and for DEVICES. Not thread-safe."""
+    """Zstandard compression for pages, disk writes and DEVICES. Not thread-safe."""
 
-    def __init__(self) -> None:
-        self._pack = zstandard.ZstdCompressor(level=LEVEL, write_checksum=False)
+    def __init__(self, level: int = LEVEL) -> None:
+        self._pack = zstandard.ZstdCompressor(level=level, write_checksum=False)
         self._unpack = zstandard.ZstdDecompressor()
 
     def compress(self, body: BytesLike) -> bytes:

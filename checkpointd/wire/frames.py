@@ -112,6 +112,7 @@ class Kind(IntEnum):
     PROGRESS = 0x8C
     MIRROR = 0x8D
     RESYNC = 0x8E
+    COMPRESSED_WRITES = 0x8F
 
     DIGESTS = 0xC1
     BULK_ACK = 0xC2
@@ -204,6 +205,7 @@ _SHAPES: Final = {
     Kind.DIGESTS_REQUEST: _shape("flags"),
     Kind.COMPRESSED: _shape(_IN_PART, low=33, high=BULK_PAYLOAD_MAX),
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
+    Kind.COMPRESSED_WRITES: _shape(_IN_PART, low=17, high=BULK_PAYLOAD_MAX),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.RESYNC: _shape(_IN_PART, low=12, high=BULK_PAYLOAD_MAX, unit=12),
@@ -343,7 +345,7 @@ class PartEnd:
 
     frames: int  # how many frames the part has before PART_END
     final: bool  # this part ends the epoch
-    nbytes: int  # total payload of those frames; a COMPRESSED one counts with its uncompressed length
+    nbytes: int  # total payload of those frames; a compressed one counts with its uncompressed length
 
     def pack(self) -> bytes:
         return _PART_END.pack(self.frames, FLAG if self.final else 0, self.nbytes)

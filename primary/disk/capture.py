@@ -29,6 +29,8 @@ from checkpointd.wire.resync_state import ResumePoint, Span
 # Epochs that are remembered until they are durable on the secondary. At this limit every second one is dropped, so that
 # the next engine resyncs slightly more than necessary.
 MAX_UNSYNCED = 1024
+# Between two resume points in final parts. Each costs a frame, and an older one only lengthens an interrupted resync.
+PROGRESS_INTERVAL_NS = 1_000_000_000
 
 
 class DiskCapture:
@@ -62,6 +64,7 @@ class DiskCapture:
         # The secondary has, or will receive, all writes up to this write log epoch, except for a resync in progress.
         self._since = 0
         self._point: ResumePoint | None = None  # the secondary's resume point after all parts captured so far
+        self._point_due_ns = 0  # a final part has no resume point before this time
         # Per arena: the part's frames, and the write log mark that frees their records.
         self._parts: list[tuple[list[Frame], int]] = [([], 0)] * arenas
         self._changed = False  # a disk has changed since the last epoch in `_unsynced`
@@ -148,21 +151,26 @@ class DiskCapture:
         pieces, mark = self._write_log.take(closed)
         self._since = closed
         frames = [Frame(Kind.WRITES, piece, key.digest(piece)) for piece in pieces]
-        frames += _entry_frames(Kind.RESYNC, RESYNC_ENTRY, self._announcement, key)
-        frames += _entry_frames(Kind.UNCHANGED, UNCHANGED_ENTRY, self._resync.unchanged, key)
-        self._account(pieces)
+        now = self._clock()
+        resyncing = bool(self._announcement or self._resync.unchanged or self._unsent.nbytes)
+        if resyncing:
+            frames += _entry_frames(Kind.RESYNC, RESYNC_ENTRY, self._announcement, key)
+            frames += _entry_frames(Kind.UNCHANGED, UNCHANGED_ENTRY, self._resync.unchanged, key)
+            self._account(pieces)
         if idle and self._unsent.nbytes:
             self._repeat_copy()
         if frames and self._point:
-            point = memoryview(self._point.pack())
-            frames.append(Frame(Kind.PROGRESS, point, key.digest(point)))
+            if resyncing or epoch is None or now >= self._point_due_ns:
+                point = memoryview(self._point.pack())
+                frames.append(Frame(Kind.PROGRESS, point, key.digest(point)))
+                self._point_due_ns = 0 if resyncing else now + PROGRESS_INTERVAL_NS
             self._point = self._point.advanced(self._unsent.first, closed)
         # Without new writes, the mark covers records of an earlier part, which may still be in flight.
         self._parts[arena] = (frames, mark if pieces else 0)
         self._changed |= bool(pieces)
         self._tracking.wrote(pieces)
         if epoch is not None:
-            self._tracking.closed(epoch, self._clock() / 1e9, changed=self._changed)
+            self._tracking.closed(epoch, now / 1e9, changed=self._changed)
             if self._consistent and self._durable is None:  # if nothing differs, the secondary reports no synced epoch
                 self._durable = scrub.DurableEpoch(0, closed)
         if epoch is not None and self._changed:
@@ -179,8 +187,9 @@ class DiskCapture:
         for disk, region, _ in self._resync.unchanged:
             self._unsent.discard(disk, region)
         self._resync.unchanged.clear()
-        for piece in pieces if self._unsent.nbytes else ():
-            for extent in extents(piece):
+        if self._unsent.nbytes:
+            # Sorted, because a merged copy has holes that later records fill, and few regions can be tracked by sector.
+            for extent in sorted(extent for piece in pieces for extent in extents(piece)):
                 self._unsent.written(*extent)
 
     def _repeat_copy(self) -> None:
@@ -240,11 +249,13 @@ class DiskCapture:
         with self._closing:
             self._is_closed = True
 
-    def scrub(self, now: float) -> scrub.Findings:
+    def scrub(self, now: float, *, output_waiting: bool) -> scrub.Findings:
         """Advance the scrub; `now` is in seconds. Unless a region has diverged, the unreadable ones are marked for the
         next resync, and no epoch is valid before that.
         """
-        found = self._scrub.poll(self._durable, now) if self._durable else scrub.Findings([], [])
+        if self._durable is None:
+            return scrub.Findings([], [])
+        found = self._scrub.poll(self._durable, now, output_waiting=output_waiting)
         if not found.diverged:
             for disk, region in found.unreadable:
                 self._write_log.mark(disk, [region])

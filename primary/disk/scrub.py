@@ -21,11 +21,12 @@ from typing import Final, NamedTuple
 from checkpointd.daemon.status import ScrubStatus
 from checkpointd.hypervisor.base import Disks
 from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
+from checkpointd.primary.machine.pacer import Pacer
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 
 log = logging.getLogger(__name__)
 
-INTERVAL: Final = 1.0  # s between two comparisons
+INTERVAL: Final = 1.0  # s between two comparisons, on average
 BATCH: Final = 8  # regions per comparison: 3.6 hours for 100 GiB, and 1% of a slow disk's throughput
 # s until a mismatch is checked again. A write waits for up to 30 s to be logged (devices/block/nbd_device.py).
 RECHECK_DELAY: Final = 45.0
@@ -66,7 +67,7 @@ class Scrub:
         self._write_log = write_log = disks.write_log
         self._comparer = comparer
         self._next = Region(0, 0)
-        self._begin_at = 0.0  # earliest start of the next comparison
+        self._pacer = Pacer(round(INTERVAL * 1e9))
         self._in_progress = False
         self._suspects: dict[Region, Mismatch] = {}
         self._now = 0.0  # of the last poll()
@@ -83,14 +84,13 @@ class Scrub:
         """Drop the current comparison, because a resync starts."""
         self._in_progress = False
 
-    def poll(self, synced: DurableEpoch, now: float) -> Findings:
+    def poll(self, synced: DurableEpoch, now: float, *, output_waiting: bool) -> Findings:
         """Start a comparison if one is due. Return what was confirmed since the last call. `now` is in seconds."""
         self._now = now
         self._comparer.tick()
         if self._suspects and (stall := self._disks.stall()) and stall.hung:  # a write may be in flight for any time
             self._suspects.clear()
-        if not self._in_progress and now >= self._begin_at:
-            self._begin_at = now + INTERVAL
+        if not self._in_progress and self._pacer.take(round(now * 1e9), output_waiting=output_waiting):
             self._begin(synced, now)
         found, self._findings = self._findings, Findings([], [])
         return found

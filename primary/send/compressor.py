@@ -20,6 +20,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import Arena, PageCache, body_size
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send.compression_policy import AdaptiveCompression, AlwaysCompress
+from checkpointd.wire.compressed_writes import WritesCodec
 from checkpointd.wire.compression import DELTA, ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, BytesLike, Kind
 
@@ -53,6 +54,7 @@ class Compressor:
         self._cache = PageCache(cache_bytes)
         self._out = bytearray(body_size(BULK_PAYLOAD_MAX))
         self._codec = ZstdCodec()
+        self._writes_codec = WritesCodec()
         self._clock = clock
         self._verify_at = clock() + VERIFY_PERIOD_NS
         # For the current part: compression time in ns, input bytes and output bytes.
@@ -80,11 +82,13 @@ class Compressor:
         return nbytes
 
     def compress(self, frame: Frame) -> bytes | None:
-        """Return the payload of a COMPRESSED frame that replaces this frame. None: send it uncompressed."""
+        """Return the compressed payload that replaces this frame's. None: send it uncompressed."""
         self._staged += frame.payload.nbytes
         compressed, started = None, self._clock()
         if frame.kind is Kind.PAGES:
             compressed = self._pages(frame)
+        elif frame.kind is Kind.WRITES and not self.policy.calibrating:
+            compressed = self._writes(frame)
         elif frame.kind in (Kind.ZERO, Kind.UNPOPULATED):
             self._cache.invalidate(frame.payload)
         self._spent += self._clock() - started
@@ -101,6 +105,13 @@ class Compressor:
 
     def close(self) -> None:
         self._cache.close()
+
+    def _writes(self, frame: Frame) -> bytes | None:
+        length = frame.payload.nbytes
+        if length < MIN_CODEC_INPUT:
+            return None
+        packed = self._writes_codec.pack(frame.payload, frame.digest)
+        return packed if len(packed) <= length - length // MIN_GAIN_DIVISOR else None
 
     def _pages(self, frame: Frame) -> bytes | None:
         policy, length = self.policy, frame.payload.nbytes

@@ -474,8 +474,9 @@ class GuestDisks:
                 raise TooLargeError(
                     "The resync is written directly to the volumes, so that it can be resumed. No action is needed."
                 )
-            self._reserve(store, sum(map(len, frames)), final=final)
-            self._account(store.admit, self._writes(frames), final=final)
+            if frames or self._regions.missing_bytes:
+                self._reserve(store, sum(map(len, frames)), final=final)
+                self._account(store.admit, self._writes(frames), final=final)
         except TooLargeError:
             if not no_replica:
                 raise

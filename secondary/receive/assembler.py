@@ -13,6 +13,7 @@ from typing import Any
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import SECTIONS, Part, Section
 from checkpointd.util.domain_info import DomainInfo
+from checkpointd.wire.compressed_writes import WritesCodec
 from checkpointd.wire.frames import U32_MAX, BytesLike, Digester, FrameError, Header, Kind, PartEnd, check_digest
 from checkpointd.wire.messages import EVERYTHING, RANGES_MAX, Ack, Missing
 
@@ -151,6 +152,7 @@ class EpochAssembler:
         """`first_epoch`: frames of earlier epochs are ignored. `urgent`: whether the guest has a replica."""
         self._info = info
         self._key = key
+        self._writes_codec = WritesCodec()
         self._budget = budget
         self._urgent = urgent
         self._current = PartBuffer(first_epoch, 0, budget)
@@ -266,6 +268,8 @@ class EpochAssembler:
         check_digest(header, payload, self._key)
         if buffer.starved or header.sequence in buffer.frames:
             return
+        if header.kind is Kind.COMPRESSED_WRITES:
+            payload = self._writes_codec.unpack(payload, self._key)
         if fault := section.check(payload, self._info):
             raise FrameError(header.kind.name, fault)
         buffer.keep(header.sequence, section, payload, urgent=self._urgent())

@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from checkpointd import native
 from checkpointd.devices.block.capture.out_of_sync import RegionRange
+from checkpointd.native.write_log import check_records
 from checkpointd.secondary.receive import disk_records
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util.domain_info import DomainInfo
@@ -107,7 +108,7 @@ CONTEXT: Section[bytes] = Section(Kind.CONTEXT, _records, final=True, needed=Tru
 DEVICES: Section[bytes] = Section(Kind.DEVICES, _devices, final=True)  # the device model's state
 AUDIT: Section[bytes] = Section(Kind.AUDIT, b"".join, _audit_fault, final=True)  # digests of clean pages
 WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
-    Kind.WRITES, list, lambda payload, info: disk_records.fault(payload, info.disks)
+    Kind.WRITES, list, lambda payload, info: check_records(payload, [*info.disks.values()])
 )
 UNCHANGED: Section[list[disk_records.UnchangedRegion]] = Section(  # disk regions that a resync skips
     Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in disk_records.split_unchanged(frame)]
@@ -126,7 +127,7 @@ PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk res
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
     for section in (PAGES, COMPRESSED, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, RESYNC, PROGRESS)
-}
+} | {Kind.COMPRESSED_WRITES: WRITES}  # decompressed on arrival, so that all writes of a part stay in order
 
 
 @dataclass(slots=True)

@@ -20,9 +20,11 @@ from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.assembler import PartBuffer
-from checkpointd.wire.frames import BytesLike, Header, Kind
+from checkpointd.wire.frames import BytesLike, Header
+from tests.support import planted_merge
+from tests.support.oracles.kv_history import Overwriter
 from tests.support.processes import until
-from tests.support.rigs.pair import Guest, Pair, Secondary
+from tests.support.rigs.pair import DISK_KINDS, Guest, Pair, Secondary
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
@@ -68,6 +70,35 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
     assert_detected(secondary.replica(guest).difference, planted)
 
 
+@pytest.mark.slow
+@planted_or_not
+def test_merge_that_keeps_the_earlier_write_is_detected(
+    pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The write log's epoch is closed between two writes to a block, as by a failed pause, so each has a record."""
+    if planted:
+        planted_merge.plant("the earlier write wins", tmp_path, monkeypatch)
+    monkeypatch.setattr(Overwriter, "KEYS", 1)
+    guest, secondary, engine = pair.protected("kv", disk=SIZE)
+    assert engine.domain.disks is not None
+    write_log = engine.domain.disks.write_log
+    guest.client("boot").request("ping")  # the boot takes steps, too
+    before = engine.gate.disk_bytes
+
+    def write_twice() -> None:
+        end = guest.step + 6  # four requests and two completions
+        overwriter.burst()
+        until(lambda: guest.step >= end, "the guest's writes")
+
+    with closing(Overwriter(guest.address)) as overwriter, engine.no_epochs():
+        write_twice()
+        write_log.close_epoch()
+        write_twice()
+    engine.committed()
+    assert (engine.gate.disk_bytes - before) // lib.DISK_BLOCK == 1, "one of the four writes is sent"
+    assert_detected(secondary.replica(guest).difference, planted)
+
+
 @planted_or_not
 def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A frame is lost in transit. The secondary must request it again instead of acknowledging the epoch."""
@@ -76,7 +107,7 @@ def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, m
 
     def losing(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
         frame = header.epoch, header.part, header.sequence
-        if header.kind is Kind.WRITES and frame not in lost:
+        if header.kind in DISK_KINDS and frame not in lost:
             lost.add(frame)
             return True
         return send(header, payload, timeout_s=timeout_s)

@@ -17,10 +17,10 @@ from checkpointd.primary.disk import scrub
 from checkpointd.primary.machine import machine
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.disk.recovery import recover
-from checkpointd.wire.frames import Header, Kind
+from checkpointd.wire.frames import Header
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
-from tests.support.rigs.pair import Engine, Gate, Guest, Pair, Secondary, reserved_ports
+from tests.support.rigs.pair import DISK_KINDS, Engine, Gate, Guest, Pair, Secondary, reserved_ports
 
 MIB = REGION_BYTES
 REGIONS = 32
@@ -33,7 +33,7 @@ OPTIONS: dict[str, Any] = {"disk_journal": MIB}
 @pytest.fixture(autouse=True)
 def no_scrub(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scrub reads the disks, too, and would be counted."""
-    monkeypatch.setattr(scrub.Scrub, "poll", lambda *_: scrub.Findings([], []))
+    monkeypatch.setattr(scrub.Scrub, "poll", lambda *_, **__: scrub.Findings([], []))
 
 
 def disk_of(guest: Guest) -> Path:
@@ -69,7 +69,7 @@ def stalled(pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.
     """Start an engine, and return it once its link has stalled after STOP bytes."""
 
     def held(gate: Gate, header: Header) -> bool:
-        return header.kind is Kind.WRITES and gate.disk_bytes >= STOP
+        return header.kind in DISK_KINDS and gate.disk_bytes >= STOP
 
     with monkeypatch.context() as patch:
         patch.setattr(Gate, "_held", held)

@@ -340,7 +340,7 @@ int64_t ck_write_log_take(struct ck_write_log *wlog, uint64_t closed, struct ck_
     if (LOAD(wlog->state->lost))
         return -ENODATA;
     while (wlog->taken != LOAD(wlog->state->head)) {
-        const struct ck_write *write = record_at(wlog, wlog->taken);
+        struct ck_write *write = record_at(wlog, wlog->taken);
         uint64_t size = record_size(write->flags & CK_WRITE_ZEROS ? 0 : write->bytes);
 
         if (write->epoch > closed)

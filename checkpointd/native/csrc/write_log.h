@@ -102,9 +102,9 @@ void ck_write_log_stop(struct ck_write_log *wlog);
 /* The table through which a pause closes the open epoch (output.h). Its close() never fails or blocks. */
 struct ck_output *ck_write_log_output(struct ck_write_log *wlog);
 
-/* A contiguous run of complete records in the ring. */
+/* A contiguous run of complete records in the ring. The writer no longer accesses them. */
 struct ck_run {
-    const void *records;
+    void *records;
     uint64_t bytes;
 };
 

@@ -91,7 +91,7 @@ def run_plan(plan: Plan, directory: Path) -> Report:
     # In a resync the replica is outdated. It is promoted only if the heartbeat timeout is the shorter one.
     restart = ENGINE_RESTART if no_restart and plan.phase is not Phase.RESYNC else NEVER
     installation = Installation(
-        directory, seed=plan.seed, engine_restart_timeout=restart, interval=interval_of(plan, INTERVAL)
+        directory, seed=plan.seed, engine_restart_timeout=restart, interval=interval_of(plan, INTERVAL), overwrites=True
     )
     try:
         if plan.phase is Phase.FAILOVER:

@@ -31,11 +31,35 @@ class Reply:
     last_field: bytes = b""  # of a reply to `random`: the number that was drawn
 
 
-class RecordingTransport:
-    """A kv transport that records each reply. After disconnect(), send() fails immediately."""
+class Overwriter:
+    """Makes the guest rewrite a block within one epoch, which a client that waits for each reply cannot do."""
+
+    KEYS = 64  # used in turn, so that a wrong block on the secondary is not repaired at once
 
     def __init__(self, address: str) -> None:
         self._udp = UdpTransport(address)
+        self._lock = threading.Lock()
+        self._sequence = self._bursts = 0
+
+    def burst(self) -> None:
+        """Change and save one key twice. The replies are ignored."""
+        with self._lock:
+            self._bursts += 1
+            for verb in ("incr", "save") * 2:
+                self._sequence += 1
+                self._udp.send(f"overwriter {self._sequence} {verb} rewritten{self._bursts % self.KEYS}".encode())
+
+    def close(self) -> None:
+        self._udp.close()
+
+
+class RecordingTransport:
+    """A kv transport that records each reply. After disconnect(), send() fails immediately."""
+
+    def __init__(self, address: str, overwriter: Overwriter | None = None) -> None:
+        """`overwriter` sends a burst with each `save`."""
+        self._udp = UdpTransport(address)
+        self._overwriter = overwriter
         self._changed = threading.Condition()
         self._disconnected = False
         self.seen: list[Reply] = []
@@ -44,6 +68,8 @@ class RecordingTransport:
         if self._disconnected:
             raise KvTimeoutError("disconnected")
         self._udp.send(data)
+        if self._overwriter and b" save " in data:
+            self._overwriter.burst()
 
     def receive(self, timeout: float) -> bytes | None:
         if not self._is_readable(timeout):
@@ -84,9 +110,21 @@ class RecordingTransport:
 class Clients:
     """Concurrent clients that generate load from start() until finish() or abort()."""
 
-    def __init__(self, address: str, number: int, seed: int, *, disk: bool = False, diverging: float = 0.0) -> None:
-        """`disk`: the clients also save keys to the guest's disk. `diverging`: see KvLoad."""
-        self._transports = [RecordingTransport(address) for _ in range(number)]
+    def __init__(
+        self,
+        address: str,
+        number: int,
+        seed: int,
+        *,
+        disk: bool = False,
+        diverging: float = 0.0,
+        overwrites: bool = False,
+    ) -> None:
+        """`disk`: the clients also save keys to the guest's disk. `diverging`: see KvLoad. `overwrites`: see
+        Overwriter.
+        """
+        self._overwriter = Overwriter(address) if overwrites else None
+        self._transports = [RecordingTransport(address, self._overwriter) for _ in range(number)]
         self._loads = [
             KvLoad(transport, seed=seed + n, pause=PAUSE, keys=KEYS, disk=disk, diverging=diverging)
             for n, transport in enumerate(self._transports)
@@ -145,6 +183,8 @@ class Clients:
             self.abort()
         for transport in self._transports:
             transport.close()
+        if self._overwriter:
+            self._overwriter.close()
 
 
 def surviving_history(runs: Iterable[tuple[int, Mapping[int, bytes]]]) -> dict[int, bytes]:

@@ -53,16 +53,17 @@ class Installation:
         seed: int,
         engine_restart_timeout: str = NEVER,
         diverging: float = 0.0,
+        overwrites: bool = False,
         interval: str | None = INTERVAL,
     ) -> None:
-        """`diverging`: see KvLoad. `interval`: of each primary; None: output starts the checkpoints."""
+        """`diverging`, `overwrites`: see Clients. `interval`: of each primary; None: output starts the checkpoints."""
         self._schedule = ("--interval", interval) if interval else ()
         self.rig = ClockedRig(directory)
         self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
         self.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(self._keep)
         self._address = f"127.0.0.1:{self.rig.udp_port()}"
-        self.clients = Clients(self._address, CLIENTS, seed, disk=True, diverging=diverging)
+        self.clients = Clients(self._address, CLIENTS, seed, disk=True, diverging=diverging, overwrites=overwrites)
         self.guest: Daemon | None = None
         self.secondary: Daemon | None = None
         self.primary: Daemon | None = None

@@ -18,6 +18,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import zstandard
+
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
@@ -167,10 +169,13 @@ class Tapped:
         return getattr(self._domain, name)
 
 
+DISK_KINDS = (Kind.WRITES, Kind.COMPRESSED_WRITES)
+
+
 class Gate(BulkLink):
     """A bulk link that can block frames like a dead peer: send() times out."""
 
-    disk_bytes = 0  # bytes of WRITES frames sent
+    disk_bytes = 0  # bytes of disk writes sent, before compression
     _held: Callable[[Header], bool] | None = None
     waiting: Header | None = None  # the frame that waits at the gate
 
@@ -192,8 +197,9 @@ class Gate(BulkLink):
                 return False
             time.sleep(POLL)
         sent = super().send(header, payload, timeout_s=max(0.0, deadline - time.monotonic()))
-        if sent and header.kind is Kind.WRITES:  # the sender retries a frame after each timeout
-            self.disk_bytes += header.length
+        if sent and header.kind in DISK_KINDS:  # the sender retries a frame after each timeout
+            plain = header.kind is Kind.WRITES
+            self.disk_bytes += header.length if plain else zstandard.frame_content_size(payload[len(header.digest) :])
         return sent
 
 

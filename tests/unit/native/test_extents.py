@@ -1,4 +1,4 @@
-"""Extent lists (csrc/extents.h), against a model that stores each byte, and against the Python decoder of records."""
+"""Extent lists (csrc/extents.h), against a model that stores each byte, and against a Python decoder of records."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 
 from checkpointd.devices.block.write_set import ENTRY
 from checkpointd.native.extents import ExtentList
-from checkpointd.secondary.receive import disk_records
 from tests.support.fakes.disk_writes import written, zeroed
 
 SIZE = 96  # bytes of a disk; so few that most writes overlap
@@ -88,12 +87,16 @@ def test_gather_any_limits_yields_each_byte_once_in_order(zeros: bool) -> None:
         assert found == [(at, max(value, 0)) for at, value in sorted(model.items()) if zeros or value != ZERO]
 
 
-def decoded(payload: bytes) -> list[disk_records.WriteRecord] | None:
-    """Return the records as the Python decoder reads them; None: one is malformed."""
-    try:
-        found = [*disk_records.split(payload)]
-    except struct.error:
-        return None
+def decoded(payload: bytes) -> list[tuple[int, int, int, int, int, bytes | None]] | None:
+    """Return disk, flags, offset, length, epoch and data of each record; None: one is malformed."""
+    found = []
+    while payload:
+        if len(payload) < HEADER:
+            return None
+        disk, flags, offset, length, epoch = struct.unpack_from("<IIQQQ", payload)
+        data = None if flags & 1 else payload[HEADER : HEADER + length]
+        found.append((disk, flags, offset, length, epoch, data))
+        payload = payload[HEADER + len(data or b"") :]
     valid = all(0 < length < U64 - at and (data is None or len(data) == length) for _, _, at, length, _, data in found)
     return found if valid else None
 

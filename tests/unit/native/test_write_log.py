@@ -61,12 +61,12 @@ def test_repeated_writes_in_one_epoch_keep_only_last(sides: tuple[KillableWriter
     assert records(engine.take(engine.close_epoch())[0]) == [(0, 0, (999).to_bytes(2, "little") * 2048)]
 
 
-def test_overlapping_writes_keep_their_order(sides: tuple[KillableWriter, WriteLog, int]) -> None:
+def test_overlapping_writes_keep_only_last_data(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     writer, engine, _ = sides
     written = [(0, 0, b"a" * 4096), (0, 0, b"b" * 8192), (0, 0, b"c" * 4096)]
     for write in written:
         writer.write(*write)
-    assert records(engine.take(engine.close_epoch())[0]) == written
+    assert records(engine.take(engine.close_epoch())[0]) == [(0, 4096, b"b" * 4096), written[2]]
 
 
 def test_overflow_requests_checkpoint_and_keeps_regions(sides: tuple[KillableWriter, WriteLog, int]) -> None:
@@ -133,11 +133,12 @@ def test_synced_epoch_is_stored_in_shared_memory(sides: tuple[KillableWriter, Wr
     assert REGION_BYTES == 1 << 20
 
 
-CUTS = "200"  # either planted bug is found within about 50
+CUTS = "200"  # each planted bug is found within about 50
 # Compiler flags, and a substitution in write_log.c.
 PLANTED = {
     "sound": ((), ("", "")),
     "answered before the epoch's number is read": (("-DANSWER_FIRST",), ("", "")),
+    "a rewritten block keeps its first data": ((), ("memcpy(there + 1, data, write->bytes);", "(void)there;")),
     "taken while a write is being recorded": ((), ("while (busy % 2 && ", "while (false && ")),
 }
 

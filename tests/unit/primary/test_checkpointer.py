@@ -152,10 +152,15 @@ def test_scrub_divergence_ends_protection_only_once_it_is_stored() -> None:
     domain.info.name, domain.info.disks = "web", {"xvda": 1 << 30, "xvdb": 1 << 30}
     capture.scrub.return_value = Findings([Region(1, 7), Region(1, 9)], [Region(1, 8)])
     checkpointer = Checkpointer(domain, Mock(), capture, Mock(), metrics, Mock())
-    assert checkpointer.scrub(Mock(store_split_brain=Mock(side_effect=StateError("The disk is full.")))) is None
+    assert (
+        checkpointer.scrub(
+            Mock(store_split_brain=Mock(side_effect=StateError("The disk is full."))), output_waiting=False
+        )
+        is None
+    )
     metrics.alarm.assert_called_once()
     stored: list[Problem] = []
-    assert checkpointer.scrub(Mock(store_split_brain=stored.append)) == e.Unprotectable(
+    assert checkpointer.scrub(Mock(store_split_brain=stored.append), output_waiting=False) == e.Unprotectable(
         stored[0], SplitBrainError.exit_code
     )
     assert "MiB 7, 9 of xvdb" in stored[0].message

@@ -95,6 +95,7 @@ def test_kind_values_match_specification() -> None:
         "UNCHANGED": 0x8B,
         "PROGRESS": 0x8C,
         "RESYNC": 0x8E,
+        "COMPRESSED_WRITES": 0x8F,
         "DIGESTS": 0xC1,
         "BULK_ACK": 0xC2,
         "COLO_REQUEST": 0x0A,

@@ -76,6 +76,17 @@ def test_empty_part_frees_no_records_of_earlier_part(guest: FakeDisks) -> None:
     assert written(disk_capture, 0) == [(0, 0, b"a" * BLOCK)]
 
 
+def test_final_parts_have_one_resume_point_per_second(guest: FakeDisks) -> None:
+    disk_capture, with_point = synced_capture(guest), []
+    for epoch in range(1, 251):
+        disk_capture._clock = Mock(return_value=epoch * 10_000_000)
+        guest.write(0, 0, b"x" * BLOCK)
+        disk_capture.take(0, KEY, guest.write_log.close_epoch(), epoch)
+        with_point += [epoch for frame in disk_capture.frames(0) if frame.kind is Kind.PROGRESS]
+        disk_capture.release(0)
+    assert with_point == [1, 101, 201]
+
+
 def test_next_engine_resyncs_only_unsynced_regions(guest: FakeDisks) -> None:
     disk_capture = synced_capture(guest)
     for epoch in (10, 11, 12):

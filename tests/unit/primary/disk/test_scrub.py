@@ -16,6 +16,7 @@ from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.scrub import INTERVAL, RECHECK_DELAY, DurableEpoch, Region, Scrub
+from checkpointd.primary.machine.pacer import MAX_DELAY_NS
 from tests.support.fakes.disks import FakeComparison, FakeDisks
 
 KEY = DigestKey(bytes(32))
@@ -63,7 +64,7 @@ class Hosts:
         return found + self.poll_once()
 
     def poll_once(self) -> list[Region]:
-        found = self.scrub.poll(self.synced, self.now)
+        found = self.scrub.poll(self.synced, self.now, output_waiting=False)
         self.resynced += found.unreadable
         return found.diverged
 
@@ -183,3 +184,14 @@ def test_delayed_write_causes_mismatch_without_recheck(hosts: Hosts, monkeypatch
     """A planted bug, which shows that the previous test can fail."""
     monkeypatch.setattr(scrub, "RECHECK_DELAY", 0.0)
     assert finds_mismatch(hosts, 1)
+
+
+@pytest.mark.parametrize("epochs_per_s", [1, 3, 100])
+@pytest.mark.parametrize("waiting", [False, True])
+def test_rate_is_independent_of_epochs_and_output_only_delays(hosts: Hosts, epochs_per_s: int, waiting: bool) -> None:
+    comparer = Mock(compare=Mock(side_effect=lambda _disk, _first, _count, done: done([])))
+    paced = Scrub(hosts.guest, comparer)
+    for epoch in range(20 * epochs_per_s + 1):
+        hosts.sync()
+        paced.poll(hosts.synced, epoch / epochs_per_s, output_waiting=waiting)
+    assert comparer.compare.call_count == 1 + (20 - waiting * MAX_DELAY_NS / 1e9) / INTERVAL

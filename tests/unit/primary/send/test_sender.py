@@ -8,6 +8,7 @@ import queue
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
+from random import Random
 from typing import Any
 from unittest.mock import Mock
 
@@ -20,9 +21,11 @@ from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, create
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import frames
+from checkpointd.wire.compressed_writes import WritesCodec
 from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd
 from checkpointd.wire.messages import EVERYTHING
 from tests.support.fakes.arenas import arena_of, pages_of
+from tests.support.fakes.disk_writes import written
 from tests.support.oracles.resources import resource_usage
 
 TIMEOUT = 30.0  # s
@@ -312,6 +315,19 @@ def large(bench: Bench) -> StagedPart:
         for kind, payload in zip((Kind.PAGES, Kind.ZERO), payloads, strict=True)
     ]
     return StagedPart(None, made)
+
+
+def test_disk_writes_are_compressed_unless_incompressible(bench: Bench) -> None:
+    bench.sender._compressor, key = create_compressor("auto", 1 << 20), bench.session.key
+    payloads = [written(0, 0, b"a commit" * 1024), written(0, 0, Random(1).randbytes(8192))]
+    frames = [Frame(Kind.WRITES, memoryview(payload), key.digest(payload)) for payload in payloads]
+    bench.sender.send(bench.session, SendPart(0, 5, 0, final=True), StagedPart(None, frames))
+    assert bench.reports.get(timeout=TIMEOUT) == Sent(5, 0)
+    (first, packed), (second, plain), end = bench.link.sent
+    assert (first.kind, second.kind) == (Kind.COMPRESSED_WRITES, Kind.WRITES)
+    assert len(packed) < 512
+    assert [WritesCodec().unpack(packed, key), plain] == payloads
+    assert PartEnd.unpack(*end).nbytes == sum(map(len, payloads))
 
 
 def test_compressed_part_reports_original_size(bench: Bench, compressor: FakeCompressor) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import struct
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import pytest
@@ -26,6 +27,7 @@ from checkpointd.secondary.receive.content import (
     Part,
 )
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.wire.compressed_writes import WritesCodec
 from checkpointd.wire.compression import DELTA, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, U32_MAX, FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Ack, Missing
@@ -630,9 +632,18 @@ def test_compressed_part_too_large_raises() -> None:
 # ---------------------------------------------------------------- writes to disks
 
 
-def test_disk_writes_keep_their_order(bench: Bench) -> None:
+def writes_frame(kind: Kind, records: bytes, sequence: int = 0) -> Frame:
+    payload = records if kind is Kind.WRITES else WritesCodec().pack(records, KEY.digest(records))
+    return frame(kind, payload, sequence=sequence)
+
+
+either_kind = pytest.mark.parametrize("kind", [Kind.WRITES, Kind.COMPRESSED_WRITES])
+
+
+@either_kind
+def test_disk_writes_keep_their_order(bench: Bench, kind: Kind) -> None:
     sent = [written(0, 0, bytes(512)), written(1, 512, b"x" * 1024, 2) + zeroed(0, 0, 4096, 2)]
-    frames = [frame(Kind.WRITES, payload, sequence=sequence) for sequence, payload in enumerate(sent)]
+    frames = [writes_frame(kind, sent[0]), writes_frame(Kind.WRITES, sent[1], 1)]
     end = PartEnd(2, False, sum(map(len, sent))).pack()
     (complete,) = bench.feed(*reversed(frames), frame(Kind.PART_END, end, sequence=2))
     assert isinstance(complete, Part)
@@ -642,16 +653,39 @@ def test_disk_writes_keep_their_order(bench: Bench) -> None:
 @pytest.mark.parametrize(
     ("payload", "why"),
     [
-        (written(2, 0, bytes(512)), "names disk 2 of 2"),
-        (written(0, 4096, bytes(512)), "at 4096 of a disk of 4096"),
-        (zeroed(1, 0, 8704), "8704 bytes at 0 of a disk of 8192"),
-        (struct.pack("<IIQQQ", 0, 2, 0, 512, 1) + bytes(512), "flags 0x2"),
-        (written(0, 256, bytes(512)), "512 bytes at 256, which are not aligned"),
-        (written(0, 0, bytes(512))[:-32], "with 480 bytes of data"),
-        (zeroed(0, 0, 0), "0 bytes at 0"),
-        (written(0, 0, bytes(512), 2) + written(0, 0, bytes(512), 1), "epoch 1 after one of epoch 2"),
+        (written(2, 0, bytes(512)), "of disk 2 that names an unknown disk"),
+        (written(0, 4096, bytes(512)), "at 4096 of disk 0 that ends beyond"),
+        (zeroed(1, 0, 8704), "8704 bytes at 0 of disk 1 that ends beyond"),
+        (zeroed(0, 512, 2**64 - 512), "ends beyond"),
+        (zeroed(0, 2**64 - 512, 1024), "ends beyond"),
+        (struct.pack("<IIQQQ", 0, 0, 0, 2**64 - 32, 1), "is truncated"),
+        (zeroed(0, 0, 512) + b"?", "is truncated"),
+        (zeroed(0, 0, 256), "is not aligned"),
+        (struct.pack("<IIQQQ", 0, 2, 0, 512, 1) + bytes(512), "unknown flags"),
+        (written(0, 256, bytes(512)), "512 bytes at 256 of disk 0 that is not aligned"),
+        (written(0, 0, bytes(512))[:-32], "is truncated"),
+        (zeroed(0, 0, 0), "is empty"),
+        (written(0, 0, bytes(512), 2) + written(0, 0, bytes(512), 1), "follows one of a later epoch"),
     ],
 )
-def test_disk_write_invalid_raises(bench: Bench, payload: bytes, why: str) -> None:
+@either_kind
+def test_disk_write_invalid_raises(bench: Bench, kind: Kind, payload: bytes, why: str) -> None:
     with pytest.raises(FrameError, match=why):
-        bench.feed(frame(Kind.WRITES, payload))
+        bench.feed(writes_frame(kind, payload))
+
+
+def test_compressed_writes_corrupted_are_rejected_or_unchanged() -> None:
+    codec, records = WritesCodec(), written(0, 0, bytes(range(64)) * 8)
+    packed = codec.pack(records, KEY.digest(records))
+    for at in range(len(packed)):
+        with pytest.raises(FrameError):
+            codec.unpack(packed[:at], KEY)
+        for bit in range(8):
+            with suppress(FrameError):
+                assert codec.unpack(packed[:at] + bytes([packed[at] ^ 1 << bit]) + packed[at + 1 :], KEY) == records
+
+
+@pytest.mark.parametrize(("count", "why"), [(0, "has no writes"), (1 << 16, "decompresses to 2097152 bytes")])
+def test_compressed_writes_of_invalid_size_raise(bench: Bench, count: int, why: str) -> None:
+    with pytest.raises(FrameError, match=why):
+        bench.feed(writes_frame(Kind.COMPRESSED_WRITES, zeroed(0, 0, 512) * count))
