@@ -105,6 +105,11 @@ def _settings(options: PrimaryOptions, policy: PrimaryPolicy, network: messages.
     return messages.Settings(policy.interval.ns, options.mode == "colo", network)
 
 
+def _is_intermediate(event: object) -> bool:
+    """Return whether this is a frequent event that changes no status, unless it causes an instruction."""
+    return isinstance(event.message if isinstance(event, SessionMessage) else event, (e.Sent, messages.RegionsReply))
+
+
 class EngineObserver(Protocol):
     """Follows an engine. It is called on the epoch loop's thread."""
 
@@ -542,10 +547,16 @@ class PrimaryService:
             assert self._comparer is not None, "only the comparer reads checksums"
             self._comparer.on_local(event)
             return
+        progress = self._progress
         if isinstance(event, Configuration):
             self._apply(event)
         elif translated := self._on_message(event) if isinstance(event, SessionMessage) else event:
             self.handle(translated)
+        if self._progress != progress or not _is_intermediate(event):
+            self._end_iteration()
+
+    def _end_iteration(self) -> None:
+        """Check the host and the guest, do the periodic work, and publish. This costs more than most events."""
         self._update_fitness()
         ended = self._domain.ended() if self._exit_status is None else None
         suspect = ended is not None or (self._storage is not None and self._storage.has_error)
