@@ -57,7 +57,7 @@ class Peer:
         return f"peer {self.key.decode('ascii')} ({self.route.hex()})"
 
 
-# Messages that are received per loop iteration. Control: enough for the pending heartbeats of many guests, but bounded
+# Frames that are received per loop iteration. Control: enough for the pending heartbeats of many guests, but bounded
 # so that bulk is not starved. Bulk: 4 MiB take a few milliseconds, which bounds the delay of a heartbeat.
 _CONTROL_BATCH: Final = 256
 _BULK_BATCH: Final = 4
@@ -204,12 +204,13 @@ class ReplicationServer:
             self._posted.popleft()()
 
     def _receive(self, socket: Socket, channel: Channel, limit: int) -> None:
-        """Receive up to `limit` pending messages on one port, and pass each to its callback."""
-        for _ in range(limit):
+        """Receive pending messages on one port until they have `limit` frames, and pass each to its callback."""
+        while limit > 0:
             try:
                 route, *parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
             except zmq.Again:
                 return
+            limit -= max(1, len(parts) // 2)  # even a small frame may decompress to 1 MiB of disk writes
             if parts[0].bytes == PROBE:
                 _send(socket, [route.bytes, PROBE])
                 continue

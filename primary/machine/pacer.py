@@ -6,9 +6,6 @@ from typing import Final
 
 # Work that is due yields to waiting output for this long. That outlasts an SSH login or a short download.
 MAX_DELAY_NS: Final = 2_000_000_000
-# Work that has been due for longer is dropped, so that little has to be caught up after an outage. COLO takes a
-# checkpoint at least this often by default.
-MAX_BACKLOG_NS: Final = 10_000_000_000
 
 
 class Pacer:
@@ -21,12 +18,19 @@ class Pacer:
         """`batch`: the most units that one call returns."""
         self._period_ns = period_ns
         self._batch = batch
+        # Older work is dropped. It could no longer yield, and would run in a burst after each outage.
+        self._backlog_ns = MAX_DELAY_NS + batch * period_ns
         self._due_ns: int | None = None  # of the next unit
 
     def take(self, now: int, *, output_waiting: bool) -> int:
         """Return the number of units to perform now, and count them as done."""
-        due_ns = now if self._due_ns is None else max(self._due_ns, now - MAX_BACKLOG_NS)
+        due_ns = now if self._due_ns is None else max(self._due_ns, now - self._backlog_ns)
         until_ns = now - MAX_DELAY_NS if output_waiting else now
         units = min(self._batch, max(0, (until_ns - due_ns) // self._period_ns + 1))
         self._due_ns = due_ns + units * self._period_ns
         return units
+
+    def put_back(self, units: int) -> None:
+        """Make units from the last take() due again, because they were not performed."""
+        assert self._due_ns is not None, "follows take()"
+        self._due_ns -= units * self._period_ns

@@ -148,6 +148,8 @@ class MemoryCapture:
             devices = self._codec.compress(arena.devices) if arena.devices else b""
             tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]
             self._seal(index, [(kind, content) for kind, content in tail if content])
+        else:  # or a guest that overflows the arena at each first attempt would never be audited
+            self._audit_pacer.put_back(samples)
         return outcome
 
     def resume(self) -> None:

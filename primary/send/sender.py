@@ -12,7 +12,7 @@ import queue
 import struct
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -128,6 +128,7 @@ class Sender:
         self._discarding = threading.Event()  # set by discard(), cleared by the thread
         self._aborted: tuple[int, int] | None = None  # (epoch, part) of abort_part()
         self._last: _Position | None = None  # of the last part that was begun
+        self._digests: list[bytes] = []  # of that part's records of pages, as far as they were reached
         self._thread = threading.Thread(target=self._run, name="sender", daemon=True)
 
     def start(self) -> None:
@@ -228,9 +229,7 @@ class Sender:
         self._begin_part(job, retransmit=retransmit)
         key, records = job.session.key, job.part.records
         count = len(records) + len(job.part.frames)
-        # Each digest is computed while libzmq sends the previous frame.
-        pages = (Frame(Kind.PAGES, record, key.digest(record)) for record in records)
-        for sequence, frame in enumerate(chain(pages, job.part.frames)):
+        for sequence, frame in enumerate(chain(self._page_frames(records, key), job.part.frames)):
             if self._aborted == (send.epoch, send.part):
                 break
             if sequence >= len(records) - 1:
@@ -249,11 +248,22 @@ class Sender:
             self._compressor.sent(max(0, time.monotonic_ns() - started - self._link.round_trip_ns))
         failpoints.point("send.done")
 
+    def _page_frames(self, records: list[memoryview], key: DigestKey) -> Iterator[Frame]:
+        """Yield a frame for each record. Its digest is computed while libzmq sends the previous one, and only once:
+        with a new digest, the secondary would accept the retransmission of a record that was corrupted meanwhile.
+        """
+        for index, record in enumerate(records):
+            if index == len(self._digests):
+                self._digests.append(key.digest(record))
+            yield Frame(Kind.PAGES, record, self._digests[index])
+
     def _begin_part(self, job: _Job, *, retransmit: bool) -> None:
         """Remove the part's unchanged pages, unless its frames have been numbered by an earlier transmission."""
         last, self._last = self._last, _Position(job.session.number, job.send)
         if retransmit or (last and not self._last.follows(last)):
             self._invalidate_cache()
+        if not retransmit:
+            self._digests.clear()
         if self._compressor is None or retransmit:
             return
         self._compressor.begin(final=job.send.final)

@@ -245,7 +245,12 @@ def test_digests_are_routed_to_requester(rig: Rig) -> None:
     assert rig.secondary.on_its_thread(lambda: server.send_bulk(gone, digests, answer)) is SendResult.DISCONNECTED
 
 
-def test_heartbeat_waits_for_at_most_one_bulk_batch(rig: Rig) -> None:
+@pytest.mark.parametrize(
+    ("size", "count", "most"),
+    [(MIB, 14, _BULK_BATCH), (16, 4 * MESSAGE_FRAMES_MAX, _BULK_BATCH + MESSAGE_FRAMES_MAX)],
+    ids=["one frame per message", "several"],
+)
+def test_heartbeat_waits_for_at_most_one_bulk_batch(rig: Rig, size: int, count: int, most: int) -> None:
     secondary = rig.secondary
     waited = threading.Event()
 
@@ -261,9 +266,10 @@ def test_heartbeat_waits_for_at_most_one_bulk_batch(rig: Rig) -> None:
     until(lambda: secondary.bulk, "a first frame")
     secondary.before_bulk = hold
     link = rig.link()
-    for sequence in range(1, 15):
-        assert bulk.send(pages(sequence), bytes(MIB), timeout_s=LIMIT_S)
+    bulk.cork()
+    for sequence in range(1, 1 + count):
+        assert bulk.send(pages(sequence, length=size), bytes(size), timeout_s=LIMIT_S)
     link.hello(HELLO)
-    until(lambda: len(secondary.bulk) == 15, "all frames")
+    until(lambda: len(secondary.bulk) == 1 + count, "all frames")
     assert "control" in secondary.order
-    assert secondary.order.index("control") <= _BULK_BATCH
+    assert secondary.order.index("control") <= most

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from checkpointd.primary.machine.pacer import MAX_BACKLOG_NS, MAX_DELAY_NS, Pacer
+from checkpointd.primary.machine.pacer import MAX_DELAY_NS, Pacer
 
 SECOND = 10**9
 RATE = 100  # units per second
@@ -27,7 +27,13 @@ def test_short_output_defers_work_until_it_is_released() -> None:
     assert [pacer.take(MAX_DELAY_NS - 1, output_waiting=False) for _ in range(3)] == [1, 1, 0]
 
 
-def test_backlog_after_an_outage_is_limited() -> None:
-    pacer = Pacer(SECOND, batch=10**6)
+@pytest.mark.parametrize(("waiting", "burst"), [(True, 2), (False, 4)])
+def test_backlog_after_an_outage_is_limited(waiting: bool, burst: int) -> None:
+    pacer = Pacer(SECOND)
     assert pacer.take(0, output_waiting=False) == 1
-    assert pacer.take(3600 * SECOND, output_waiting=False) == MAX_BACKLOG_NS // SECOND + 1
+    assert sum(pacer.take(3600 * SECOND, output_waiting=waiting) for _ in range(100)) == burst
+
+
+def test_one_call_per_batch_keeps_the_rate_while_output_waits() -> None:
+    pacer = Pacer(SECOND, batch=10)
+    assert [pacer.take(10 * call * SECOND, output_waiting=True) for call in range(5)] == [0, 9, 10, 10, 10]

@@ -74,6 +74,30 @@ def test_audit_rate_does_not_depend_on_the_epoch_rate(
     memory.close()
 
 
+@pytest.mark.parametrize("failure", ["overflow", "suspend", "context"])
+def test_audit_continues_if_each_first_attempt_fails(guest: Guest, failure: str) -> None:
+    now = sent = 0
+    memory = memory_capture(guest, audit_pages=2, clock=Clock(lambda: now))
+    for pfn in range(60):
+        guest.write(pfn, text(pfn, 0))
+    assert memory.take(0).status == 0
+    while now < 4 * WAIT_NS:
+        memory.dirty.complete_epoch(0)
+        now += WAIT_NS
+        if failure == "overflow":
+            for pfn in range(100, 170):
+                guest.write(pfn, text(pfn, now))
+        else:
+            guest.fail(failure)
+        assert memory.take(0).status != 0
+        assert memory.precopy(0).status == 0
+        memory.dirty.retain(0)
+        assert memory.take(0).status == 0
+        sent += sum(len(frame.payload) for frame in memory.part(0).frames if frame.kind is Kind.AUDIT)
+    assert sent // AUDIT_ENTRY.size == 2 * (now - WAIT_NS) // SECOND
+    memory.close()
+
+
 def test_maintain_resumes_guest_after_late_suspend(guest: Guest) -> None:
     """While the secondary is disconnected, there is no next checkpoint that would resume the guest."""
     memory = memory_capture(guest, audit_pages=0)

@@ -6,7 +6,9 @@ import mmap
 import os
 import queue
 import threading
+from array import array
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -18,12 +20,19 @@ from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
 from checkpointd.primary.memory.capture import Frame, StagedPart
 from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, create_compressor, sender
+from checkpointd.secondary.receive.assembler import EpochAssembler
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.replica.replica import Replica
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import frames
 from checkpointd.wire.compressed_writes import WritesCodec
 from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd
-from checkpointd.wire.messages import EVERYTHING
+from checkpointd.wire.messages import EVERYTHING, Missing
+from checkpointd.wire.stream.records import RecordType
+from checkpointd.wire.stream.writer import record
 from tests.support.fakes.arenas import arena_of, pages_of
 from tests.support.fakes.disk_writes import written
 from tests.support.oracles.resources import resource_usage
@@ -393,6 +402,80 @@ def test_retransmission_has_the_pages_of_the_first_transmission(bench: Bench) ->
     end = transmit(bench, SendPart(0, 6, 0, final=True), part)
     assert transmit(bench, SendPart(0, 6, 0, final=True, ranges=EVERYTHING), part) == end
     assert pages_of(payload for _, payload in bench.link.sent[:-1]) == changed
+
+
+def test_retransmission_of_a_corrupted_arena_is_rejected(bench: Bench) -> None:
+    arena = arena_of(PAGES)
+    part = StagedPart(arena)
+    transmit(bench, SendPart(0, 5, 0, final=True), part)
+    arena._memory[arena._memory.find(PAGES[2])] ^= 1
+    transmit(bench, SendPart(0, 5, 0, final=True, ranges=EVERYTHING), part)
+    with pytest.raises(frames.FrameError, match="digest"):
+        frames.check_digest(*bench.link.sent[0], bench.session.key)
+
+
+NR_PFNS = 400  # a part has up to two records
+INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "g", NR_PFNS, NR_PFNS, "fake", HostIdentity("boot", 1, 1))
+ZEROS = bytes(4096)
+# Few contents, so that pages often revert to a cached one. None: ballooned out.
+CONTENTS = [None, ZEROS, b"a" * 4096, b"a" * 4095 + b"b", b"b" + b"a" * 4095, Random(1).randbytes(4096)]
+
+
+def staged(pages: dict[int, bytes | None], key: DigestKey, *, final: bool) -> StagedPart:
+    payloads = {
+        Kind.ZERO: array("Q", [pfn for pfn, page in pages.items() if page == ZEROS]).tobytes(),
+        Kind.UNPOPULATED: array("Q", [0xF << 60 | pfn for pfn, page in pages.items() if page is None]).tobytes(),
+        Kind.CONTEXT: record(RecordType.HVM_CONTEXT, b"registers") if final else b"",
+    }
+    return StagedPart(
+        arena_of({pfn: page for pfn, page in pages.items() if page and page != ZEROS}),
+        [Frame(kind, memoryview(payload), key.digest(payload)) for kind, payload in payloads.items() if payload],
+    )
+
+
+def deliver(bench: Bench, assembler: EpochAssembler, send: SendPart, part: StagedPart, chance: Random) -> Part:
+    """Send a part over a link that loses frames, until it is complete. The compressor is sometimes replaced."""
+    while True:
+        if chance.random() < 0.05:
+            mode, cache_bytes = chance.choice(["off", "auto", "always"]), chance.choice([1 << 18, 4 << 20])
+            bench.sender.set_compressor(create_compressor(mode, cache_bytes))
+        bench.link.sent.clear()
+        bench.sender.send(bench.session, send, part)
+        assert bench.reports.get(timeout=TIMEOUT) == Sent(send.epoch, send.part)
+        for frame in bench.link.sent:
+            if chance.random() > 0.04 and isinstance(complete := assembler.frame(*frame), Part):
+                return complete
+        missing = assembler.query(send.epoch, send.part)
+        assert isinstance(missing, Missing)
+        send = replace(send, ranges=missing.ranges)
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_replica_equals_guest_despite_losses_aborts_and_ballooning(bench: Bench, seed: int) -> None:
+    chance, key, budget = Random(seed), bench.session.key, Budget(64 << 20)
+    bench.sender.set_compressor(create_compressor("always", 4 << 20))
+    assembler = EpochAssembler(INFO, key, budget, first_epoch=1)
+    guest: dict[int, bytes | None] = {}
+    pending: set[int] = set()
+    with closing(Replica(INFO.uuid, NR_PFNS, budget)) as replica:
+        for epoch in range(1, 40):
+            aborted, parts, unacked = chance.random() < 0.2, chance.randint(1, 3), set[int]()
+            for number in range(parts):
+                dirty = pending.union(chance.sample(range(NR_PFNS), chance.choice([1, 50, NR_PFNS])))
+                guest |= {pfn: chance.choice(CONTENTS) for pfn in dirty if pfn not in guest or chance.random() < 0.3}
+                pending, unacked, final = set(), unacked | dirty, number == parts - 1 and not aborted
+                content = staged({pfn: guest[pfn] for pfn in dirty}, key, final=final)
+                part = deliver(bench, assembler, SendPart(0, epoch, number, final), content, chance)
+                replica.decompress(part, key)
+                replica.admit(part)
+                assembler.acked(epoch, number, final=final)
+                part.memory.release()
+            if aborted:
+                pending = unacked
+                continue
+            replica.commit(part, key)
+            found = pages_of([replica.page_data([pfn]) for pfn in replica.populated])
+            assert [pfn for pfn, page in guest.items() if found.get(pfn) != page] == []
 
 
 def test_discard_invalidates_cache(bench: Bench, compressor: FakeCompressor) -> None:
