@@ -87,6 +87,7 @@ class ColoPolicy:
         self.reason: Problem | None = problems.NOT_PROTECTED  # why Remus is in effect
         self._entered_ns = 0  # when the phase began
         self._attempts = 0
+        self._first_epoch = 0  # of this attempt
         self._retry_ns = 0  # the end of the backoff
         self._backoff_ns = FIRST_BACKOFF_NS
         # This attempt's gain over Remus: for how long the mean wait could be twice that of Remus. Negative: a loss.
@@ -180,6 +181,7 @@ class ColoPolicy:
             self._enter(ColoPhase.STOPPED, obstacle, now)
         elif not self.attempt:
             self._attempts += 1
+            self._first_epoch = self._staged + 1
             self._vm_exists, self._gain_ns = True, 0
             self._enter(ColoPhase.STARTING, problems.CREATING, now)
         elif self.active and (problem := self._check_wait(now, share) or self._check_rate(now, share)):
@@ -199,6 +201,9 @@ class ColoPolicy:
         elif report.state is SecondaryVmState.FAILED:
             self.fail(problems.vm_failed(report.problem), now)
         elif report.state not in (SecondaryVmState.NONE, SecondaryVmState.CREATING):
+            # The first checkpoint of an attempt may precede the secondary's comparator, and an idle guest has no other.
+            if not self.active and self._staged <= self._first_epoch:
+                trigger = trigger or Trigger.VM_CREATED
             self._on_running(report, now)
             if report.state is SecondaryVmState.DIVERGED and uncovered:
                 trigger = trigger or Trigger.DIVERGED

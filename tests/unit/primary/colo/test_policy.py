@@ -32,6 +32,16 @@ def active() -> ColoPolicy:
     return policy
 
 
+@pytest.mark.parametrize(("checkpoints", "trigger"), [(0, Trigger.VM_CREATED), (1, Trigger.VM_CREATED), (2, None)])
+def test_new_vm_of_an_idle_guest_gets_one_checkpoint(checkpoints: int, trigger: Trigger | None) -> None:
+    policy = ColoPolicy(100 * MS)
+    policy.staged(5, 0)
+    policy.tick(None, 0)
+    for epoch in range(6, 6 + checkpoints):
+        policy.staged(epoch, 0)
+    assert [policy.reported(COMPARING, now) for now in (1, 2)] == [trigger, None]
+
+
 def test_repeated_divergence_counts_once_and_triggers_until_a_checkpoint_is_taken() -> None:
     policy = active()
     assert [policy.reported(DIVERGED, now) for now in (1, 2)] == [Trigger.DIVERGED] * 2
