@@ -102,13 +102,16 @@ class Reloader:
         with self._lock:
             self._prepare(self._load(overrides), overrides)
 
-    def reload(self, overrides: Mapping[str, str] | None = None) -> OptionsStatus:
-        """Read the configuration file again, and replace the overrides unless they are None. Return what the status
-        reports once the engine has applied the result. Raises CheckpointdError, and has then changed no option.
+    def reload(
+        self, overrides: Mapping[str, str] | None = None, changes: Mapping[str, str] | None = None
+    ) -> OptionsStatus:
+        """Read the configuration file again, replace the overrides unless they are None, and add `changes` to them.
+        Return what the status reports once the engine has applied the result. Raises CheckpointdError, and has then
+        changed no option.
         """
         with self._lock:
             old = self.current
-            overrides = old.status.overrides if overrides is None else overrides
+            overrides = {**(old.status.overrides if overrides is None else overrides), **(changes or {})}
             try:
                 wanted = self._load(overrides)
                 self._commit(self._prepare(wanted, overrides))

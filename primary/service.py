@@ -83,6 +83,7 @@ HEARTBEATS_PER_PROBE = 2
 PROBES_MIN = 10  # per --peer-timeout
 FLUSH_TIMEOUT = 0.5  # s that an exit waits for the secondary's flush; that and a heartbeat take a third of it
 STATS_INTERVAL = 0.5  # s; between two readings of the output buffer, each of which costs a call to the guest's host
+READINGS_MIN = 10  # per --max-output-delay, because a packet's age is overestimated by up to the time between two
 # s; between two checks for ballooned-out memory. The guest may reclaim it immediately, and its balloon driver backs off
 # for a second if that fails.
 MAINTENANCE_INTERVAL = 0.05
@@ -98,6 +99,13 @@ def _to_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | 
 
 def _probe_seconds(options: PrimaryOptions) -> float:
     return min(HEARTBEATS_PER_PROBE * options.heartbeat, options.peer_timeout / PROBES_MIN) / 1e9
+
+
+def stats_interval(options: PrimaryOptions) -> float:
+    """Return the seconds between two readings of the output buffer."""
+    if not options.max_output_delay:
+        return STATS_INTERVAL
+    return min(STATS_INTERVAL, options.max_output_delay / READINGS_MIN / 1e9)
 
 
 def _settings(options: PrimaryOptions, policy: PrimaryPolicy, network: messages.ClientNetwork) -> messages.Settings:
@@ -796,7 +804,7 @@ class PrimaryService:
                 self.handle(found)
             if self._colo.mirroring and self._exit_status is None:
                 self._read_output()  # no periodic ack shows that output leaves
-        if now - self._stats_read_at >= STATS_INTERVAL and self._exit_status is None:
+        if now - self._stats_read_at >= stats_interval(self._options) and self._exit_status is None:
             self._stats_read_at = now
             self._stats.mappings(self._memory.mappings.stats())
             self._stats.lag(machine.epoch, machine.acked_epoch)

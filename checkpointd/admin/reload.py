@@ -44,7 +44,7 @@ def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> 
             "The cluster keeps this guest's options. Nothing was changed. Use `checkpointd protect "
             f"{shlex.quote(status.name)}`, or the configuration file."
         )
-    request = requests.Reload({**status.options.overrides, **changes} if changes else None)
+    request = requests.Reload(changes=changes)
     try:
         accepted = send_command(primary, request, daemons.tolerant_timeout_factor())
     except (UsageError, UnsupportedGuestError) as error:

@@ -373,6 +373,8 @@ class PrimaryOptions(CommonOptions):
             yield ("max_interval", "interval"), "--max-interval must not be less than --interval"
         if self.interval is not None and self.ack_timeout < self.interval:
             yield ("ack_timeout", "interval"), "the timeout must be at least one interval"
+        if self.interval is not None and self.stall_timeout < 2 * self.interval:
+            yield ("stall_timeout", "interval"), "the timeout must be at least two intervals"
         yield from self._fence_contradictions()
         if self.on_peer_loss == "fence" and not self.has_fence:
             yield (

@@ -60,6 +60,7 @@ class Reload(Request[OptionsStatus]):
     """Read the options again, and apply all or none. Return what the status reports once they are in effect."""
 
     overrides: Mapping[str, str] | None = None  # all of them, as in OptionsStatus; None: unchanged
+    changes: Mapping[str, str] | None = None  # added to them by the primary, so that concurrent requests lose none
 
 
 @dataclass(frozen=True)

@@ -522,6 +522,8 @@ class PrimaryMachine:
 
     def _capture_next(self) -> None:
         """Issue the capture of the next part if it is due."""
+        if self._last_epoch_due and (problem := self.suspend_problem):
+            self._switchover.cancel(problem, self._now)
         arena, epoch, buffering = self._next_arena(), self._next, self.output.buffering
         if arena is None or (self._now < epoch.start and not self._last_epoch_due):
             return
@@ -569,8 +571,6 @@ class PrimaryMachine:
         self._next.suspend_delayed(event, self._now, buffering=buffering)
         if (problem := self.suspend_problem) and not reported:
             self._emit(e.Warn(problem))
-        if problem and self._last_epoch_due:
-            self._switchover.cancel(problem, self._now)
         if self._network_disk.is_confirmed(event, self.policy.max_output_delay_ns, self._now, buffering=buffering):
             self._abort(problems.NETWORK_DISK, UnsupportedGuestError.exit_code)
 

@@ -132,7 +132,10 @@ class NextEpoch:
         return since is not None and now - since > self._policy.ack_timeout_ns
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
-        """Replace the policy. An epoch keeps its pre-copy budget, because it may have used more than the new one."""
+        """Replace the policy. An epoch keeps its pre-copy budget, because it may have used more than the new one.
+        A backoff ends, because the new options may have removed its cause.
+        """
+        self._not_before = min(self._not_before, now)
         self._policy, self.stall.limit_ns = policy, policy.stall_timeout_ns
         self.scheduler.reconfigure(policy.interval, now)
 

@@ -6,7 +6,7 @@ It starts at the earliest of three times:
 - the time that a Trigger has requested;
 - without --interval: when output waits, the last checkpoint is acked, the guest is quiet, and the budget allows it.
 
-Before any of them, the guest runs for as long as it was last paused.
+Before any of them, the guest runs for as long as it was last paused, unless that pause was an isolated stall.
 """
 
 from __future__ import annotations
@@ -33,6 +33,10 @@ MAX_QUIET_WAITS = 9  # the wait for a quiet guest ends after this many quiet tim
 # Output that precedes the ack has missed a checkpoint, and waits for two. If those exceed the base interval, as on a
 # long link, that interval is faster. It then applies for this long, so that the next miss costs less than 5%.
 LONG_LINK_NS = 3_000_000_000
+# Acks can become slow later, as on a fallback link. The link then counts as long once this many in a row have each
+# taken half of the base interval. Fewer may be a burst of large epochs.
+SLOW_ACKS = 8
+STALL_NS = 2 * BASE_INTERVAL  # a longer pause is a stall, as when a task in the guest waits for `sync`
 BURST_NS = 250_000_000  # of cost beyond --max-overhead: 20 checkpoints of 12 ms, for an SSH login or a slow start
 # The guest's own CPU time and the cost of its checkpoints may add up to this share. Beyond it the guest is saturated,
 # and further checkpoints would lower its throughput. The rest covers work that is not measured, such as the backends'.
@@ -105,6 +109,7 @@ class Scheduler:
         self._interval_start = now  # `_started` without the jitter
         self._length_ns = 0  # since the start of the one before
         self._pause_ns = 0
+        self._run_ns = 0  # the least time for which the guest runs after it
         self._fill = 0.0
         self._taken = now
         self._acked = now  # NEVER: the ack is outstanding
@@ -120,6 +125,8 @@ class Scheduler:
         self._spare_cpu = TokenBucket(SATURATION_BURST_NS, now)
         self._divergence_at = now  # a token bucket that counts checkpoints; see BURST_EPOCHS
         self._long_link_until = now  # see LONG_LINK_NS
+        self._slow_acks = 0  # see SLOW_ACKS
+        self._stall_ended = now  # see STALL_NS
         self._output_limit = LatencyLimit.CHECKPOINT  # what the latest output has waited for
         self.share_with(())
 
@@ -138,7 +145,7 @@ class Scheduler:
     @property
     def longest_wait_ns(self) -> int:
         """How long output may have to wait for the start of its checkpoint, unless that fails or is blocked."""
-        return max(self.policy.ns, self._pause_ns)
+        return max(self.policy.ns, self._run_ns)
 
     @property
     def limit(self) -> LatencyLimit:
@@ -233,7 +240,7 @@ class Scheduler:
         """Record a successful checkpoint, whose pages take the fraction `fill` of an arena."""
         self._pause_ns, self._fill, self._taken, self._acked = pause_ns, fill, now, NEVER
         self.overdue_since = None
-        self._not_before = now + pause_ns
+        self._compensate(pause_ns, now)
         if (duration := now - self._started) > self.policy.ns // 2:
             # Do not catch up after a long checkpoint. If it has outlasted the interval, a full one follows.
             self._interval_start = self._started if duration < self.policy.ns else now
@@ -253,7 +260,8 @@ class Scheduler:
             self._acked = now
         self._idle.acked(self._length_ns, self._fill, ack_ns)
         shortest_ns = self._quiet_ns + self._pause_ns + self._idle.fastest_ack_ns
-        if self._first_output != NEVER and 2 * shortest_ns > self.policy.ns:
+        self._slow_acks = self._slow_acks + 1 if 2 * ack_ns > self.policy.ns else 0
+        if self._first_output != NEVER and (2 * shortest_ns > self.policy.ns or self._slow_acks >= SLOW_ACKS):
             self._long_link_until = now + LONG_LINK_NS
         self._update_interval(now)
 
@@ -278,6 +286,17 @@ class Scheduler:
     @property
     def _quiet_ns(self) -> int:
         return max(self._pause_ns // QUIET_DIVISOR, MIN_QUIET_NS)
+
+    def _compensate(self, pause_ns: int, now: int) -> None:
+        """Let the guest run for as long as it was paused. That doubles the wait of its clients, so an isolated stall is
+        exempt: one that follows at least twice its length without a stall.
+        """
+        self._run_ns = pause_ns
+        if pause_ns > STALL_NS:
+            if now - pause_ns - self._stall_ended >= 2 * pause_ns:
+                self._run_ns = BASE_INTERVAL
+            self._stall_ended = now
+        self._not_before = now + self._run_ns
 
     def _update_interval(self, now: int) -> None:
         """Under Remus, the transfer may take half of `policy.ns`, which is the mean wait at that fixed interval."""

@@ -38,7 +38,6 @@ class SuspendRetry:
         self._requested_ns: int | None = None  # time of the pending request
         self._first_refusal_ns: int | None = None  # since the guest last suspended
         self._late_ns = 0  # how long the guest has taken to suspend late for the current checkpoint
-        self._was_late = False  # it did so for the previous one
 
     def delayed(self, event: SuspendDelayed, now: int, *, buffering: bool) -> int:
         """Set and return `retry_at`. `buffering`: the guest's output waits for the checkpoint."""
@@ -57,11 +56,8 @@ class SuspendRetry:
         return self.retry_at
 
     def finished(self) -> int:
-        """Return control to the scheduler. Return the time to add to the checkpoint's pause, for which the scheduler
-        compensates the guest. A single late suspend adds none, because clients have already waited for it.
-        """
-        added_ns = self._late_ns if self._was_late else 0
-        self._was_late, self._late_ns = self._late_ns > 0, 0
+        """Return control to the scheduler. Return the time to add to the checkpoint's pause."""
+        added_ns, self._late_ns = self._late_ns, 0
         self.retry_at = self.problem = self._requested_ns = self._first_refusal_ns = None
         return added_ns
 

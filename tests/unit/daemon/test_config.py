@@ -229,6 +229,7 @@ def test_missing_file_is_reported() -> None:
         (["--domid", "1", "--uuid", "0" * 8 + "-0000-0000-0000-" + "0" * 12], "--domid, --uuid: specify"),
         (["--domid", "1", "--peer-timeout", "149ms"], "--peer-timeout, --heartbeat: the timeout must cover"),
         (["--domid", "1", "--interval", "10s", "--ack-timeout", "9s"], "--ack-timeout, --inter"),
+        (["--domid", "1", "--interval", "10s", "--stall-timeout", "9s"], "--stall-timeout, --interval"),
         (["--domid", "1", "--interval", "4ms"], "--interval: 4ms is not between 5ms and 10s"),
         (["--domid", "-1"], "--domid: -1 is not between 0 and 32751"),
         (["--domid", "1", "--uuid", "x"], "--uuid: 'x' is not a UUID"),

@@ -110,3 +110,10 @@ def test_mode_of_other_host_survives_reloads_until_one_sets_the_mode(file: Path)
 def test_each_default_is_shown_in_a_form_that_parses_to_it() -> None:
     defaults = PrimaryOptions(guest="web")
     assert options.load(PrimaryOptions, Namespace(), {}, options.in_effect(defaults)) == defaults
+
+
+def test_change_keeps_an_earlier_one_that_the_engine_has_not_applied_yet(file: Path) -> None:
+    reloader = started(file)
+    with reloader.serving(Mock()):
+        reloader.reload(changes={"interval": "1s"})
+        assert reloader.reload(changes={"compression": "off"}).in_effect == {"interval": "1s", "compression": "off"}

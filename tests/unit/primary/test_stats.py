@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from unittest.mock import Mock
 
+import pytest
+
 from checkpointd.cli.status_page import output_notes
+from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import LatencyLimit, PrimaryStatus
 from checkpointd.devices.net.base import OutputStats
+from checkpointd.primary.service import stats_interval
 from checkpointd.primary.stats import OutputDelay, PrimaryStats, RecentLatency
 
 
@@ -79,3 +83,15 @@ def test_latency_covers_only_recent_packets_and_names_the_most_frequent_limit() 
     assert see(2, 25, 9800, LatencyLimit.PAUSE) == (40, "checkpoint")
     assert see(6, 25, 9800, LatencyLimit.PAUSE) == (10, "pause")
     assert see(20, 25, 9800, LatencyLimit.PAUSE) == (None, "pause")
+
+
+@pytest.mark.parametrize("limit_ms", [300, 450, 5000])
+def test_single_packet_of_an_idle_guest_stays_far_from_the_output_delay_limit(limit_ms: int) -> None:
+    """No periodic release bounds its age. It is sent just before a reading, and released just after it."""
+    limit_ns = limit_ms * 1_000_000
+    delay, period_ns = OutputDelay(0), round(stats_interval(PrimaryOptions(max_output_delay=limit_ns)) * 1e9)
+    delay.seen(1, period_ns)
+    assert delay.waiting(period_ns) < limit_ns / 4
+    delay.closed(1, period_ns)
+    delay.released(1)
+    assert delay.waiting(2 * period_ns) < limit_ns / 4

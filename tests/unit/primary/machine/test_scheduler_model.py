@@ -169,6 +169,21 @@ def test_default_with_any_load_is_not_slower_than_fixed_interval(seed: int) -> N
         assert DURATION - default.stalled_ns >= 0.95 * (DURATION - fixed.stalled_ns), load
 
 
+@pytest.mark.parametrize("clients", [4, 32])
+@pytest.mark.parametrize("round_trip_ms", [45, 60, 80])
+def test_default_is_not_slower_once_acks_have_become_slow(round_trip_ms: int, clients: int) -> None:
+    """As on a fallback link, or with a busy secondary."""
+    load = replace(SERVER, clients=clients, think=5 * MS)
+    default, fixed = Guest(load, DEFAULT), Guest(load, FIXED)
+    for guest in (default, fixed):
+        guest.run(S)
+        guest.load = replace(load, round_trip=round_trip_ms * MS)
+        guest.run(WARM_UP)
+        guest.reset()
+        guest.run(WARM_UP + DURATION)
+    assert default.speed >= 0.95 * fixed.speed
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_budget_of_any_guests_is_exceeded_only_at_the_base_interval(seed: int) -> None:
     random = Random(seed)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any
 
@@ -82,6 +83,7 @@ class Engine:
 def test_repeated_short_blocks_keep_the_replica(interval: IntervalPolicy, timeout_ns: int, needs_thaw: bool) -> None:
     engine = Engine(timeout_ns, interval=interval)
     for duration_ns in range(300 * MS, 3600 * MS, 70 * MS):  # it ends in each phase of the retries
+        engine.run(0 if needs_thaw else 2 * duration_ns)  # closer late suspends are compensated
         engine.logged.clear()
         engine.guest.block(engine.now + duration_ns, needs_thaw=needs_thaw)
         engine.run(duration_ns + 2 * SETTINGS + 4 * POLL)
@@ -153,20 +155,33 @@ def test_undetected_refusal_is_retried_after_the_guest_has_run() -> None:
     assert machine.deadline() == now + 100 * MS, "a guest that has not started to suspend is retried soon"
 
 
-def test_guest_that_is_always_late_is_checkpointed_and_keeps_half_of_its_time() -> None:
-    machine, now, run_ns = protected(), 0, []
-    for closed in range(2, 6):
-        resumed, now = now, machine.deadline() or 0
-        run_ns.append(now - resumed)
-        machine.handle(e.Tick(now), now)
-        machine.handle(PENDING, now + 2 * SECOND)
-        now += 3 * SECOND
-        (step,) = machine.handle(LATE, now)
+def run_times(stalls_ms: list[int], interval: IntervalPolicy) -> list[int]:
+    """Return how long a guest with constant output runs after each suspend. It has run for 9 s before the first."""
+    machine, now, run_ns = protected(interval=interval), 9 * SECOND, []
+    for closed, stall_ms in enumerate(stalls_ms, 2):
+        (step,) = machine.handle(e.Tick(now), now)
+        requested, pause_ns = now, stall_ms * MS
+        now += pause_ns
+        if pause_ns > PENDING.waited_ns:
+            machine.handle(PENDING, requested + PENDING.waited_ns)
+            (step,), pause_ns = machine.handle(LATE, now), 0
         assert isinstance(step, e.Checkpoint)
-        for event in (e.Staged(step.arena, 1, closed=closed), e.Sent(step.epoch, 0), e.Acked(step.epoch, 0)):
+        staged = e.Staged(step.arena, 1, closed=closed, pause_ns=pause_ns)
+        for event in (staged, e.Sent(step.epoch, 0), e.Acked(step.epoch, 0)):
             machine.handle(event, now)
-    assert run_ns[1] <= 100 * MS
-    assert min(run_ns[2:]) >= 3 * SECOND
+        machine.scheduler.output_waits(now, now)
+        run_ns.append((machine.deadline() or 0) - now)
+        now += run_ns[-1]
+    return run_ns
+
+
+@pytest.mark.parametrize("pattern_ms", [[3000], [1900], [3000, 5], [1900, 5, 5]], ids=str)
+@pytest.mark.parametrize("interval", [BASE.interval, OutputDriven()], ids=["fixed", "default"])
+def test_only_repeated_slow_suspends_are_compensated(interval: IntervalPolicy, pattern_ms: list[int]) -> None:
+    stalls_ms = 4 * pattern_ms
+    run_ns = run_times(stalls_ms, interval)
+    assert run_ns[0] <= 100 * MS, "clients wait only once for a single stall"
+    assert sum(run_ns[1:]) >= sum(stalls_ms[1:]) * MS, "the guest keeps half of its time"
 
 
 @pytest.mark.parametrize("event", [PENDING, REFUSED])
@@ -176,3 +191,43 @@ def test_switchover_of_guest_that_does_not_suspend_is_cancelled(event: e.Suspend
     assert kinds(machine.handle(e.SwitchoverAnswered(None), MS)) == [e.Checkpoint]
     assert kinds(machine.handle(event, 3 * SECOND)) == [e.Warn, e.SwitchoverFailed]
     assert not machine.switching
+
+
+@pytest.mark.parametrize("event", [PENDING, REFUSED])
+def test_switchover_does_not_freeze_the_guest_again_before_its_retry(event: e.SuspendDelayed) -> None:
+    machine, now = protected(), 3 * SECOND
+    machine.handle(e.Tick(100 * MS), 100 * MS)
+    machine.handle(event, now)
+    retry_at = machine.deadline()
+    machine.handle(e.SwitchoverRequested(), now)
+    assert kinds(machine.handle(e.SwitchoverAnswered(None), now)) == [e.SwitchoverFailed]
+    assert (machine.switching, machine.deadline()) == (False, retry_at)
+
+
+def backing_off() -> Engine:
+    """Return an engine after two late suspends that have each exceeded --max-output-delay."""
+    engine = Engine(STOCK)
+    engine.run(30 * SECOND)
+    for _ in range(2):
+        engine.guest.block(engine.now + 9 * SECOND, needs_thaw=False)
+        engine.run(9 * SECOND)
+    engine.guest.resume()  # as the driver does if no checkpoint is possible
+    engine._state = SuspendState.RUNNING
+    assert len(engine.invalidations) == 2
+    return engine
+
+
+def test_late_suspend_before_a_backoff_delays_no_output_after_it() -> None:
+    engine = backing_off()
+    before = len(engine.checkpoints)
+    engine.run(80 * SECOND)
+    assert max(second - first for first, second in pairwise(engine.checkpoints[before:])) <= 100 * MS
+
+
+def test_reload_ends_the_backoff() -> None:
+    engine = backing_off()
+    engine.run(SECOND)
+    assert not engine.is_protected
+    engine._handle(e.PolicyChanged(replace(BASE, max_output_delay_ns=15 * SECOND)))
+    engine.run(SECOND)
+    assert engine.is_protected
