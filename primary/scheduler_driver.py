@@ -43,7 +43,8 @@ class SchedulerDriver:
         self._clock = clock
         self._triggers: TriggerThread | None = None
         self._overhead: OverheadThread | None = None  # None: the interval is fixed
-        self._engine_cpu_ns = self._guest_cpu_ns = 0  # totals at the last checkpoint
+        self._engine_cpu_ns = 0  # the total at the last checkpoint
+        self._vcpus_ns: list[int] = []  # the same for each vCPU
         self._counted_ns = clock()  # when the dirty pages were last counted or captured
 
     @property
@@ -56,7 +57,7 @@ class SchedulerDriver:
         signals = {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
         if self._scheduler.share is not None:
             signals[self._domain.output.fileno()] = Trigger.OUTPUT_WAITS
-            self._engine_cpu_ns, self._guest_cpu_ns = time.process_time_ns(), self._domain.cpu_time_ns() or 0
+            self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
             self._overhead = OverheadThread(self._run_dir, lambda: self._scheduler.spent_ns)
             self._overhead.start()
         if signals:
@@ -82,10 +83,10 @@ class SchedulerDriver:
         """Report the CPU times. Call this after each pause, before the state machine gets its result."""
         self._counted_ns = self._clock()
         if self._overhead is not None:
-            engine_ns, guest_ns = time.process_time_ns(), self._domain.cpu_time_ns() or self._guest_cpu_ns
-            # The guest's mean decreases when a vCPU is added.
-            self._scheduler.charge(engine_ns - self._engine_cpu_ns, max(0, guest_ns - self._guest_cpu_ns))
-            self._engine_cpu_ns, self._guest_cpu_ns = engine_ns, guest_ns
+            engine_ns, vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
+            used_ns = [new - old for new, old in zip(vcpus_ns, self._vcpus_ns, strict=False)]
+            self._scheduler.charge(engine_ns - self._engine_cpu_ns, used_ns)
+            self._engine_cpu_ns, self._vcpus_ns = engine_ns, vcpus_ns
 
     def maintain(self) -> CheckpointRequested | None:
         """Do the periodic work. Call this about every 50 ms, and pass the result to the state machine."""

@@ -251,8 +251,8 @@ class Domain(Protocol):
         """Return the state of the last suspend request, which may be a dead engine's. Does not block."""
         ...
 
-    def cpu_time_ns(self) -> int | None:
-        """Return the guest's total CPU time, divided by its online vCPUs. None: it is unknown. Never blocks."""
+    def vcpu_times_ns(self) -> list[int]:
+        """Return the total CPU time of each vCPU. Empty: it is unknown. Never blocks."""
         ...
 
     def is_alive(self) -> bool:

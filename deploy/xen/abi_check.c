@@ -60,6 +60,7 @@ EQUAL(XEN_EMULATES_PM, XEN_X86_EMU_PM);
 
 EQUAL(XEN_SET_CONTEXT, XEN_DOMCTL_setvcpucontext);
 EQUAL(XEN_GET_CONTEXT, XEN_DOMCTL_getvcpucontext);
+EQUAL(XEN_VCPU_INFO, XEN_DOMCTL_getvcpuinfo);
 EQUAL(XEN_RESUME, XEN_DOMCTL_resumedomain);
 EQUAL(XEN_SET_EXTENDED, XEN_DOMCTL_setvcpuextstate);
 EQUAL(XEN_GET_EXTENDED, XEN_DOMCTL_getvcpuextstate);
@@ -86,6 +87,8 @@ MEMBER(struct our_domctl, version, struct xen_domctl, interface_version);
 MEMBER(struct our_domctl, domain, struct xen_domctl, domain);
 MEMBER(struct our_domctl, context.vcpu, struct xen_domctl, u.vcpucontext.vcpu);
 MEMBER(struct our_domctl, context.memory, struct xen_domctl, u.vcpucontext.ctxt);
+MEMBER(struct our_domctl, info.vcpu, struct xen_domctl, u.getvcpuinfo.vcpu);
+MEMBER(struct our_domctl, info.cpu_time, struct xen_domctl, u.getvcpuinfo.cpu_time);
 MEMBER(struct our_domctl, extended.vcpu, struct xen_domctl, u.vcpuextstate.vcpu);
 MEMBER(struct our_domctl, extended.features, struct xen_domctl, u.vcpuextstate.xfeature_mask);
 MEMBER(struct our_domctl, extended.size, struct xen_domctl, u.vcpuextstate.size);

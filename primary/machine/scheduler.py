@@ -231,10 +231,12 @@ class Scheduler:
         self._divergence_at = max(self._divergence_at + base, now - (BURST_EPOCHS - 1) * base)
         self.next_start = self._interval_start + self.interval_ns
 
-    def charge(self, engine_cpu_ns: int, guest_cpu_ns: int) -> None:
-        """Record the CPU time since the last call; the guest's is its mean per vCPU. The next taken() deducts it."""
+    def charge(self, engine_cpu_ns: int, vcpus_ns: Sequence[int]) -> None:
+        """Record the CPU time since the last call. The next taken() deducts it. The busiest vCPU counts for the guest,
+        because a single thread cannot use the others to make up for a pause.
+        """
         self._engine_cpu_ns += engine_cpu_ns
-        self._guest_cpu_ns += guest_cpu_ns
+        self._guest_cpu_ns += max(vcpus_ns, default=0)
 
     def taken(self, now: int, pause_ns: int, fill: float) -> None:
         """Record a successful checkpoint, whose pages take the fraction `fill` of an arena."""

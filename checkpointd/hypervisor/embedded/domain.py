@@ -347,11 +347,11 @@ class EmbeddedDomain:
     def suspend_state(self) -> SuspendState:
         return SuspendState.RUNNING  # the host suspends the guest without its cooperation
 
-    def cpu_time_ns(self) -> int | None:
+    def vcpu_times_ns(self) -> list[int]:
         try:
-            return time.clock_gettime_ns(~self._info.host.pid << 3 | 2)  # Linux's result of clock_getcpuclockid(3)
+            return [time.clock_gettime_ns(~self._info.host.pid << 3 | 2)]  # Linux's result of clock_getcpuclockid(3)
         except OSError:
-            return None
+            return []
 
     def is_alive(self) -> bool:
         try:

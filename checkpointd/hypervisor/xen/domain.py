@@ -303,11 +303,12 @@ class XenDomain:
     def suspend_state(self) -> SuspendState:
         return _SUSPEND_STATES[lib.xen_suspend_state(self._attached())]
 
-    def cpu_time_ns(self) -> int | None:
+    def vcpu_times_ns(self) -> list[int]:
         info = ffi.new("struct xen_dominfo *")
         if lib.xen_domain_state(self._libs, self._info.domid, info):
-            return None
-        return int(info.cpu_time // max(info.nr_online_vcpus, 1))
+            return []
+        times = [lib.xen_vcpu_time(self._libs, self._info.domid, vcpu) for vcpu in range(info.max_vcpu_id + 1)]
+        return times if min(times) >= 0 else []
 
     def is_alive(self) -> bool:
         return self.ended() is None  # queries Xen each time; if the host dies, so does this process

@@ -213,6 +213,13 @@ int xen_domain_state(struct xen_libs *libs, uint32_t domid, struct xen_dominfo *
     return rc == 0 && info->domain != domid ? -ESRCH : rc;
 }
 
+int64_t xen_vcpu_time(struct xen_libs *libs, uint32_t domid, uint32_t vcpu)
+{
+    struct xen_domctl op = { .command = XEN_VCPU_INFO, .domain = (uint16_t)domid, .info.vcpu = vcpu };
+
+    return libs->xc_domctl(libs->ctrl, &op) < 0 ? -errno : (int64_t)op.info.cpu_time;
+}
+
 int xen_pause(struct xen_libs *libs, uint32_t domid)
 {
     return outcome(libs->xc_domain_pause(libs->ctrl, domid));

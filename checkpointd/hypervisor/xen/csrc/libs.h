@@ -50,10 +50,11 @@ struct xen_dominfo {
 /* HVM domains emulate all platform devices; PVH domains only the interrupt controllers. */
 #define XEN_EMULATES_PM (1u << 2)
 
-/* struct xen_domctl, public/domctl.h, for operations without a libxenctrl wrapper. Pointers must be to hypercall-safe
+/* struct xen_domctl, public/domctl.h, for operations that use no libxenctrl wrapper. Pointers must be to hypercall-safe
  * memory. */
 #define XEN_SET_CONTEXT  12u
 #define XEN_GET_CONTEXT  13u
+#define XEN_VCPU_INFO    14u
 #define XEN_RESUME       27u
 #define XEN_SET_EXTENDED 62u
 #define XEN_GET_EXTENDED 63u
@@ -63,6 +64,7 @@ struct xen_domctl {
     union {
         struct { uint32_t vcpu; void *memory; } context;
         struct { uint32_t vcpu; uint64_t features, size; void *memory; } extended; /* registers: XSAVE */
+        struct { uint32_t vcpu; uint64_t cpu_time; } info;
         uint8_t reserved[128];
     };
 };
@@ -219,7 +221,10 @@ void xen_libs_set_error(const char *format, ...);
 /* Query domain `domid`. Returns 0, -ESRCH if it does not exist, or another negative errno. */
 int xen_domain_state(struct xen_libs *libs, uint32_t domid, struct xen_dominfo *info);
 
-/* The first domain whose domid is `first` or more; else as above. */
+/* The CPU time of a vCPU in ns, also of an offline one, or a negative errno. */
+int64_t xen_vcpu_time(struct xen_libs *libs, uint32_t domid, uint32_t vcpu);
+
+/* The first domain whose domid is `first` or more; else as xen_domain_state. */
 int xen_domain_next(struct xen_libs *libs, uint32_t first, struct xen_dominfo *info);
 
 static inline bool xen_is_suspended(const struct xen_dominfo *info)

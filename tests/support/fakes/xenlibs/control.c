@@ -91,6 +91,9 @@ int xc_domctl(struct xen_ctrl *c, struct xen_domctl *op)
     uint64_t *registers = op->context.memory, *extended = op->extended.memory;
 
     switch (op->command) {
+    case XEN_VCPU_INFO:
+        op->info.cpu_time = (op->info.vcpu + UINT64_C(1)) << 40;
+        return op->domain == DOMID && op->info.vcpu < VCPUS ? 0 : set_errno(ESRCH);
     case XEN_GET_CONTEXT:
         memset(registers, 0x5a, CONTEXT);
         registers[RAX] = guest.rax;

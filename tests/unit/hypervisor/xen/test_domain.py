@@ -643,3 +643,7 @@ def test_admission_privileged_setting_needs_the_secondary_option(
     check = ReadinessCheck(SecondaryOptions(), allowing, list)
     assert check.problem_without_blocking(info) is None
     assert "name=../db" in str(check.problem_without_blocking(replace(info, name="../db")))
+
+
+def test_cpu_time_is_read_for_each_vcpu(attached: Attached) -> None:
+    assert attached.domain.vcpu_times_ns() == [1 << 40, 2 << 40]

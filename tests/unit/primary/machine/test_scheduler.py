@@ -98,7 +98,7 @@ def test_burst_covers_a_login_and_then_the_base_interval_applies() -> None:
         scheduler.output_waits(starts[-1] + 20 * MS, starts[-1] + 20 * MS)
         starts.append(now := scheduler.next_start)
         scheduler.start(now)
-        scheduler.charge(9 * MS, 0)
+        scheduler.charge(9 * MS, [])
         scheduler.taken(now + 3 * MS, 3 * MS, 0)
         scheduler.acked(9 * MS, now + 12 * MS)
     gaps = [after - before for before, after in itertools.pairwise(starts)]

@@ -27,7 +27,7 @@ SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in ran
 
 @dataclass(frozen=True)
 class Load:
-    """One guest with one vCPU. Times are ns, and each use varies by 15 %. The defaults are those of the lab."""
+    """One guest with one busy vCPU. Times are ns, and each use varies by 15 %. The defaults are those of the lab."""
 
     clients: int = 0  # each waits for its reply
     think: float = 0.3 * MS  # from a reply to that client's next request
@@ -37,6 +37,7 @@ class Load:
     pause: float = 9 * MS  # the guest needs a quarter more to resume
     engine: float = 13 * MS  # CPU time per checkpoint, plus a third of the guest's for the requests
     round_trip: float = 0.3 * MS  # to the secondary, which needs a third of the engine's time
+    idle_vcpus: int = 0
     shared_cpu: bool = False  # the guest waits while the engine runs
 
 
@@ -56,6 +57,7 @@ def random_load(random: Random) -> Load:
         engine=pause * random.uniform(0.5, 2),
         round_trip=random.choice([0.1, 0.3, 2, 30, 120]) * MS,
         shared_cpu=random.random() < 0.5,
+        idle_vcpus=random.choice([0, 1, 7]),
     )
 
 
@@ -114,7 +116,8 @@ class Guest:
         pause = self.vary(load.pause)
         self.now += pause
         scheduler.start(start)
-        scheduler.charge(self.engine_ns, pause // 4 + (max(0, start - self.resumed) if load.batch else self.served_ns))
+        busy_ns = pause // 4 + (max(0, start - self.resumed) if load.batch else self.served_ns)
+        scheduler.charge(self.engine_ns, [0] * load.idle_vcpus + [busy_ns])
         scheduler.taken(self.now, pause, 0.01)
         self.engine_ns, self.served_ns = self.vary(load.engine + self.served_ns / 3), 0
         stall = pause + pause // 4 + load.shared_cpu * self.engine_ns
@@ -162,7 +165,15 @@ def host(policy: IntervalPolicy, *loads: Load) -> list[Guest]:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_default_with_any_load_is_not_slower_than_fixed_interval(seed: int) -> None:
-    load = random_load(Random(seed))
+    assert_not_slower(random_load(Random(seed)))
+
+
+@pytest.mark.parametrize("load", [replace(SERVER, clients=1, batch=True), replace(SERVER, clients=128, service=3 * MS)])
+def test_default_is_not_slower_if_one_of_several_vcpus_is_saturated(load: Load) -> None:
+    assert_not_slower(replace(load, idle_vcpus=3))
+
+
+def assert_not_slower(load: Load) -> None:
     (default,), (fixed,) = host(DEFAULT, load), host(FIXED, load)
     assert default.speed >= 0.95 * fixed.speed, load
     if load.batch:
