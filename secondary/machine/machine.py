@@ -631,6 +631,8 @@ class SecondaryMachine(MachineState):
                     self._resume()
                 case a.Claim():
                     self._claim(command)
+                case a.ExpireOverride():
+                    self.override = None
                 case a.Obey(record):
                     self._obey(record)
                 case ev.AdoptRecord() | ev.CancelPromotion():

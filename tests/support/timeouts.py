@@ -25,7 +25,7 @@ LONG = 120.0  # s; longer than a test waits for a condition, so a test that depe
 LENGTHENED = {
     "admin.cluster.client": ("TIMEOUT",),
     "admin.cluster.guest_commands": ("PATIENCE",),
-    "admin.cluster.overrides": ("LIVENESS_TIMEOUT",),
+    "admin.cluster.overrides": ("LIVENESS_TIMEOUT", "STORE_TIMEOUT"),
     "admin.state_directory": ("READ_TIMEOUT",),
     "cli.diagnose": ("PROGRAM_TIMEOUT",),
     "cli.disk_online": ("CAPACITY_TIMEOUT",),

@@ -33,7 +33,7 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError
 from checkpointd.util.proc import machine_boot
 
-_STORE_LIMIT: Final = 120.0  # s for a daemon to store the override; a secondary syncs the guest's disks first
+STORE_TIMEOUT: Final = 25.0  # s for a daemon to store the override; above OVERRIDE_TIMEOUT_NS, at which it expires
 _POLL: Final = 0.02  # s
 LIVENESS_TIMEOUT: Final = LEASE_TTL + 3.0  # s until a host that was just powered off counts as down on every path
 _LIVENESS_POLL: Final = 0.5  # s
@@ -82,6 +82,7 @@ class CheckedOverride:
     before: Ownership
     in_etcd: TermRecord | None  # None: etcd is unavailable or frozen, or has no such guest
     verified: list[str]  # as in OverrideReport
+    timeout_factor: int
 
     def publish(self, run_dir: Path) -> str:
         """Wait until the override is stored on this host, and write its term to etcd if possible. Return the result as
@@ -100,14 +101,15 @@ class CheckedOverride:
         )
 
     def _await_term(self) -> int:
-        deadline = time.monotonic() + _STORE_LIMIT
+        deadline = time.monotonic() + STORE_TIMEOUT * self.timeout_factor
         while time.monotonic() < deadline:
             record = self.records.load(self.before.uuid)
             if record.term > self.before.term and record.is_owner and record.cause is Cause.FORCED:
                 return record.term
             time.sleep(_POLL)
         raise OwnershipError(
-            f"The override of {self.before.display_name} was not stored in time. Check `checkpointd status`."
+            f"The override of {self.before.display_name} was not stored in time, and has not taken effect. "
+            "This host's volumes or state directory are slow or have failed: see `dmesg`. Then repeat this command."
         )
 
 
@@ -165,7 +167,7 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
             )
     replied = ", ".join(sorted(state.hosts[each].name for each in others))
     verified = [f"the guest has neither an owner nor a replica of its memory on {replied}"] if replied else []
-    return CheckedOverride(client.store, records, record, in_etcd, verified)
+    return CheckedOverride(client.store, records, record, in_etcd, verified, client.factor)
 
 
 def _keeps_replica(owner: HostReport | None, uuid: str) -> bool:

@@ -209,6 +209,11 @@ class Claim:
 
 
 @dataclass(frozen=True, slots=True)
+class ExpireOverride:
+    """Continue as if no operator had run `failover --force`. A claim in progress remains."""
+
+
+@dataclass(frozen=True, slots=True)
 class Obey:
     """Act on a record that another process has stored."""
 
@@ -249,7 +254,18 @@ class Alarm:
 
 
 DriverCommand = ProbePeer | FencePeer | CancelFence | ClearFailoverRecord | Alarm
-Command = AwaitEngine | DeclareLost | Hold | Resume | Claim | Obey | AdoptRecord | CancelPromotion | DriverCommand
+Command = (
+    AwaitEngine
+    | DeclareLost
+    | Hold
+    | Resume
+    | Claim
+    | ExpireOverride
+    | Obey
+    | AdoptRecord
+    | CancelPromotion
+    | DriverCommand
+)
 
 
 class StandbyArbiter(Protocol):

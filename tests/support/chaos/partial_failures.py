@@ -161,6 +161,9 @@ DIRECTED = {
     "standby-disk-hangs": Plan([("volume hangs", STANDBY)], hosts=3),
     "etcd-nospace": Plan([("etcd alarm", OWNER)]),
     "failover-to-hung-disk": Plan([("volume hangs", STANDBY)], always_cut=True),
+    "override-without-state": Plan(
+        [("state directory fails", STANDBY), ("replication carrier lost", OWNER)], hosts=3, always_cut=True
+    ),
     "failover-to-hung-agent": Plan(
         [("state directory hangs", STANDBY), ("volume hangs", STANDBY)], hosts=3, links=2, always_cut=True
     ),

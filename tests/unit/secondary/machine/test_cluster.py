@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby import cluster
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.term import Cause, TermRecord, host_id
@@ -146,6 +147,18 @@ def test_owner_of_claimed_term_never_gets_reply(build: Callable[[], SecondaryMac
         assert not [step for step in build().handle(event) if isinstance(step, ev.Reply)], event
     assert handover.from_machine(build(), 1, 1) is None
     assert handover.from_record(build().record, 1, guest_here=False) is None
+
+
+@pytest.mark.parametrize(
+    "fault", [[], [fail_write], [store, fail_write]], ids=["claim hangs", "claim fails", "forced record fails"]
+)
+def test_override_that_is_not_stored_in_time_must_be_repeated(fault: list[Step]) -> None:
+    machine, late = lost(), cluster.OVERRIDE_TIMEOUT_NS
+    feed(machine, OVERRIDE, timeout(), *fault, timeout(late))
+    while machine.writing:  # the storage is repaired
+        store(machine)
+    assert (state(machine), machine.record.is_owner) == (SecondaryState.CLAIMED, False)
+    assert feed(machine, OVERRIDE, timeout(2 * late), store) == [ev.StartGuest(1, may_boot=True)]
 
 
 @pytest.mark.parametrize("steps", [[OVERRIDE, store], [ev.ClaimRequested(1), store, OVERRIDE]])
