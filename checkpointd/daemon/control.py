@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import socket
 import struct
 import threading
@@ -105,6 +106,8 @@ class ControlServer(Closing):
             )
             return
         request = _receive(connection, MAX_REQUEST, time.monotonic() + REQUEST_TIMEOUT)
+        if _is_closed_by_peer(connection):  # the command has reported a failure, perhaps long ago
+            return
         try:
             reply = self._dispatcher.execute(self._dispatcher.decode(request))
         except UsageError as error:
@@ -145,6 +148,13 @@ def send_command(entry: DaemonEntry, request: Request[Reply], timeout_factor: fl
             f"{who} closed the connection without a reply. It may have exited. See its log and `checkpointd status` "
             "before you retry."
         ) from None
+
+
+def _is_closed_by_peer(connection: socket.socket) -> bool:
+    """A peer that has only shut down its sending side causes no POLLHUP."""
+    poll = select.poll()
+    poll.register(connection, select.POLLHUP)
+    return bool(poll.poll(0))
 
 
 def _receive(connection: socket.socket, limit: int, deadline: float) -> bytes:

@@ -179,3 +179,14 @@ def test_unreachable_daemon_error_names_the_daemon(tmp_path: Path) -> None:
         with pytest.raises(DaemonError, match="stopped"):
             send_command(entry(server), Wait())
         ended.set()
+
+
+def test_request_of_a_client_that_has_timed_out_is_not_executed(tmp_path: Path) -> None:
+    executed = threading.Event()
+    with ControlServer(tmp_path, "primary-4", {Greet: greet, Wait: executed.set}) as server:
+        with socket.socket(socket.AF_UNIX) as earlier, short_socket_path(server.path) as short:
+            earlier.connect(short)  # the server waits for its request
+            with pytest.raises(DaemonError, match="did not respond"):
+                send_command(entry(server), Wait())
+        send_command(entry(server), Greet("web"))
+    assert not executed.is_set()
