@@ -315,15 +315,5 @@ class Checkpointer:
         self._metrics.failed()
         if outcome.step == "suspend" and (state := _DELAYED_SUSPENDS.get(outcome.status)):
             self._suspend_state = state
-            return e.SuspendDelayed(state, outcome.suspend_ns, self._output_waiting())
+            return e.SuspendDelayed(state, outcome.suspend_ns)
         return e.StageFailed(str(outcome.problem), outcome.pause_ns, output_closed)
-
-    def _output_waiting(self) -> bool:
-        """Return whether buffered output may be what keeps the guest from suspending."""
-        if self._disks and self._disks.is_busy():  # the likelier cause, and then the replica is the better copy
-            return False
-        try:
-            return self._domain.output.stats().buffered_packets > 0
-        except CheckpointdError as error:
-            log.debug("Cannot read the output buffer: %s", error)
-            return False

@@ -147,7 +147,7 @@ ProblemCode: TypeAlias = (
         "uplink-down", "uplink-ambiguous", "vif-detached", "probe-address-unreachable",
     ], "Client network has failed"]
     | Annotated[Literal[
-        "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated", "network-disk",
+        "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated",
         "output-not-bufferable", "persistent-grants", "passthrough-device", "colo-needs-pvh",
         "colo-disk-not-replicated", "colo-backend-not-supported", "colo-vif-routed", "driver-domain", "xl-remus-buffer",
         "unknown-device", "disk-backend-missing", "tcx-program", "xdp-program", "interface-missing",

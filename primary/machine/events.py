@@ -144,8 +144,6 @@ class SuspendDelayed(PrimaryEvent):
 
     state: SuspendState
     waited_ns: int = 0  # how long the Checkpoint has waited; 0: this is a later change
-    # Buffered packets may be the cause. If buffering began with this checkpoint, they were released.
-    output_waiting: bool = False
 
 
 @dataclass(frozen=True, slots=True)

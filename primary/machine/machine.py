@@ -50,19 +50,13 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
-from checkpointd.primary.machine.output_delay import NetworkDiskDetector, OutputDelayLimit
+from checkpointd.primary.machine.output_delay import OutputDelayLimit
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.util import failpoints
-from checkpointd.util.errors import (
-    HostLostError,
-    ProtectionLostError,
-    RefusedError,
-    SplitBrainError,
-    UnsupportedGuestError,
-)
+from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError, SplitBrainError
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
 
@@ -128,7 +122,6 @@ class PrimaryMachine:
         self.scheduler = self._next.scheduler
         self._in_flight = InFlightParts(policy.arenas)
         self._delay_limit = OutputDelayLimit()
-        self._network_disk = NetworkDiskDetector()
         self._invalidation: PendingInvalidation | None = None
         self._shutdown: PendingShutdown | None = None
         self._switchover = Switchover(self._yield, self._emit)
@@ -571,8 +564,6 @@ class PrimaryMachine:
         self._next.suspend_delayed(event, self._now, buffering=buffering)
         if (problem := self.suspend_problem) and not reported:
             self._emit(e.Warn(problem))
-        if self._network_disk.is_confirmed(event, self.policy.max_output_delay_ns, self._now, buffering=buffering):
-            self._abort(problems.NETWORK_DISK, UnsupportedGuestError.exit_code)
 
     def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
         if self._last_epoch_due:
@@ -697,7 +688,6 @@ class PrimaryMachine:
             self._exit(shutdown.status)
         elif (invalidation := self._invalidation) is not None:
             self._unplug(problems.REPLICA_INVALIDATED)
-            self._network_disk.output_released(self._now)
             self._new_session(invalidation.next_reason, invalidation.backoff_ns)
 
     # ------------------------------------------------------------ switchover

@@ -403,12 +403,6 @@ STALLED = Problem(
     "Replication made no progress within --stall-timeout.",
     "Check the replication link and the secondary's log.",
 )
-NETWORK_DISK = Problem(
-    "network-disk",
-    "The guest uses a disk on the network (iSCSI, NBD, RBD). Its disk requests are buffered until the next checkpoint, "
-    "but it cannot suspend while a request is pending.",
-    "Attach the disk in dom0, and pass it to the guest as a block device.",
-)
 
 
 def dirty_rate_too_high(dirty: int, iterations: int) -> Problem:

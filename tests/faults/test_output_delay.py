@@ -15,7 +15,6 @@ from checkpointd.hypervisor.base import SuspendState
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
@@ -94,13 +93,13 @@ def test_refused_suspends_are_reported_and_keep_the_replica(pair: Pair, caplog: 
     assert caplog.text.count("refused to suspend") == 1
 
 
-def test_guest_with_network_disk_is_released_and_not_protected_again(
+def test_guest_with_network_disk_gets_its_output_after_the_invalidation(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Deadlock: the guest suspends only after its disk request has left, and the request waits for that epoch."""
     asks: list[bool] = []  # the guest has a disk request outstanding, and cannot suspend
     late: list[bool] = []  # a suspend request has timed out
-    stops: list[bool] = []  # the guest has suspended after that
+    stops: list[int | None] = []  # the replica's epoch when the guest has suspended after that
 
     def held() -> bool:
         return engine.domain.output.stats().buffered_packets > 0
@@ -116,7 +115,7 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(
         if late and not held():
             late.clear()
             asks.clear()
-            stops.append(True)
+            stops.append(secondary.status(guest).committed_epoch)
             return SuspendState.SUSPENDED
         return SuspendState.PENDING if late else SuspendState.RUNNING
 
@@ -127,18 +126,13 @@ def test_guest_with_network_disk_is_released_and_not_protected_again(
     guest, secondary = pair.guest(), pair.secondary()
     engine = pair.engine(guest, secondary, tap=disk, max_output_delay=ON_REQUEST_NS)
     monkeypatch.setattr(engine.service._stats, "output_waiting", lambda: EXPIRY_NS if late else 0)
-    for request in (1, 2):  # a single timeout could be a coincidence
-        engine.wait("protected")
-        with engine.no_epochs():
-            guest.consume(f"disk {request} set sector data")
-            asks.append(True)
-        until(lambda: len(stops) == request, "the guest's stop")  # noqa: B023 - called immediately
-    until(lambda: engine.thread.over, "the engine's exit")
-    assert engine.thread.ending is not None, engine.thread.error
-    assert engine.thread.ending.exit_code == UnsupportedGuestError.exit_code
-    assert "on the network" in str(engine.thread.ending.reason)
-    assert not toolstack.query(guest.info).buffering
-    assert secondary.status(guest).committed_epoch is None, "the replica must be invalid before the request is released"
+    engine.wait("protected")
+    with engine.no_epochs():
+        guest.consume("disk 1 set sector data")
+        asks.append(True)
+    until(lambda: stops, "the guest's stop")
+    assert stops == [None], "the replica must be invalid before the request is released"
+    engine.wait("protected")
 
 
 @pytest.mark.slow

@@ -60,7 +60,6 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,  # no fallback to Remus because COLO is slow
     "checkpointd.primary.machine.machine.LAST_WRITES_NS": _DAY_NS,
     "checkpointd.primary.machine.switchover.READY_TIMEOUT_NS": _DAY_NS,
-    "checkpointd.primary.machine.output_delay.PROMPT_SUSPEND_NS": _DAY_NS,
     "checkpointd.ha.owner.pair.STALL_NS": _DAY_NS,
     "checkpointd.ha.standby.cluster.OVERRIDE_TIMEOUT_NS": _DAY_NS,
     "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,

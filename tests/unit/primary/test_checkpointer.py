@@ -8,7 +8,6 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from checkpointd.devices.block.io_stall import Stall
 from checkpointd.native import DigestKey
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.disk.capture import DiskCapture
@@ -137,14 +136,6 @@ def test_checkpoint_error_that_is_retried_is_staged(disks: FakeDisks) -> None:
     disks.retries_errors = True
     checkpointer, _ = capturing(disks, lambda: disks.write_log.mark_failed(0))
     assert isinstance(checkpointer.checkpoint(BUFFERED), e.Staged)
-
-
-@pytest.mark.parametrize("pending", [None, Stall("volume", 0)])
-def test_suspend_timeout_is_attributed_to_output_only_with_idle_disks(disks: FakeDisks, pending: Stall | None) -> None:
-    disks.pending = pending
-    failed = capturing(disks, Mock(), -errno.EINPROGRESS)[0].checkpoint(BUFFERED)
-    assert isinstance(failed, e.SuspendDelayed)
-    assert failed.output_waiting == (pending is None)
 
 
 def test_scrub_divergence_ends_protection_only_once_it_is_stored() -> None:

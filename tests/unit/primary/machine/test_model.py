@@ -454,7 +454,7 @@ class Driver(RuleBasedStateMachine):
     @rule()
     def guest_does_not_stop(self) -> None:
         """Time out a suspend, possibly while packets are buffered."""
-        self.feed(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS, output_waiting=self.buffering))
+        self.feed(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS))
 
     @precondition(lambda self: self.version > 12)
     @rule(state=st.sampled_from([SuspendState.SUSPENDED, SuspendState.RUNNING]))

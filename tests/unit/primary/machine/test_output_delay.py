@@ -1,4 +1,4 @@
-"""--max-output-delay, and the detection of guests with a network disk."""
+"""--max-output-delay."""
 
 from __future__ import annotations
 
@@ -10,15 +10,8 @@ from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine.output_delay import (
-    BACKOFF_NS,
-    BACKOFF_RESET_NS,
-    PROMPT_SUSPEND_NS,
-    RECONNECT_GRACE_NS,
-    RECURRENCE_NS,
-)
+from checkpointd.primary.machine.output_delay import BACKOFF_NS, BACKOFF_RESET_NS, RECONNECT_GRACE_NS
 from checkpointd.primary.machine.scheduler import Fixed
-from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_next
 
 LIMIT = BASE.max_output_delay_ns
@@ -151,46 +144,27 @@ def test_backoff_resets_after_stable_protection() -> None:
     assert e.Precopy in kinds(restart_session(machine, now))
 
 
-# -------------------------------------------------------------------- a disk on the network
+# -------------------------------------------------------------------- late suspends
 
 
 def suspend_times_out(machine: p.PrimaryMachine, now: int) -> list[e.Instruction]:
     """Report a pending suspend, during which a packet is buffered for too long."""
-    assert e.SendInvalidate not in kinds(machine.handle(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS, True), now))
+    assert e.SendInvalidate not in kinds(machine.handle(e.SuspendDelayed(SuspendState.PENDING, 2000 * MS), now))
     return tick_waiting(machine, now)
 
 
-@pytest.mark.parametrize(("between", "confirmed"), [(60_000 * MS, True), (RECURRENCE_NS, False)])
-def test_network_disk_is_confirmed_by_second_symptom(between: int, confirmed: bool) -> None:
-    """A single symptom may come from a slow guest that happened to suspend just then."""
-    machine = protected()
-    first = 2100 * MS
-    assert kinds(suspend_times_out(machine, first))[-1] is e.SendInvalidate
-    restart_session(machine, first)
-    machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), first + PROMPT_SUSPEND_NS)
-    assert str(machine.state) == "syncing"
-    ack(machine, full_sync(machine, first + between // 2), first + between // 2)
-    second = first + between
-    suspend_times_out(machine, second)
-    restart_session(machine, second)
-    steps = machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), second + PROMPT_SUSPEND_NS)
-    assert (e.SendInvalidate in kinds(steps)) == confirmed
-    if confirmed:
-        (finish,) = [
-            step
-            for step in machine.handle(e.InvalidatedReceived(), second + 2 * PROMPT_SUSPEND_NS)
-            if isinstance(step, e.Exit)
-        ]
-        assert finish.status.exit_code == UnsupportedGuestError.exit_code, "systemd does not start another engine"
-        assert "dom0" in str(finish.status.reason)
-
-
-def test_slow_suspend_is_no_network_disk() -> None:
-    machine = protected()
-    suspend_times_out(machine, 2100 * MS)
-    restart_session(machine, 2100 * MS)
-    machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), 2100 * MS + PROMPT_SUSPEND_NS + MS)
-    assert str(machine.state) == "syncing"
+@pytest.mark.parametrize("after_release", [MS, 500 * MS, 5000 * MS])
+def test_guest_is_protected_again_after_each_long_stall(after_release: int) -> None:
+    """A long `sync` in the guest may end at any time, so a prompt suspend is no evidence of a network disk."""
+    machine, now = protected(), 2100 * MS
+    for _ in range(3):
+        assert kinds(suspend_times_out(machine, now))[-1] is e.SendInvalidate
+        restart_session(machine, now)
+        machine.handle(e.SuspendDelayed(SuspendState.SUSPENDED), now + after_release)
+        now += BACKOFF_NS
+        ack(machine, full_sync(machine, now), now)
+        assert str(machine.state) == "protected"
+        now += BACKOFF_RESET_NS
 
 
 def test_suspend_timeout_without_buffered_packets_keeps_replica() -> None:

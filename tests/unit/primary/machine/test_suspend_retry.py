@@ -39,7 +39,7 @@ class Engine:
         for self.now in range(self.now + POLL, self.now + ns + 1, POLL):  # noqa: B020 - the range is evaluated once
             if (state := self.guest.state(self.now)) is not self._state:
                 self._state = state
-                self._handle(e.SuspendDelayed(state, output_waiting=self._clients))
+                self._handle(e.SuspendDelayed(state))
             if self._clients:
                 self.machine.scheduler.output_waits(self.now - POLL, self.now)
             self._handle(e.Tick(self.now, waiting_ns=(self.now - self.checkpoints[-1]) * self._clients))
@@ -59,7 +59,7 @@ class Engine:
             case e.Checkpoint():
                 assert self.guest.attempts[-1] == self.now, "a request while the previous one is pending"
                 self._state = SuspendState.PENDING
-                return [e.SuspendDelayed(self._state, 1, self._clients)]
+                return [e.SuspendDelayed(self._state, 1)]
             case e.Precopy(arena):
                 return [e.Staged(arena, 0)]
             case e.SendPart(_, epoch, part):
@@ -104,7 +104,7 @@ def test_fsfreeze_without_the_settings_stalls_once_and_costs_the_replica_only_wi
 
 
 @pytest.mark.parametrize("timeout_ns", [SETTINGS, STOCK])
-def test_thaw_over_the_network_gets_its_output_and_is_no_network_disk(timeout_ns: int) -> None:
+def test_thaw_over_the_network_gets_its_output(timeout_ns: int) -> None:
     engine = Engine(timeout_ns)
     for backups in (1, 2, 3):
         engine.guest.block(FOREVER, needs_thaw=True)
