@@ -65,6 +65,7 @@ LENGTHENED = {
     "native.write_log": ("WRITER_TIMEOUT",),
     "primary.disk.checksums": ("CLOSE_TIMEOUT",),
     "primary.main": ("DESTROY_TIMEOUT", "RECREATE_TIMEOUT"),
+    "primary.overhead_table": ("CLOSE_TIMEOUT",),
     "primary.preflight.client": ("TIMEOUT",),
     "primary.send.sender": ("SEND_TIMEOUT",),
     "secondary.disk.monitor": ("FENCE_TIMEOUT",),

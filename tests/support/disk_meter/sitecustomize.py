@@ -47,7 +47,7 @@ def _install() -> None:
     _meter_reads("pread")
     _meter_reads("preadv")
     DiskCapture.take = metered_take  # type: ignore[method-assign, assignment]  # the meter
-    DiskCapture.scrub = lambda *_: Findings([], [])  # type: ignore[method-assign]  # not part of a resync
+    DiskCapture.scrub = lambda *_, **__: Findings([], [])  # type: ignore[method-assign]  # not part of a resync
     StorageProbe.test = lambda *_: None  # type: ignore[method-assign]  # neither is this
     if os.environ.get("DISK_METER_PLANT"):
         ChangeLog.reopen = forgetful_reopen  # type: ignore[method-assign, assignment]  # the plant

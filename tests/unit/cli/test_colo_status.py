@@ -73,7 +73,7 @@ def test_details_in_remus_mode_have_no_colo_fields() -> None:
 
 @pytest.mark.parametrize("role", [replace(PRIMARY, standby_ready=True), REPLICA])
 def test_table_in_colo_mode_has_the_mode_and_no_lag_on_either_host(role: GuestStatus) -> None:
-    assert page_of(replace(role, epoch_age_ns=9_000 * MS), detailed=False)[-1].split()[-3:] == ["colo", "-", "-"]
+    assert page_of(replace(role, epoch_age_ns=9_000 * MS), detailed=False)[-1].split()[-4:] == ["colo", "-", "-", "-"]
 
 
 def test_page_after_fallback_has_the_reason_and_the_retry() -> None:

@@ -512,7 +512,7 @@ def test_commands_outside_cluster_are_refused(tmp_path: Path, monkeypatch: pytes
 
 def test_status_without_etcd_and_local_agent_shows_newest_records(protected: FakeCluster) -> None:
     code, output = protected.run("status --wait protected")
-    assert (code, output.splitlines()[-1].split()) == (0, ["web", "protected", "alpha", "beta", "remus", "-", "-"])
+    assert (code, output.splitlines()[-1].split()) == (0, ["web", "protected", "alpha", "beta", "remus", "-", "-", "-"])
     assert "Standby:        beta" in protected.run("status web")[1]
     assert protected.run("status mail")[0] == 4
 
