@@ -13,7 +13,7 @@ from tests.support.simulation import bugs
 from tests.support.simulation.event_loop import ViolationError
 from tests.support.simulation.schedules import explore
 
-SCHEDULES = 300  # at most; each bug shows within about 100
+SCHEDULES = 1000  # at most; the rarest bug shows in about one of 200
 STALE = "two copies|lost write|output commit"
 
 
