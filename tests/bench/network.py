@@ -1,7 +1,8 @@
 """Measures TCP latency and throughput between a client and a guest whose output is buffered.
 
 Guest, host and client are network namespaces (tests/support/rigs/network.py). The output is held and released as for a
-real guest, once an interval. No guest is paused and no memory is copied, so that only the cost of holding shows.
+real guest, by the real scheduler. No guest is paused and no memory is copied: a checkpoint is a delay of 12 ms, plus
+the time to send the memory that its traffic would have dirtied.
 """
 
 from __future__ import annotations
@@ -36,14 +37,16 @@ TEXT = "TCP latency and throughput while output is buffered"
 MS: Final = 1_000_000
 PACES: Final[dict[str, IntervalPolicy | None]] = {
     "unbuffered": None,
+    "default": OutputDriven(),
     "25 ms": Fixed(25 * MS),
     "100 ms": Fixed(100 * MS),
-    "100 ms, on demand": OutputDriven(),
-    "500 ms": Fixed(500 * MS),
 }
 # (paces, requests of each kind, seconds of each bulk transfer)
-SIZES = {Size.SMALL: (("100 ms",), 2, 0.2), Size.FULL: (tuple(PACES), 20, 8.0)}
-ACK = 0.002  # s from the end of an epoch to its release; between two hosts with little to send
+SIZES = {Size.SMALL: (("default",), 2, 0.2), Size.FULL: (tuple(PACES), 20, 8.0)}
+# ns of a checkpoint: the pause, the time until the ack, and the engine's CPU time. A server at three times the lab's
+# speed is assumed.
+PAUSE, ACK, ENGINE_CPU = 3 * MS, 9 * MS, 6 * MS
+LINK_RATE = 0.3  # bytes per ns, of one CURVE connection (docs/reports/performance.md#sending)
 LIMIT = 256 << 20  # bytes; more than any of this sends in an interval
 MIB = 1 << 20
 ROUTE = "route change 10.0.0.0/24 dev eth0"  # the guest's, to the client
@@ -81,16 +84,22 @@ print("ready", flush=True)
 def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     names, requests, seconds = SIZES[size]
     with ExitStack() as stack:
-        try:
-            net = stack.enter_context(Network())
-        except OSError as error:
-            raise BenchError(f"network namespaces cannot be made, which needs root: {error.strerror}") from error
-        _buffer(net, USUAL)
+        net = stack.enter_context(namespaces())
         stack.enter_context(_server(net))
         for name in names:
-            with _held(net, PACES[name]):
+            with held(net, PACES[name]):
                 for what, unit, measured in _measure(net, requests, seconds):
                     yield Measurement(f"{name}: {what}", unit, Spread.of(measured))
+
+
+def namespaces() -> Network:
+    """Return a new guest, host and client with Linux's default TCP buffers. Raises BenchError."""
+    try:
+        net = Network()
+    except OSError as error:
+        raise BenchError(f"network namespaces cannot be made, which needs root: {error.strerror}") from error
+    _buffer(net, USUAL)
+    return net
 
 
 def _measure(net: Network, requests: int, seconds: float) -> Iterator[tuple[str, str, list[float]]]:
@@ -177,7 +186,7 @@ def _buffer(net: Network, most: int) -> None:
 
 
 @contextmanager
-def _held(net: Network, pace: IntervalPolicy | None) -> Iterator[None]:
+def held(net: Network, pace: IntervalPolicy | None) -> Iterator[None]:
     """Hold what the guest sends for a `with` block, and release it as an engine with this pace would. None: let it
     pass.
     """
@@ -205,8 +214,7 @@ class _Epochs(threading.Thread):
     def __init__(self, output: NetworkOutput, pace: IntervalPolicy) -> None:
         super().__init__(daemon=True)
         self._output = output
-        self._on_demand = isinstance(pace, OutputDriven)
-        self._pacer = Scheduler(pace, time.monotonic_ns())
+        self._scheduler = Scheduler(pace, time.monotonic_ns())
         self._stopped = False
 
     def stop(self) -> None:
@@ -216,19 +224,33 @@ class _Epochs(threading.Thread):
     def run(self) -> None:
         table = ffi.cast("struct ck_output *", self._output.table)
         closed = ffi.new("uint64_t *")
+        scheduler, traffic = self._scheduler, _traffic()
         while not self._stopped:
-            now = time.monotonic_ns()
-            if now < self._pacer.next_start:
-                self._wait((self._pacer.next_start - now) / 1e9)
+            now = self._poll_output()
+            if now < scheduler.next_start:
+                if select.select([self._output], [], [], (scheduler.next_start - now) / 1e9)[0]:
+                    os.eventfd_read(self._output.fileno())
                 continue
-            self._pacer.start(now)
+            scheduler.start(now)
             table.close(table.self, closed)
-            time.sleep(ACK)
+            earlier, traffic = traffic, _traffic()
+            transfer, taken = int((traffic - earlier) / LINK_RATE), now + PAUSE
+            time.sleep(max(0, taken + ACK + transfer - time.monotonic_ns()) / 1e9)
+            scheduler.charge(ENGINE_CPU + transfer, 0)
+            scheduler.taken(taken, PAUSE, 0)
+            now = self._poll_output()
             self._output.release(closed[0])
-            self._pacer.taken(now, 0, 0)
+            scheduler.acked(now - taken, now)
 
-    def _wait(self, seconds: float) -> None:
-        waits = [self._output.fileno()] if self._on_demand else []
-        if select.select(waits, [], [], min(seconds, 0.1))[0]:
-            os.eventfd_read(waits[0])
-            self._pacer.output_waits(time.monotonic_ns(), time.monotonic_ns())
+    def _poll_output(self) -> int:
+        """Report waiting output to the scheduler, and return the time in ns."""
+        now = time.monotonic_ns()
+        if (quiet := self._output.quiet_ns()) is not None:
+            self._scheduler.output_waits(now - quiet, now)
+        return now
+
+
+def _traffic() -> int:
+    """Return the bytes that the guest has sent and received. The thread must be in dom0's namespace."""
+    counters = Path("/proc/thread-self/net/dev").read_text().partition("vif1.0:")[2].split()
+    return int(counters[0]) + int(counters[8])

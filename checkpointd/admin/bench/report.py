@@ -22,8 +22,10 @@ def spread(of: Spread, digits: int = 3) -> str:
 def line(measurement: Measurement) -> str:
     """Format a measurement for a terminal."""
     text = f"  {measurement.what}: {spread(measurement.ours)} {measurement.unit}"
-    if measurement.other and measurement.ratio:
-        text += f" | {measurement.against}: {spread(measurement.other)} | ratio {spread(measurement.ratio)}"
+    if measurement.other:
+        text += f" | {measurement.against}: {spread(measurement.other)}"
+    if measurement.ratio:
+        text += f" | ratio {spread(measurement.ratio)}"
     if measurement.goal:
         text += f" | goal {measurement.goal}: {'met' if measurement.met else 'MISSED'}"
     if measurement.notes:

@@ -1,74 +1,97 @@
-"""Measures what protection costs a real Xen guest with PostgreSQL, on two lab hosts in virtual time."""
+"""Measures what protection costs a real Xen guest and its clients, on two lab hosts in virtual time."""
 
 from __future__ import annotations
 
 import argparse
-import json
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from itertools import groupby
 from pathlib import Path
 
-from tests.bench.real_guest import results, trials
+from tests.bench.real_guest import plan, results, trials
+from tests.bench.real_guest.plan import Case
 from tests.support.docs import report
 from tests.support.lab.paths import ROOT, LabError, Place
 
 PLOT = ROOT / "docs/reports/performance/real_guest.png"
-CRASHES_MAX = 3  # of the guest in one run; more are unlikely to be the emulator's fault
+FAILURES_MAX = 3  # in one run; more are unlikely to be the emulator's fault
 
 
 def log(text: str) -> None:
     sys.stderr.write(f"{time.strftime('%T')} {text}\n")
 
 
-def measure(place: Place, methods: Sequence[str], output: Path) -> tuple[list[results.Trial], int]:
-    """Run the trials, on new hosts after each crash of the guest. Return them, and the number of crashes.
+def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
+    """Measure the cases, and add each trial to `output` at once. Repeat a failed trial with a new guest.
 
-    `output` is rewritten after each trial, so a failure late in the run keeps the earlier results. Raises LabError.
+    Returns the number of failures. Raises LabError if there are more than FAILURES_MAX.
     """
-    found: list[results.Trial] = []
-    pending, crashes = {method: list(results.LOADS) for method in methods}, 0
-    while any(pending.values()):
+    pending, failures = list(cases), 0
+    while pending:
+        kind = pending[0].guest
+        log(f"booting the {kind} guest")
         try:
-            with trials.bench(place, log) as bench:
-                for method in [method for method in methods if pending[method]]:
-                    with bench.protected(method):
-                        while pending[method]:
-                            found.append(bench.measure(method, pending[method][0]))
-                            del pending[method][0]
-                            output.write_text(json.dumps([asdict(trial) for trial in found], indent=1))
-                            log(results.table(found[-1:]).splitlines()[-1])
-        except trials.GuestCrashedError as error:
-            crashes += 1
-            if crashes > CRASHES_MAX:
+            with hosts.guest(kind) as bench:
+                for method, group in groupby([case for case in pending if case.guest == kind], lambda c: c.method):
+                    bench.protect(method)
+                    for case in group:
+                        trial = bench.measure(case)
+                        results.add(output, trial)
+                        pending.remove(case)
+                        log(f"{method}, {case.load}, {case.clients} clients: {results.summary(trial) or 'measured'}")
+        except LabError as error:
+            failures += 1
+            if failures > FAILURES_MAX:
                 raise
-            log(f"{error}; continuing on new hosts")
-    return found, crashes
+            log(f"a trial has failed: {error}")
+    return failures
+
+
+def record(found: dict[Case, results.Trial], failures: int) -> None:
+    """Replace the tables and the plot of the performance report."""
+    commits = " and ".join(dict.fromkeys(trial.commit for trial in found.values()))
+    origin = f"Commit {commits}. Failed trials: {failures}.\nEmulated on {report.machine()}."
+    report.write_section("real_guest", f"{origin}\n\n{results.client_table(found)}")
+    report.write_section("real_guest_cost", results.cost_table(found))
+    results.draw(found, PLOT)
 
 
 def main(arguments: Sequence[str]) -> int:
     parser = argparse.ArgumentParser(prog="deploy/lab bench", description=__doc__)
-    parser.add_argument("--method", action="append", choices=trials.METHODS, help="measure only these (default: all)")
-    parser.add_argument("--into", type=Path, default=ROOT / ".state/real-guest", help="for results.json and plot.png")
+    only = "measure only these (default: all)"
+    parser.add_argument("--guest", action="append", choices=plan.GUESTS, help=only)
+    parser.add_argument("--method", action="append", choices=plan.METHODS, help=only)
+    parser.add_argument("--load", action="append", choices=plan.CLIENTS, help=only)
+    parser.add_argument("--clients", action="append", type=int, metavar="N", help=only)
+    into = "directory for plot.png and results.json, which keeps the earlier trials that are not repeated"
+    parser.add_argument("--into", type=Path, default=ROOT / ".state/real-guest", help=into)
     parser.add_argument("--compare", type=Path, metavar="JSON", help="print the differences from an earlier result")
     parser.add_argument("--record", action="store_true", help="update docs/reports/performance.md")
     args = parser.parse_args(arguments)
-    earlier = [results.Trial(**trial) for trial in json.loads(args.compare.read_bytes())] if args.compare else []
-    origin = f"Commit {report.commit()}. Emulated on {report.machine()}."
-    methods = [method for method in trials.METHODS if method in (args.method or [method])]
+    cases = plan.CASES
+    for field in Case._fields:
+        if chosen := getattr(args, field):
+            cases = [case for case in cases if getattr(case, field) in chosen]
+    if not cases:
+        parser.error("no trial matches this selection")
+    earlier = results.read(args.compare) if args.compare else {}
+    if args.compare and not earlier:
+        parser.error(f"{args.compare} has no results")
     args.into.mkdir(parents=True, exist_ok=True)
     try:
-        found, crashes = measure(Place.open(), methods, args.into / "results.json")
+        with trials.hosts(Place.open(), log) as hosts:
+            failures = measure(hosts, cases, args.into / "results.json")
     except LabError as error:
         log(f"deploy/lab bench: {error}")
         return 1
+    found = results.read(args.into / "results.json")
     results.draw(found, args.into / "plot.png")
-    sys.stdout.write(f"{results.table(found)}\n{results.differences(earlier, found) if earlier else ''}")
-    log(f"wrote results.json and plot.png in {args.into}; crashes of the guest: {crashes}")
+    tables = results.client_table(found), results.cost_table(found), results.differences(earlier, found)
+    sys.stdout.write("\n".join(tables))
+    log(f"wrote results.json and plot.png in {args.into}; failed trials: {failures}")
     if args.record:
-        report.write_section("real_guest", f"{origin} Crashes of the guest: {crashes}.\n\n{results.table(found)}")
-        results.draw(found, PLOT)
+        record(found, failures)
     return 0
 
 

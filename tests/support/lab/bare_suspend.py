@@ -8,15 +8,12 @@ because their cost belongs to the engine. SIGTERM ends it.
 
 from __future__ import annotations
 
-import os
 import signal
 import sys
 import time
 
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib, open_libs
 from checkpointd.native import Bitmap
-
-PAUSES = "/run/bare-suspend"  # has the total seconds from request to resume, and the number of pauses
 
 
 def main(domid: int, interval: float, *, log: bool) -> None:
@@ -30,15 +27,11 @@ def main(domid: int, interval: float, *, log: bool) -> None:
     if log:
         check(lib.xen_p2m_init(made[0], False, ffi.new("uint16_t *")), "cannot create an ioreq server")
         check(lib.xen_log_start(made[0]), "cannot enable the dirty log")
-    pauses = os.open(PAUSES, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    due, total, count = time.monotonic(), 0.0, 0
+    due = time.monotonic()
     while not stop:
-        began = time.monotonic()
         assert table.suspend(table.domain, 10**10) == 0
         assert not log or table.harvest(table.domain, pointer, lib.CK_HARVEST_FINAL) == 0
         assert table.resume(table.domain) == 0
-        total, count = total + time.monotonic() - began, count + 1
-        os.pwrite(pauses, f"{total:.6f} {count}\n".encode(), 0)
         due = max(due + interval, time.monotonic())
         time.sleep(max(0.0, due - time.monotonic()))
     if log:

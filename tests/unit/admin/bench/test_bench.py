@@ -102,7 +102,10 @@ def test_plain_copies_copy_the_requested_pages() -> None:
 
 
 # These scenarios start many processes even at their smallest size.
-EXPENSIVE = (*CLUSTER_NAMES, "colo", "compression", "full_sync", "many_guests", "protected_pause", "slowdown")
+EXPENSIVE = (
+    *CLUSTER_NAMES,
+    *("colo", "compression", "full_sync", "many_guests", "protected_pause", "services", "slowdown"),
+)
 
 
 @pytest.mark.slow
@@ -110,7 +113,7 @@ EXPENSIVE = (*CLUSTER_NAMES, "colo", "compression", "full_sync", "many_guests", 
     "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in EXPENSIVE)) for name in NAMES]
 )
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    if name == "network" and (why := skip_reason()):
+    if name in ("network", "services") and (why := skip_reason()):
         pytest.skip(why)
     if name == "device_model" and (why := device_model.missing()):
         pytest.skip(why)

@@ -10,58 +10,83 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.bench.real_guest import trials
-from tests.bench.real_guest.__main__ import CRASHES_MAX, measure
-from tests.bench.real_guest.results import COLO, INSIDE, LOADS, UNPROTECTED, Trial, differences, table
+from tests.bench.clients import progress
+from tests.bench.real_guest import results
+from tests.bench.real_guest.__main__ import FAILURES_MAX, measure
+from tests.bench.real_guest.plan import CASES, COLO, DEFAULT, FIXED, GUESTS, HTTPS, INSIDE, PVH, UNPROTECTED, Case
+from tests.bench.real_guest.results import Trial, client_table, cost_table, differences
+from tests.support.lab.paths import LabError
 
-FREE = Trial(UNPROTECTED, INSIDE, 5.0, 4000, 0, 0.0, 0.0, dom0_share=0.1, guest_share=0.9)
-PROTECTED = Trial("100 ms", INSIDE, 5.0, 1000, 50, 1.5, 0.015, dom0_share=0.4, guest_share=0.6)
+FREE = Trial(Case(PVH, UNPROTECTED, INSIDE, 4), "abc", 5.0, 800, 0, 0.0, 0.0, dom0_share=0.1, guest_share=0.9)
+PROTECTED = Trial(Case(PVH, FIXED, INSIDE, 4), "abc", 5.0, 200, 50, 1.5, 0.015, dom0_share=0.4, guest_share=0.6)
 
 
-def test_table_relates_each_method_to_the_unprotected_guest() -> None:
-    assert table([FREE, PROTECTED]).splitlines()[2:] == [
-        "| pgbench inside | unprotected | 0.0 | 800 | 100% | 5.0 |  |  |  | 10% | 90% |",
-        "| pgbench inside | 100 ms | 10.0 | 200 | 25% | 20.0 | 30.0 | 15.0 | 40.0 | 40% | 60% |",
+def by_case(*trials: Trial) -> dict[Case, Trial]:
+    return {trial.case: trial for trial in trials}
+
+
+def test_cost_table_relates_each_method_to_the_unprotected_guest() -> None:
+    assert cost_table(by_case(FREE, PROTECTED)).splitlines()[2:] == [
+        "| pgbench inside | PVH | unprotected | 0.0 | 800 | 100% |  |  |  | 10% | 90% |",
+        "| pgbench inside | PVH | 100 ms | 10.0 | 200 | 25% | 30.0 | 15.0 | 40.0 | 40% | 60% |",
     ]
 
 
+def test_client_table_has_the_latency_in_the_column_of_its_method() -> None:
+    trial = replace(PROTECTED, case=Case(PVH, DEFAULT, HTTPS, 32))
+    assert client_table(by_case(FREE, trial)).splitlines()[2:] == ["| HTTPS | 32 |  | 160 ms, 200/s |  |  |"]
+
+
+@pytest.mark.parametrize("begin", [0.0, 0.1, 1.4, 1.5])
+def test_operation_count_does_not_depend_on_where_the_window_begins(begin: float) -> None:
+    starts = [0.0, 1.5, 3.0, 4.5]
+    assert progress(starts, begin + 2) - progress(starts, begin) == pytest.approx(2 / 1.5)
+
+
 def test_differences_name_the_trial_that_differs_most() -> None:
-    later = [replace(FREE, transactions=3960), replace(PROTECTED, transactions=900)]
-    assert "rate: differs by at most 10.0% (100 ms, pgbench inside)" in differences([FREE, PROTECTED], later)
+    found = differences(by_case(FREE, PROTECTED), by_case(replace(FREE, rate=792), replace(PROTECTED, rate=180)))
+    assert "rate: differs by at most 10.0% (PVH, 100 ms, pgbench inside, 4)" in found
 
 
 def test_cpu_time_in_colo_mode_is_compared_as_a_share_of_the_processor() -> None:
-    earlier = replace(PROTECTED, method=COLO, suspends=7)
-    found = differences([earlier], [replace(earlier, suspends=6, dom0_share=0.5)])
-    assert "dom0_share: differs by at most 20.0% (COLO, pgbench inside)" in found
+    earlier = replace(PROTECTED, case=Case(PVH, COLO, INSIDE, 4), suspends=7)
+    found = differences(by_case(earlier), by_case(replace(earlier, suspends=6, dom0_share=0.5)))
+    assert "dom0_share: differs by at most 20.0% (PVH, COLO, pgbench inside, 4)" in found
     assert "dom0_per_epoch" not in found
 
 
-def fake_hosts(monkeypatch: pytest.MonkeyPatch, crashes: Callable[[int], bool]) -> Mock:
-    """Replace the lab. `crashes` gets the number of each attempt at a trial. Return the function that boots hosts."""
+def test_stored_trial_replaces_only_that_of_its_case(tmp_path: Path) -> None:
+    repeated = replace(PROTECTED, commit="def")
+    for trial in (PROTECTED, FREE, repeated):
+        results.add(tmp_path / "results.json", trial)
+    assert list(results.read(tmp_path / "results.json").values()) == [FREE, repeated]
 
-    def trial(method: str, load: str) -> Trial:
+
+def fake_hosts(crashes: Callable[[int], bool]) -> Mock:
+    """`crashes` gets the number of each attempt at a trial."""
+
+    def trial(case: Case) -> Trial:
+        hosts.guest.assert_called_with(case.guest)
+        bench.protect.assert_called_with(case.method)
         if crashes(bench.measure.call_count):
-            raise trials.GuestCrashedError("the guest has crashed")
-        return replace(FREE, method=method, load=load)
+            bench.protect.reset_mock()
+            raise LabError("the guest has crashed")
+        return replace(FREE, case=case)
 
-    bench = Mock(protected=nullcontext, measure=Mock(side_effect=trial))
-    boot = Mock(return_value=nullcontext(bench))
-    monkeypatch.setattr(trials, "bench", boot)
-    return boot
-
-
-def test_run_continues_on_new_hosts_with_the_trial_that_crashed(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    boot, methods = fake_hosts(monkeypatch, lambda attempt: attempt == 5), (UNPROTECTED, "COLO")
-    found, crashes = measure(Mock(), methods, tmp_path / "results.json")
-    assert [(each.method, each.load) for each in found] == [(method, load) for method in methods for load in LOADS]
-    assert (crashes, boot.call_count) == (1, 2)
+    bench = Mock(measure=Mock(side_effect=trial))
+    hosts = Mock(guest=Mock(return_value=nullcontext(bench)))
+    return hosts
 
 
-def test_run_fails_if_the_guest_always_crashes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    boot = fake_hosts(monkeypatch, lambda attempt: True)
-    with pytest.raises(trials.GuestCrashedError):
-        measure(Mock(), ["COLO"], tmp_path / "results.json")
-    assert boot.call_count == CRASHES_MAX + 1
+def test_run_repeats_a_failed_trial_with_a_new_guest(tmp_path: Path) -> None:
+    hosts = fake_hosts(lambda attempt: attempt == 20)
+    assert measure(hosts, CASES, tmp_path / "results.json") == 1
+    assert list(results.read(tmp_path / "results.json")) == CASES
+    assert hosts.guest.call_count == len(GUESTS) + 1
+
+
+def test_run_fails_if_the_guest_always_crashes(tmp_path: Path) -> None:
+    hosts = fake_hosts(lambda attempt: True)
+    with pytest.raises(LabError):
+        measure(hosts, CASES, tmp_path / "results.json")
+    assert hosts.guest.call_count == FAILURES_MAX + 1

@@ -1,5 +1,4 @@
--- pgbench's TPC-B at scale 1, sent as one request. Output commit delays each reply, so seven requests per transaction
--- would only measure that delay seven times, most of it while the single branch is locked.
+-- pgbench's TPC-B at scale 1, sent as one request.
 \set aid random(1, 100000)
 \set tid random(1, 10)
 \set delta random(-5000, 5000)

@@ -1,0 +1,47 @@
+"""The guests, methods and loads of the benchmark, and which of their combinations a run measures."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import NamedTuple
+
+from tests.support.lab.database import DATABASE
+
+PVH, HVM, MINIMAL_HVM = "PVH", "HVM", "minimal HVM"
+GUESTS = {
+    PVH: DATABASE,
+    HVM: replace(DATABASE, hvm=True),
+    MINIMAL_HVM: replace(
+        DATABASE,
+        hvm=True,
+        settings='vga = "none"\nvnc = 0',
+        vif=f"{DATABASE.vif},type=vif",
+        parameters="i8042.nokbd i8042.noaux",
+    ),
+}
+METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms", "COLO"
+IDLE, INSIDE = "idle", "pgbench inside"
+TRANSACTION, STATEMENTS, HTTPS, SSH, DOWNLOAD = "one request", "by statement", "HTTPS", "SSH login", "download"
+# The numbers of clients, by load. Loads that open connections come last, because they make COLO fall back to Remus.
+CLIENTS = {
+    IDLE: (0,),
+    INSIDE: (4,),
+    **dict.fromkeys((TRANSACTION, STATEMENTS, HTTPS), (1, 4, 32)),
+    **dict.fromkeys((SSH, DOWNLOAD), (1,)),
+}
+LOADS = [(load, clients) for load, counts in CLIENTS.items() for clients in counts]
+COST_LOADS = [(IDLE, 0), (INSIDE, 4), (TRANSACTION, 4)]  # for which the cost of a checkpoint is reported
+
+
+class Case(NamedTuple):
+    guest: str
+    method: str
+    load: str
+    clients: int
+
+
+# In the order of a run. An HVM guest differs only in the cost of a checkpoint, and has no COLO mode.
+CASES = [
+    *(Case(PVH, method, *load) for method in METHODS for load in LOADS),
+    *(Case(guest, method, *load) for guest in (HVM, MINIMAL_HVM) for method in (DEFAULT, FIXED) for load in COST_LOADS),
+]
