@@ -12,6 +12,7 @@ from pathlib import Path
 from tests.bench.real_guest import plan, results, trials
 from tests.bench.real_guest.plan import Case
 from tests.support.docs import report
+from tests.support.lab import emulator
 from tests.support.lab.paths import ROOT, LabError, Place
 
 PLOT = ROOT / "docs/reports/performance/real_guest.png"
@@ -51,7 +52,8 @@ def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
 def record(found: dict[Case, results.Trial], failures: int) -> None:
     """Replace the tables and the plot of the performance report."""
     commits = " and ".join(dict.fromkeys(trial.commit for trial in found.values()))
-    origin = f"Commit {commits}. Failed trials: {failures}.\nEmulated on {report.machine()}."
+    qemu = "patched" if emulator.patched(Place.open()) else "unpatched"
+    origin = f"Commit {commits}. Failed trials: {failures}. Emulated by the {qemu} QEMU on\n{report.machine()}."
     report.write_section("real_guest", f"{origin}\n\n{results.client_table(found)}")
     report.write_section("real_guest_cost", results.cost_table(found))
     results.draw(found, PLOT)

@@ -23,7 +23,7 @@ from tests.bench.real_guest import meter, plan
 from tests.bench.real_guest.plan import COLO, DEFAULT, FIXED, INSIDE, UNPROTECTED, Case
 from tests.bench.real_guest.results import Trial
 from tests.support.docs import report
-from tests.support.lab import daemons, database, machine, provision
+from tests.support.lab import daemons, database, emulator, machine, provision
 from tests.support.lab.database import DRIVE, UUID
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.machine import Machine
@@ -35,7 +35,7 @@ from tests.support.lab.tellers import PSQL
 
 HERE = Path(__file__).parent
 # s of virtual time, by method: how long a load runs before it is measured, and how long it is measured. Each second
-# takes ten of the wall clock.
+# takes 10 to 25 of the wall clock.
 WINDOWS = {
     UNPROTECTED: (0.3, 1.0),
     DEFAULT: (1.5, 2.0),  # the scheduler takes that long to spend its burst, and to adapt to a saturated guest
@@ -50,7 +50,7 @@ DISK_BYTES = 512 << 20  # the lab's image, and space for pgbench's tables and WA
 WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
 METRICS_PORT = 11000
 CRASH = re.compile(r".*(?:Kernel panic|Triple fault).*")  # on the guest's console, or in Xen's log
-CRASH_POLL = 1.0  # s; a trial takes thirty times as long
+CRASH_POLL = 1.0  # s; a trial takes sixty times as long
 
 
 @contextmanager
@@ -64,6 +64,8 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place.path)))
         stack.callback(machine.down, place)
         a, b = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, virtual_time=True)
+        if not emulator.patched(place):
+            log("this build of QEMU cannot be patched, and may crash the guest (docs/design/lab.md)")
         provision.provision((a, b), log)
         daemons.exchange_keys(a, b)
         _make_drive(image, directory / "drive")

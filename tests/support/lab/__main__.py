@@ -156,7 +156,7 @@ def parser() -> argparse.ArgumentParser:
         "run all tests with full repetitions on every pair of releases, and update the report (takes a day); "
         "pytest arguments select a part, e.g. -k failover",
     ).set_defaults(which="--xen-campaign")
-    text = "measure what protection costs a real guest, in virtual time (takes about an hour); see bench --help"
+    text = "measure what protection costs a real guest, in virtual time (takes about 90 minutes); see bench --help"
     commands.add_parser("bench", help=text, add_help=False).set_defaults(body=bench)
     add("serve-fence", serve_fence, "run the fence server (started by `boot`)")
     return top

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO
 
-from tests.support.lab import fence, image, requirements, switch
+from tests.support.lab import emulator, fence, image, requirements, switch
 from tests.support.lab.detached import WAIT_LIMIT, Process, Record
 from tests.support.lab.paths import HOSTS, LINK_NET, SECOND_LINK_NET, LabError, Place, Suite
 from tests.support.lab.requirements import run
@@ -110,7 +110,7 @@ class Machine:
         for suffix in ("serial", "monitor", "pid"):
             self._file(suffix).unlink(missing_ok=True)
         run(
-            *_emulator(virtual_time=virtual_time),
+            *_emulator(self.place, virtual_time=virtual_time),
             *self._qemu_arguments(suite, made, disk, fence_port, cpus),
             *devices,
             *(["-loadvm", SNAPSHOT] if from_snapshot else []),
@@ -348,13 +348,13 @@ class Machine:
         return record
 
 
-def _emulator(*, virtual_time: bool) -> list[str]:
+def _emulator(place: Place, *, virtual_time: bool) -> list[str]:
     """Return the start of QEMU's command line. TCG behaves identically on every machine."""
     if not virtual_time:
         return ["qemu-system-x86_64", "-accel", f"tcg,thread=multi,tb-size={TRANSLATED}"]
     slow_clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{IDLE_RATE}"]
     counted = ["-accel", f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
-    return [*slow_clock, "qemu-system-x86_64", *counted]
+    return [*slow_clock, str(emulator.patched(place) or emulator.PROGRAM), *counted]
 
 
 def _until_prompt(connection: socket.socket) -> str:

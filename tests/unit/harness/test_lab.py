@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.lab import fence
+from tests.support.lab import emulator, fence
 from tests.support.lab.detached import Process, Record
 from tests.support.lab.guests import StallReport, stall_reports, ticks
 from tests.support.lab.machine import Machine
@@ -210,3 +210,12 @@ def test_make_disk_writes_unique_words(work: Path, tmp_path: Path) -> None:
     content = path.read_bytes()
     assert len(content) == 3 * 4096
     assert len({content[at : at + 8] for at in range(0, len(content), 8)}) == 3 * 512, "all words must differ"
+
+
+def test_emulator_is_patched_only_if_it_has_the_known_code_once() -> None:
+    before, store = bytes.fromhex("410fb6f4 4489ab80330000"), bytes.fromhex("89b354efffff")
+    after = bytes.fromhex("c7838433000000000000 48c78388330000ffffffff f605ba45b60002 0f856c010000 ba01000000 4889dfe8")
+    known = before + store + after
+    assert emulator.patch(store + known) == store + before + emulator.NOP + after
+    assert emulator.patch(known[:-1]) is None
+    assert emulator.patch(known * 2) is None
