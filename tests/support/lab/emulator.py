@@ -1,7 +1,7 @@
 """A private copy of QEMU that does not deliver an injected interrupt twice (docs/design/lab.md#faults-of-the-emulator).
 
 QEMU's helper_vmrun() delivers such an interrupt at once, but also stores its vector in `cs->exception_index`, which
-marks it as pending. The copy lacks that one store. A build from source would take longer than most runs.
+marks it as pending. The copy omits that one store. A build from source would take longer than most runs.
 """
 
 from __future__ import annotations
