@@ -138,11 +138,11 @@ def _role(label: str, role: GuestStatus, guest: GuestSummary, now: float) -> Ite
         yield "  Reason", reason.message
     if role.epoch_age_ns is not None:
         yield "  Epoch", f"{role.acked_epoch or role.committed_epoch}, {duration(role.epoch_age_ns)} old"
-    if role.interval_ns:
-        yield "  Interval", duration(role.interval_ns)
 
 
 def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
+    if primary.interval_ns:
+        yield "  Interval", duration(primary.interval_ns)
     links = (f"{each.address} {'up' if each.up else 'down'}{' (active)' * each.active}" for each in primary.links)
     yield "  Links", ", ".join(links)
     yield "  Options", primary.options.flags

@@ -54,7 +54,6 @@ class GuestStatus:
     acked_epoch: int | None = None  # the last epoch that the secondary acknowledged
     committed_epoch: int | None = None  # the epoch that the replica contains
     epoch_age_ns: int | None = None  # age of the last acknowledged epoch: the work that a failover to it would lose
-    interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early
     ram_pages: int | None = None  # the guest's memory, in pages of 4 KiB
     can_force: bool = False  # whether `standalone --force` (primary) or `failover --force` (secondary) would apply
     fitness: Fitness = NO_EVIDENCE  # whether this host can run the guest
@@ -214,6 +213,7 @@ class PrimaryStatus(GuestStatus):
     hypervisor: str = ""  # `xen` or `embedded`
     unsafe: tuple[Problem, ...] = ()  # as in the daemon's object
     epoch: int = 0  # the epoch in progress, which the next checkpoint ends
+    interval_ns: int | None = None  # the checkpoint interval; without `--interval`, output ends it early
     links: tuple[LinkStatus, ...] = ()  # in order of preference; empty if the secondary has one address
     in_flight: int = 0  # parts of epochs that are not acknowledged yet
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger

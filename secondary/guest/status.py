@@ -111,7 +111,6 @@ class GuestReporter:
             secondary_vm=secondary_vm,
             peer=self.address or None,
             epoch_age_ns=now - self.acked_ns if self.acked_ns and machine.committed and not over else None,
-            interval_ns=hello.interval_ns if hello and not over else None,
             term=machine.term,
             session=f"{machine.session.number:#x}" if machine.session.number else None,
             acked_epoch=machine.session.acked or None,
