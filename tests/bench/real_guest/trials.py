@@ -235,21 +235,20 @@ class Bench:
     @contextmanager
     def _clients_outside(self, case: Case) -> Iterator[clients.Clients | None]:
         url = f"postgresql://postgres@{ADDRESS}/postgres?sslmode=disable"
-        # The script, and the operations before the warm-up. A new PostgreSQL process is slow in its first transaction.
-        loads = {
-            plan.TRANSACTION: (clients.pgbench("transaction", url, case.clients), 1),
-            plan.STATEMENTS: (clients.pgbench("statements", url, case.clients), 1),
-            plan.HTTPS: (clients.https(f"https://{ADDRESS}/10kB", case.clients), 0),
-            plan.SSH: (clients.repeated(shlex.join([*database.ssh(self.rig.a.place), "true"])), 0),
-            plan.DOWNLOAD: (clients.https(f"https://{ADDRESS}/1MiB", case.clients), 0),
+        scripts = {
+            plan.TRANSACTION: clients.pgbench("transaction", url, case.clients),
+            plan.STATEMENTS: clients.pgbench("statements", url, case.clients),
+            plan.HTTPS: clients.https(f"https://{ADDRESS}/10kB", case.clients),
+            plan.SSH: clients.repeated(shlex.join([*database.ssh(self.rig.a.place), "true"])),
+            plan.DOWNLOAD: clients.https(f"https://{ADDRESS}/1MiB", case.clients),
         }
-        if case.load not in loads:
+        if case.load not in scripts:
             yield None
             return
-        script, first = loads[case.load]
-        with clients.Clients(self.hosts.wire.start, script, case.clients) as running:
+        with clients.Clients(self.hosts.wire.start, scripts[case.load], case.clients) as running:
             self.interrupts.append(running.interrupt)
-            running.wait(first)
+            # The first operation is slow: caches are cold, and the guest still serves requests of the previous trial.
+            running.wait(1)
             yield running
 
     def _report(self) -> tuple[str, float, float]:
