@@ -165,9 +165,9 @@ class PrimaryService:
         self._handover_file = HandoverFile(record.store, options.run_dir, stored.uuid)
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
-        self._events: queue.SimpleQueue[
+        self._events: queue.Queue[
             e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException
-        ] = queue.SimpleQueue()
+        ] = queue.Queue()
         info, disks = domain.info, domain.disks
         self._attachments = attachments
         self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)

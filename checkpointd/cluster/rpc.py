@@ -87,7 +87,7 @@ class RpcServer(Closing):
         self._keys = keys
         self._callers = _ClusterKeys(frozenset([keys.public]))
         self._slots = threading.Semaphore(CALLS_MAX)
-        self._replies: queue.SimpleQueue[tuple[bytes, bytes]] = queue.SimpleQueue()
+        self._replies: queue.Queue[tuple[bytes, bytes]] = queue.Queue()
         self._stopping = False
         self._bound: tuple[Sequence[str], int] | None = None  # the arguments of listen()
         with ExitStack() as stack:

@@ -137,7 +137,7 @@ class DiskThread:
     def __init__(self, post: Callable[[LocalChecksums | BaseException], None]) -> None:
         """`post` is called on the thread with each result, or with a fatal error."""
         self._post = post
-        self._calls: queue.SimpleQueue[Callable[[], LocalChecksums | None] | None] = queue.SimpleQueue()
+        self._calls: queue.Queue[Callable[[], LocalChecksums | None] | None] = queue.Queue()
         self._thread = threading.Thread(target=self._run, name="disk-reader", daemon=True)
         self._thread.start()
 

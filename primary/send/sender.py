@@ -124,7 +124,7 @@ class Sender:
         self._compressor = compressor
         # Total payload bytes after and before compression.
         self.sent_bytes = self.staged_bytes = 0
-        self._jobs: queue.SimpleQueue[_Job | _Fetch | _Discard | _SetCompressor | None] = queue.SimpleQueue()
+        self._jobs: queue.Queue[_Job | _Fetch | _Discard | _SetCompressor | None] = queue.Queue()
         self._discarding = threading.Event()  # set by discard(), cleared by the thread
         self._aborted: tuple[int, int] | None = None  # (epoch, part) of abort_part()
         self._last: _Position | None = None  # of the last part that was begun

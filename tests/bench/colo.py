@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from queue import SimpleQueue
+from queue import Queue
 from statistics import fmean
 from typing import Any
 
@@ -108,7 +108,7 @@ def load(clients: list[KvClient], divergences: float, seconds: float) -> list[fl
     chance = random.Random(divergences)
     kinds = [False] * round(REQUEST_RATE * seconds) + [True] * round(divergences * seconds)
     schedule = sorted((chance.uniform(0, seconds), diverging) for diverging in kinds)
-    free: SimpleQueue[KvClient] = SimpleQueue()
+    free: Queue[KvClient] = Queue()
     for client in clients:
         free.put(client)
 

@@ -76,7 +76,7 @@ class Session(Closing):
         os.truncate(directory / "xvda", size)
         keys = KeyStore(directory / "keys")  # of both sides
         keys.trust("self", keys.own().public)
-        self._received: queue.SimpleQueue[m.Message | BaseException] = queue.SimpleQueue()
+        self._received: queue.Queue[m.Message | BaseException] = queue.Queue()
         self._last: dict[type, Any] = {}  # the last message of each class
         with ExitStack() as stack:
             command = module_command("tests.bench.disk_secondary", str(directory), str(area))

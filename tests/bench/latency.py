@@ -6,7 +6,7 @@ import random
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from queue import SimpleQueue
+from queue import Queue
 from statistics import fmean
 
 from checkpointd.admin.bench.host_info import HostInfo
@@ -139,7 +139,7 @@ def at_random(clients: list[KvClient], rate: float, seconds: float) -> list[floa
     No request waits for the answer to another one.
     """
     chance = random.Random(rate)
-    free: SimpleQueue[KvClient] = SimpleQueue()
+    free: Queue[KvClient] = Queue()
     for client in clients:
         free.put(client)
 

@@ -77,7 +77,7 @@ def _flow(records: list[list[bytes]], parts: int, compressor: Compressor | None)
     """
     size = sum(map(len, records[0]))
     nbytes = (FIRST + parts) * (size + PART_END)
-    events: queue.SimpleQueue[Any] = queue.SimpleQueue()
+    events: queue.Queue[Any] = queue.Queue()
     session = SendSession(1, 0, DigestKey(bytes(32)))
     frames = [[Frame(Kind.PAGES, memoryview(one), session.key.digest(one)) for one in kind] for kind in records]
     with tempfile.TemporaryDirectory() as directory, new_context() as context:

@@ -46,7 +46,7 @@ def wait_stopped(child: int, timeout: float = TIMEOUT) -> bool:
 
     The child is not reaped, and its stop status is not consumed.
     """
-    found: queue.SimpleQueue[bool] = queue.SimpleQueue()
+    found: queue.Queue[bool] = queue.Queue()
 
     def wait() -> None:
         # waitid() has no timeout. The thread exits with the child at the latest.

@@ -129,7 +129,7 @@ class Agent(Closing):
         self._reconciler = Reconciler()
         self._keys = KeyStore(options.state_dir / "keys")
         self._tick = itertools.count(1).__next__  # orders the events of all threads
-        self._inbox: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._inbox: queue.Queue[Callable[[], None]] = queue.Queue()
         self._stopping = False
 
         self._cache = EtcdCache(state)

@@ -144,7 +144,7 @@ def test_lost_primary_stays_unreachable_after_a_late_tick(lab: SecondaryLab) -> 
     lab.secondary.fence.result = FenceResult(False, "no reply")
     lab.engine().protect().close()
     lab.secondary.expire_lost("fence-failed")
-    service, found = lab.secondary.service, queue.SimpleQueue[tuple[bool, bool]]()
+    service, found = lab.secondary.service, queue.Queue[tuple[bool, bool]]()
     (driver,) = service._guests.drivers.values()
 
     def late_tick() -> None:

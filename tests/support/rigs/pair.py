@@ -484,7 +484,7 @@ class Engine:
             self._taken_at = -1  # the loop's progress counter at the last checkpoint
             self._take = self.service._memory.take
             self.service._memory.take = self._taken  # type: ignore[method-assign]  # the tap
-            self._settling: queue.SimpleQueue[Callable[[PrimaryStatus], None]] = queue.SimpleQueue()
+            self._settling: queue.Queue[Callable[[PrimaryStatus], None]] = queue.Queue()
             self._run_once = self.service._run_once
             self.service._run_once = self._iterate  # type: ignore[method-assign]  # the tap
             self.thread = _Thread("engine", self.service.run)

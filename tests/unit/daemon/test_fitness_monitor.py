@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from queue import SimpleQueue
+from queue import Queue
 from threading import Semaphore
 
 import pytest
@@ -22,7 +22,7 @@ class SteppedProbe:
 
     def __init__(self) -> None:
         self.now = 0
-        self.results = SimpleQueue[Evidence | Exception | None]()
+        self.results = Queue[Evidence | Exception | None]()
         self._started = Semaphore(0)
         self.probe = Probe("test", self._test, lambda: self.now, interval=0, hung=HUNG)
         self.probe.start()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Queue
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -37,7 +37,7 @@ class Site:
             peer_address="192.0.2.2",
         )
         self.peer = SimpleNamespace(hello_ack=HELLO_ACK)
-        self.results: SimpleQueue[e.PrimaryEvent] = SimpleQueue()
+        self.results: Queue[e.PrimaryEvent] = Queue()
         options = PrimaryOptions(
             domid=4, fence_timeout=60 * S, on_peer_loss="fence", fence_command=command, fence_check=check
         )

@@ -23,7 +23,7 @@ def waits() -> Iterator[int]:
 
 
 def test_each_signal_requests_one_checkpoint(waits: int) -> None:
-    reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
+    reported: queue.Queue[CheckpointRequested | OSError] = queue.Queue()
     os.eventfd_write(waits, 1)  # before the thread starts
     watch = TriggerThread({waits: Trigger.OUTPUT_WAITS}, reported.put)
     watch.start()
@@ -37,7 +37,7 @@ def test_each_signal_requests_one_checkpoint(waits: int) -> None:
 
 def test_unreadable_fd_reports_error(waits: int) -> None:
     """Otherwise output would wait for the longest interval, without any indication of the cause."""
-    reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
+    reported: queue.Queue[CheckpointRequested | OSError] = queue.Queue()
     file = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
     watch = TriggerThread({file: Trigger.OUTPUT_WAITS}, reported.put)
     watch.start()
@@ -51,7 +51,7 @@ def test_close_before_start_succeeds(waits: int) -> None:
 
 
 def test_event_names_its_trigger(waits: int) -> None:
-    reported: queue.SimpleQueue[CheckpointRequested | OSError] = queue.SimpleQueue()
+    reported: queue.Queue[CheckpointRequested | OSError] = queue.Queue()
     disks = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
     watch = TriggerThread({waits: Trigger.OUTPUT_WAITS, disks: Trigger.DISKS_FULL}, reported.put)
     watch.start()
