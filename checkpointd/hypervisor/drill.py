@@ -1,0 +1,105 @@
+"""The interface through which a failover drill runs a copy of a replica (docs/design/drill.md).
+
+A backend never reads the replica for a drill. The secondary passes it the pages, so that no commit or failover can wait
+for the backend.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Protocol
+
+if TYPE_CHECKING:
+    from checkpointd.devices.block.overlay import DiskOverlay
+    from checkpointd.native import Bitmap
+    from checkpointd.util.domain_info import DomainInfo
+
+
+@dataclass(frozen=True, slots=True)
+class CopySpec:
+    """What a copy is built from, apart from its epoch."""
+
+    info: DomainInfo
+    static_records: bytes
+    pages: int  # that the replica has populated when the drill starts
+    # The copy's disks; None: the guest has none. Their content is final only from DrillCopy.start() on, so nothing may
+    # cache an earlier read. The secondary unblocks the overlay before DrillCopy.close(), and closes it afterwards.
+    overlay: DiskOverlay | None
+
+
+@dataclass(frozen=True, slots=True)
+class EpochState:
+    """One committed epoch, without the content of its pages and disks. The fields are those of ReplicaView."""
+
+    epoch: int
+    context: bytes
+    devices: bytes
+    populated: Bitmap
+
+
+@dataclass(frozen=True, slots=True)
+class ProbeAccess:
+    """How another process of this host reaches the copy, until that is closed."""
+
+    namespace: str = ""  # path of the network namespace to enter, e.g. below /proc; "": the host's
+    environment: Mapping[str, str] = field(default_factory=dict)  # variables for the probe
+
+
+class DrillCopy(Protocol):
+    """A copy of a guest that is never promoted. It reaches neither the network nor the volumes, also after this process
+    has died. It shares no name, UUID or device with the guest, so a failover may run while it exists.
+
+    One thread calls the methods, in this order, and any thread may call interrupt(). All but the last three may block,
+    and raise CheckpointdError and OSError. Only close() follows an error.
+    """
+
+    def create(self) -> None:
+        """Build the copy, without running it."""
+        ...
+
+    def write(self, pfns: Sequence[int], data: bytes) -> None:
+        """Populate and write these pages: ascending, at most 512, with 4096 bytes of `data` each. Every populated page
+        is passed, also one of zeros. A later call may repeat a page.
+        """
+        ...
+
+    def start(self, state: EpochState) -> None:
+        """Free the written pages that are not in `state.populated`, load the state, and let the copy run."""
+        ...
+
+    def verify(self, timeout: float) -> str:
+        """Wait up to `timeout` seconds for evidence that the guest's own code has resumed, and return it as a clause,
+        e.g. "it has reconnected 1 disk and 1 network interface". Raises HypervisorError without such evidence.
+        """
+        ...
+
+    def probe_access(self, address: str) -> ProbeAccess:
+        """Connect the copy to a network that has only the probe. `address`: the probe's own, such as "192.0.2.9/24";
+        "": the backend's default. Not called for a drill without a probe.
+        """
+        ...
+
+    def ended(self) -> str | None:
+        """Return why the started copy no longer runs, e.g. "it has crashed"; None: it runs."""
+        ...
+
+    def interrupt(self) -> None:
+        """Make the call in progress and all later ones fail soon, except close(). Never blocks, also after close()."""
+        ...
+
+    def close(self) -> None:
+        """Remove all of the copy. Idempotent. Raises CheckpointdError or OSError if something remains."""
+        ...
+
+
+class DrillBackend(Protocol):
+    """Creates the copies of one host (Hypervisor.drills). Thread-safe."""
+
+    def copy(self, spec: CopySpec) -> DrillCopy:
+        """Return a copy, of which nothing exists yet. Never blocks. Raises UnsupportedGuestError."""
+        ...
+
+    def remove_orphans(self) -> None:
+        """Remove the copies that dead secondary processes have left. Logs errors."""
+        ...
