@@ -111,7 +111,7 @@ EQUAL(sizeof(struct our_msr_entry), sizeof(xen_msr_entry_t));
 MEMBER(struct our_msr_entry, index, xen_msr_entry_t, idx);
 MEMBER(struct our_msr_entry, value, xen_msr_entry_t, val);
 
-/* ------------------------------------------------------------ resume.c, hypercall.c, p2m.c, colo/context.py, scratch/ */
+/* ------------------------------------------------------------ resume.c, hypercall.c, p2m.c, core/context.py, scratch/ */
 
 _Static_assert(sizeof(vcpu_guest_context_t) <= 2 * XC_PAGE_SIZE, "a vCPU's context exceeds CONTEXT_PAGES");
 AT(vcpu_guest_context_t, user_regs.rax, 600, 8);

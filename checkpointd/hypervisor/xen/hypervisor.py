@@ -30,7 +30,6 @@ from checkpointd.hypervisor.base import (
 from checkpointd.hypervisor.capacity import available_memory, mappable
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
-from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import disk_config
@@ -41,6 +40,7 @@ from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReserv
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import BUILDERS, XlRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
+from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
@@ -87,11 +87,11 @@ class XenHypervisor:
         return disk_config.open_volumes(info.uuid, self.volume_paths(info))
 
     def domains(self) -> list[DomainInfo]:
-        """List the running domains except dom0 and secondary VMs, without their xl configurations (see find())."""
+        """List the running domains except dom0 and shells, without their xl configurations (see find())."""
         store = Xenstore(self._libs)
         try:
             found = [self._describe(info, store) for info in self._list()]
-            return [info for info in found if not _is_secondary_vm(info)]
+            return [info for info in found if not _is_shell(info)]
         finally:
             store.close()
 
@@ -162,7 +162,7 @@ class XenHypervisor:
         try:
             for info in self._list(ended=True):
                 found, reason = self._describe(info, store), end_reason(info.flags)
-                is_guest = found.uuid == uuid and not _is_secondary_vm(found)
+                is_guest = found.uuid == uuid and not _is_shell(found)
                 if is_guest and reason is not None and not info.flags & lib.XEN_STATE_DYING:
                     return found, reason
         finally:
@@ -197,7 +197,7 @@ class XenHypervisor:
         """Return the state of the domain with this `struct xen_dominfo *`; None: it is only a copy of a guest."""
         paused, dying = domain.flags & lib.XEN_STATE_PAUSED, domain.flags & lib.XEN_STATE_DYING
         unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
-        if info.name.endswith(migration_detect.AWAY) or _is_secondary_vm(info):
+        if info.name.endswith(migration_detect.AWAY) or _is_shell(info):
             return None
         if unstarted and info.name.endswith(migration_detect.INCOMING):
             return None
@@ -282,8 +282,8 @@ class XenHypervisor:
     def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
         with closing(Xenstore(self._libs)) as store:
             found = [self._describe(domain, store) for domain in each_domain(self._libs)]
-        host = VmHost(self._xl_domains(), self._run_dir / "xen", failover_log)
-        host.destroy_orphans({info.uuid for info in found if _is_secondary_vm(info)})
+        host = ShellHost(self._xl_domains(), self._run_dir / "xen", failover_log)
+        host.destroy_orphans({info.uuid for info in found if _is_shell(info)})
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
         cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed
@@ -448,5 +448,5 @@ def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:
     return pid.isdecimal() and is_exiting(int(pid))
 
 
-def _is_secondary_vm(info: DomainInfo) -> bool:
-    return info.name.endswith(migration_detect.SECONDARY_VM)
+def _is_shell(info: DomainInfo) -> bool:
+    return info.name.endswith(migration_detect.SHELLS)

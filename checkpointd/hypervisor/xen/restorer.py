@@ -19,7 +19,6 @@ from checkpointd.daemon.status import WarmDomainStatus
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaView
-from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore import garp, receiver
@@ -27,6 +26,7 @@ from checkpointd.hypervisor.xen.restore.feed import APPLY_RATE, MAX_EPOCH_GROWTH
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import DomainControl, XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.scratch.context_check import UNVERIFIED, ContextCheck
+from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirements
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
@@ -100,7 +100,7 @@ class XlRestorer:
         guests. `allowed`: the secondary's allow-guest-settings. `context_check`: None accepts every context.
         """
         self._domains = domains
-        self._vm_host = VmHost(domains, incoming_files, failover_log)
+        self._vm_host = ShellHost(domains, incoming_files, failover_log)
         self._vm: XenSecondaryVm | None = None  # the last one; there is no warm domain until it is closed
         self._allowed = allowed
         self._context_check = context_check
@@ -218,7 +218,9 @@ class XlRestorer:
 
     def resume(self, left: FailoverRecord) -> int:
         self._vm_host.recover(left)
-        return FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
+        domid = FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
+        self._vm_host.start_monitor(left.uuid, domid)
+        return domid
 
     def status(self) -> WarmDomainStatus:
         if (feed := self._feed) is None:

@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.colo.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
+from checkpointd.hypervisor.xen.core.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, ffi, lib
 from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.hypervisor.xen.domain import STATIC_RECORDS_MAX

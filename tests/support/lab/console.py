@@ -94,7 +94,7 @@ class Console(Follower):
     """A guest's console on its current or future host. The log keeps the name that its domain had at first."""
 
     def __init__(self, machine: Machine, guest: str) -> None:
-        suffixes = ("", "--incoming", "--secondary-vm")
+        suffixes = ("", "--incoming", "--secondary-vm", "--replica-shell")
         super().__init__(machine, *(f"{CONSOLES}/guest-{guest}{suffix}.log" for suffix in suffixes))
 
     @property

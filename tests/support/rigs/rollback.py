@@ -20,10 +20,10 @@ from unittest import mock
 
 from checkpointd.devices.block import dm
 from checkpointd.hypervisor.xen.colo.backends import Backends
-from checkpointd.hypervisor.xen.colo.rollback import CONSOLE_PFN, STORE_PFN, DomainRollback
-from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
+from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib, open_libs
+from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.native import CaptureResult
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED, ZERO
@@ -263,7 +263,7 @@ class SecondaryVm(LabDomain):
         self._ctrl.xc_interface_open.restype = ctypes.c_void_p
         self._xch = ctypes.c_void_p(self._ctrl.xc_interface_open(None, None, 0))
         undo.callback(self._ctrl.xc_interface_close, self._xch)
-        self._rings = {self.domain._param(STORE_PFN), self.domain._param(CONSOLE_PFN)}
+        self._rings = set(self.domain._loader.rings.values())
 
     def roll_back(self, *, compare: bool = True) -> None:
         """Roll back to the last checkpoint. `compare`: compare all memory with the image before the unpause."""
@@ -343,7 +343,7 @@ class SecondaryVm(LabDomain):
         """A page that is missing from the domain is an error too."""
         wrong: list[int] = []
         for pfns in replica.populated.batches(lib.XEN_BATCH):
-            found = lib.xen_compare_pages(open_libs(), self.domid, replica.fd, pfns, len(pfns))
+            found = lib.xen_compare_pages(open_libs(), self.domid, replica.address, pfns, len(pfns))
             if found < 0:
                 raise WrongMemoryError(f"a page near {pfns[0]:#x} cannot be read: {os.strerror(-found)}")
             wrong += [pfn for pfn in pfns[0:found] if pfn not in self._rings]

@@ -9,14 +9,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
-from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.shell.loader import PAGE_KIB
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 from checkpointd.native import Bitmap
 
 AUDIT_PAGES = 128  # compared in each rollback; a fraction of the pages that a rollback copies
-PAGE_KIB = PAGE_SIZE // 1024
 
 
 class DomainMemory:
@@ -47,8 +46,9 @@ class DomainMemory:
         self._reset = True
 
     def restore(self, image: int, populated: Bitmap, changed: Bitmap) -> None:
-        """Populate exactly the pfns in `populated`, and copy from the file `image` the pages that are new, in `changed`
-        or written by the domain. Backends must have unmapped their grants, because only that logs their writes.
+        """Populate exactly the pfns in `populated`, and copy from the address `image` the pages that are new, in
+        `changed` or written by the domain. Backends must have unmapped their grants, because only that logs their
+        writes.
         """
         if self._held is None:
             check(lib.xen_log_enable(self._libs, self._domid), f"Cannot enable the dirty log of domain {self._domid}")
@@ -64,8 +64,8 @@ class DomainMemory:
             )
 
     def audit(self, image: int) -> list[int]:
-        """Compare a sample of the pages with the file `image`, and return the pfns that differ. Successive samples
-        cover all memory.
+        """Compare a sample of the pages with those at the address `image`, and return the pfns that differ. Successive
+        samples cover all memory.
         """
         assert self._held is not None, "follows restore()"
         for first in (self._audit_from, 0):

@@ -14,20 +14,19 @@ from typing import Any
 
 from checkpointd.hypervisor.base import EndReason, ReplicaView
 from checkpointd.hypervisor.xen.colo.backends import Backends
-from checkpointd.hypervisor.xen.colo.context import CheckpointContext, cpu_policy, with_msrs_cleared
 from checkpointd.hypervisor.xen.colo.interruptible_wait import Waiter
-from checkpointd.hypervisor.xen.colo.memory import PAGE_KIB, DomainMemory
+from checkpointd.hypervisor.xen.colo.memory import DomainMemory
 from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
+from checkpointd.hypervisor.xen.core.context import CheckpointContext
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
-from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
+from checkpointd.hypervisor.xen.shell.loader import STORE_PFN, ContextLoader
 from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError, StateError
 
 TIMEOUT = 30.0  # s for each wait; the longest is for disk requests in flight, and this is Linux's timeout for those
 # s that a guest may run on, in turn, if it was paused within a xenstore request. It needs only microseconds of CPU.
 GRACE = (0.001, 0.004, 0.016, 0.064, 0.256)
-STORE_PFN, STORE_EVTCHN, CONSOLE_PFN, CONSOLE_EVTCHN = 1, 2, 17, 18  # HVM parameters, public/hvm/params.h
-MIB = 1024  # KiB
+STORE_EVTCHN, CONSOLE_EVTCHN = 2, 18  # HVM parameters, public/hvm/params.h
 
 
 class DomainRollback:
@@ -47,16 +46,13 @@ class DomainRollback:
         self._paused = True  # the pause of `xl create -p` is this object's
         self._has_run = False
         self._replica: ReplicaView | None = None  # whose `changed` this object has set
-        self._rings = {param: self._param(param) for param in (STORE_PFN, CONSOLE_PFN)}
-        self._memory = DomainMemory(libs, domid, self._rings.values(), self._waiter)
-        cpuid, msrs = cpu_policy(static_records)
-        self._check(
-            lib.xen_set_cpu_policy(libs, domid, ffi.from_buffer(cpuid), len(cpuid), ffi.from_buffer(msrs), len(msrs)),
-            "set the CPU policy",
-        )
+        self._loader = ContextLoader(libs, domid)
+        self._loader.set_cpu_policy(static_records)
+        rings = self._loader.rings
+        self._memory = DomainMemory(libs, domid, rings.values(), self._waiter)
         with ExitStack() as undo:
             self._store = undo.enter_context(closing(Xenstore(libs)))
-            self._connection = StoreConnection(libs, self._store, domid, self._rings[STORE_PFN], self._waiter)
+            self._connection = StoreConnection(libs, self._store, domid, rings[STORE_PFN], self._waiter)
             self._backends = Backends(libs, self._store, domid, self._waiter)
             undo.pop_all()
 
@@ -74,8 +70,8 @@ class DomainRollback:
         disks_quiet()
         self._backends.begin_connect()
         epoch, context = self._restore_memory(replica)
-        self._load(context)
-        self._follow_balloon()
+        self._loader.load(context)
+        self._loader.follow_balloon(self._store)
         self._memory.forbid_allocations()
         self._backends.wait_ready()
         self._waiter.check()
@@ -134,7 +130,7 @@ class DomainRollback:
         """End everything that connects the domain's old state to Xen and dom0."""
         self._memory.before_soft_reset()
         self._check(lib.xen_soft_reset(self._libs, self._store.handle, self._domid), "reset the event channels")
-        self._reset_vcpus()
+        self._loader.reset_vcpus()  # no event channel is left to wake those that were idle
         store_port, console_port = (
             self._check(lib.xen_new_port(self._libs, self._domid, param), "allocate an event channel")
             for param in (STORE_EVTCHN, CONSOLE_EVTCHN)
@@ -143,13 +139,6 @@ class DomainRollback:
         # xenconsoled binds the port again at this write, also if its number is the same.
         self._store.write(f"/local/domain/{self._domid}/console/port", str(console_port))
         self._backends.disconnect()
-
-    def _reset_vcpus(self) -> None:
-        """Unblock the vCPUs that were idle. Loading a context does not, and no event channel is left to wake them."""
-        info = ffi.new("struct xen_dominfo *")
-        self._check(lib.xen_domain_state(self._libs, self._domid, info), "query the state")
-        for vcpu in range(info.max_vcpu_id + 1):
-            self._check(lib.xen_reset_vcpu(self._libs, self._domid, vcpu), f"reset vCPU {vcpu}")
 
     # ------------------------------------------------------------ the checkpoint
 
@@ -171,8 +160,8 @@ class DomainRollback:
                 self._replica, replica.changed = replica, Bitmap(replica.nr_pfns)
             context = CheckpointContext.parse(records)
             self._require_same_rings(context)
-            self._memory.restore(replica.fd, populated, changed)
-            differing = self._memory.audit(replica.fd)
+            self._memory.restore(replica.address, populated, changed)
+            differing = self._memory.audit(replica.address)
             with replica.lock:
                 if replica.epoch != epoch or replica.changed or not replica.is_complete:
                     return False
@@ -190,53 +179,11 @@ class DomainRollback:
         return found[0]
 
     def _require_same_rings(self, context: CheckpointContext) -> None:
-        if any(context.params.get(param) != pfn for param, pfn in self._rings.items()):
+        if not self._loader.has_rings_of(context):
             raise HypervisorError(
                 f"The guest has its xenstore or console ring at another address than domain {self._domid}, so it "
                 "cannot run as a secondary VM. Protect it with --mode remus."
             )
 
-    def _load(self, context: CheckpointContext) -> None:
-        """Load the clock and the registers. vCPUs that are offline in the checkpoint stay offline."""
-        libs, domid, tsc = self._libs, self._domid, context.tsc
-        self._check(lib.xen_set_tsc(libs, domid, tsc.mode, tsc.khz, tsc.nsec, tsc.incarnation), "set the TSC")
-        for param, value in context.params.items():
-            self._check(lib.xen_set_param(libs, domid, param, value), f"set HVM parameter {param}")
-        current = ffi.new("uint8_t[]", self._check(lib.xen_get_context(libs, domid, ffi.NULL, 0), "read the registers"))
-        length = self._check(lib.xen_get_context(libs, domid, current, len(current)), "read the registers")
-        hvm = with_msrs_cleared(context.hvm, bytes(ffi.buffer(current, length)))
-        self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
-
-    def _follow_balloon(self) -> None:
-        """Set the balloon target to the checkpoint's size, because the guest reads it when it resumes. A target that
-        differs only by rounding and libxl's slack is the primary's, and is kept.
-        """
-        size = self._memory.pages * PAGE_KIB
-        if abs(_target(self._store, self._domid) - size) > SLACK:
-            self._store.write(f"/local/domain/{self._domid}/memory/target", str(round(size / MIB) * MIB))
-
-    def _param(self, param: int) -> int:
-        value = ffi.new("uint64_t *")
-        self._check(lib.xen_get_param(self._libs, self._domid, param, value), f"read HVM parameter {param}")
-        return int(value[0])
-
     def _check(self, rc: int, action: str) -> int:
         return check(rc, f"Cannot {action} of domain {self._domid}")
-
-
-def end_rollbacks(libs: Any, domid: int) -> None:
-    """Make a domain that has been rolled back an ordinary one: disable its dirty log, and give it libxl's memory limit.
-    Call this before it is promoted, also from a later process. Idempotent. Raises HypervisorError.
-    """
-    info = ffi.new("struct xen_dominfo *")
-    check(lib.xen_domain_state(libs, domid, info), f"Cannot query domain {domid}")
-    with closing(Xenstore(libs)) as store:
-        size = max(_target(store, domid), info.tot_pages * PAGE_KIB)
-    check(lib.xen_limit_memory(libs, domid, size + SLACK), f"Cannot set the memory limit of domain {domid}")
-    check(lib.xen_log_off(libs, domid), f"Cannot disable the dirty log of domain {domid}")
-
-
-def _target(store: Xenstore, domid: int) -> int:
-    """Return the domain's balloon target in KiB; 0 if it has none."""
-    text = store.read(f"/local/domain/{domid}/memory/target") or ""
-    return int(text) if text.isdecimal() else 0

@@ -1,20 +1,16 @@
 """The secondary VM of a Xen PVH guest. Implements SecondaryVm (hypervisor/base.py); see docs/design/xen.md.
 
-libxl creates the domain NAME--secondary-vm from the guest's configuration, with a stub kernel (shell.py). It differs
-from a guest in only three ways, which a promotion removes (promotion.py): its name, the tc filters that isolate its
-vifs, and the table of its disks, which are on the overlay. All three are in place before it first runs, and none of
-them ends with this process.
+The domain NAME--secondary-vm is a shell (shell/creation.py). It differs from a guest in only three ways, which a
+promotion removes (shell/promotion.py): its name, the tc filters that isolate its vifs, and the table of its disks,
+which are on the overlay. All three are in place before it first runs, and none of them ends with this process.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import select
-import signal
-import subprocess
-import tempfile
+import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -27,23 +23,19 @@ from checkpointd.devices.net.packets import Packet, parse_ethernet
 from checkpointd.devices.net.topology import LinkEvents
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
-from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
-from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import Xenstore
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
 from checkpointd.hypervisor.xen.devices.attached import devices_of
 from checkpointd.hypervisor.xen.devices.vifs import is_connected
 from checkpointd.hypervisor.xen.restore import garp
+from checkpointd.hypervisor.xen.shell.creation import create_shell
+from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
-from checkpointd.hypervisor.xen.toolstack.lifecycle import TOOLSTACK_TIMEOUT
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError, UnsupportedGuestError
-from checkpointd.util.proc import identify
-from checkpointd.util.spawn import module_command
-from checkpointd.util.wake import Wake
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.overlay import DiskOverlay
@@ -51,7 +43,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 BATCH: Final = 64  # frames of one NIC in one receive(), so that the main thread also does its other work
-_RECREATE: Final = "checkpointd.hypervisor.xen.toolstack.recreate"
 
 
 class XenSecondaryVm:
@@ -59,7 +50,7 @@ class XenSecondaryVm:
 
     def __init__(
         self,
-        host: VmHost,
+        host: ShellHost,
         info: DomainInfo,
         static_records: bytes,
         overlay: DiskOverlay | None,
@@ -88,9 +79,7 @@ class XenSecondaryVm:
         self._ports: dict[int, IsolatedPort] = {}  # by the guest's number of the NIC
         self._phase = FailoverPhase.FEEDING  # the last one that promote() has stored
         self._resources = contextlib.ExitStack()
-        self._is_interrupted = False
-        self._interrupted = Wake()
-        self._resources.callback(self._interrupted.close)
+        self._interrupted = threading.Event()
         self._events = self._resources.enter_context(select.epoll())
 
     # ------------------------------------------------------------ calls that may block
@@ -152,6 +141,7 @@ class XenSecondaryVm:
         garp.announce(host.domains, self._domid)
         self._domain.unpause()
         failpoints.point("xl.after-unpause")
+        host.start_monitor(uuid, self._domid)
         return replace(info, domid=self._domid)
 
     def close(self) -> None:
@@ -197,7 +187,8 @@ class XenSecondaryVm:
             for disk in info.disks:
                 with self._overlay.connect(disk, margin=MARGIN) as server:
                     self._disks.attach(disk, server, *self._overlay.geometry(disk))
-        self._domid = self._create_shell(with_name(config, reservation.name(info.name) + SECONDARY_VM))
+        config = with_name(config, reservation.name(info.name) + SECONDARY_VM)
+        self._domid = create_shell(self._host.libs, config, reservation.started, self._interrupted)
         reservation.started(None, self._domid)
         store = self._store = self._resources.enter_context(contextlib.closing(Xenstore(self._host.libs)))
         store.watch("@releaseDomain", "secondary-vm")
@@ -212,59 +203,13 @@ class XenSecondaryVm:
                 self._events.register(port.fileno(), select.EPOLLIN)
         self._domain = DomainRollback(self._host.libs, self._domid, self._static)
         self._resources.callback(self._domain.close)
-        if self._is_interrupted:
+        if self._interrupted.is_set():
             self._domain.interrupt()
         log.info("%s: Created domain %d for the secondary VM.", info.uuid, self._domid)
-
-    def _create_shell(self, config: str) -> int:
-        """Have libxl create the domain, and return its domid. The hotplug scripts have run by then."""
-        with (
-            tempfile.NamedTemporaryFile(dir=self._host.directory, prefix="stub-kernel-") as kernel,
-            tempfile.TemporaryFile() as output,  # not a pipe, which a process of a hotplug script could keep open
-        ):
-            kernel.write(stub_kernel())
-            kernel.flush()
-            command = module_command(_RECREATE, "--shell", kernel.name)
-            with subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=output, stderr=output, cwd="/", start_new_session=True
-            ) as process:
-                try:
-                    self._reservation.started(identify(process.pid))  # it creates no domain without input
-                    self._wait_for(process, config)
-                except BaseException:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.killpg(process.pid, signal.SIGKILL)
-                    raise
-            output.seek(0)
-            lines = output.read().decode(errors="replace").splitlines()
-        if process.returncode:
-            raise HypervisorError(f"Cannot create the secondary VM: {' '.join(lines) or 'libxl was killed.'}")
-        return int(lines[-1])
-
-    def _wait_for(self, process: subprocess.Popen[bytes], config: str) -> None:
-        """Pass `config` to the process, and wait until it exits. Raises HypervisorError at interrupt() or a timeout."""
-        assert process.stdin is not None, "it is a pipe"
-        with contextlib.suppress(BrokenPipeError), process.stdin:  # the exit code shows the failure
-            process.stdin.write(config.encode())
-        exited = os.pidfd_open(process.pid)
-        try:
-            poll = select.poll()
-            for descriptor in (exited, self._interrupted.fd):
-                poll.register(descriptor, select.POLLIN)
-            ready = dict(poll.poll(TOOLSTACK_TIMEOUT * 1000))
-        finally:
-            os.close(exited)
-        if not ready:
-            raise HypervisorError(
-                f"libxl has not created the secondary VM within {TOOLSTACK_TIMEOUT:g} s. See the logs in /var/log/xen."
-            )
-        if exited not in ready:
-            raise HypervisorError("The creation of the secondary VM was interrupted.")
 
     # ------------------------------------------------------------ for the main thread
 
     def interrupt(self) -> None:
-        self._is_interrupted = True
         self._interrupted.set()
         if (domain := self._domain) is not None:
             domain.interrupt()

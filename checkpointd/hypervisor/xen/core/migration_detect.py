@@ -18,12 +18,15 @@ INCOMING: Final = "--incoming"
 AWAY: Final = "--migratedaway"
 # The name suffix of COLO's secondary VM, until its promotion (colo/secondary_vm.py).
 SECONDARY_VM: Final = "--secondary-vm"
+# That of the paused domain with a PVH guest's replica (shell/replica.py).
+REPLICA_SHELL: Final = "--replica-shell"
+SHELLS: Final = (SECONDARY_VM, REPLICA_SHELL)
 # `xl list` shows this while xl creates or destroys a domain. Destruction lasts until all memory is freed.
 NAMELESS: Final = "(null)"
 
 
 def is_guest(name: str, *, promoted: bool) -> bool:
-    """Return whether `name` is that of a guest, and not of an incoming or migrated-away copy or a secondary VM. A
+    """Return whether `name` is that of a guest, and not of an incoming or migrated-away copy or a shell. A
     promoted guest may keep the INCOMING suffix if another domain has its name. Raises HypervisorError while the domain
     has no name.
     """
@@ -32,7 +35,7 @@ def is_guest(name: str, *, promoted: bool) -> bool:
             "xl is creating or destroying the guest's domain. Its state is not known yet. Try again when `xl list` "
             "no longer shows a domain named (null)."
         )
-    return not name.endswith((AWAY, SECONDARY_VM) if promoted else (INCOMING, AWAY, SECONDARY_VM))
+    return not name.endswith((AWAY, *SHELLS) if promoted else (INCOMING, AWAY, *SHELLS))
 
 
 def helper_of(domid: int, proc: Path = PROC) -> int | None:

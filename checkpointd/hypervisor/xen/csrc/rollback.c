@@ -4,7 +4,6 @@
 #include <errno.h>
 #include <string.h>
 #include <sys/mman.h>
-#include <unistd.h>
 
 #include "bitmap.h"
 #include "hypervisor.h"
@@ -90,52 +89,36 @@ static int map_pages(struct xen_libs *libs, uint32_t domid, int protection, cons
     return 0;
 }
 
-/* Read `count` pages from `pfn` on. Unlike a mapping of the image, this reports an I/O error without a signal. */
-static int read_image(int image, uint64_t pfn, uint32_t count, uint8_t *to)
+static const void *image_page(uintptr_t image, uint64_t pfn)
 {
-    size_t size = (size_t)count * CK_PAGE_SIZE, done = 0;
-
-    while (done < size) {
-        ssize_t n = pread(image, to + done, size - done, (off_t)(pfn * CK_PAGE_SIZE + done));
-
-        if (n > 0)
-            done += (size_t)n;
-        else if (n == 0 || errno != EINTR)
-            return n == 0 ? -ENODATA : -errno;
-    }
-    return 0;
+    return (const void *)(image + pfn * CK_PAGE_SIZE);
 }
 
-int xen_write_pages(struct xen_libs *libs, uint32_t domid, int image, const uint64_t *pfns, uint32_t count)
+int xen_write_pages(struct xen_libs *libs, uint32_t domid, uintptr_t image, const uint64_t *pfns, uint32_t count)
 {
     uint8_t *pages;
     int rc = map_pages(libs, domid, PROT_READ | PROT_WRITE, pfns, count, &pages);
 
     if (rc)
         return rc;
-    for (uint32_t first = 0, run; rc == 0 && first < count; first += run) {
-        for (run = 1; first + run < count && pfns[first + run] == pfns[first] + run;)
-            run++;
-        rc = read_image(image, pfns[first], run, pages + (size_t)first * CK_PAGE_SIZE);
-    }
+    for (uint32_t i = 0; i < count; i++)
+        memcpy(pages + (size_t)i * CK_PAGE_SIZE, image_page(image, pfns[i]), CK_PAGE_SIZE);
     libs->xenforeignmemory_unmap(libs->memory, pages, count);
-    return rc;
+    return 0;
 }
 
-int xen_compare_pages(struct xen_libs *libs, uint32_t domid, int image, uint64_t *pfns, uint32_t count)
+int xen_compare_pages(struct xen_libs *libs, uint32_t domid, uintptr_t image, uint64_t *pfns, uint32_t count)
 {
-    uint8_t expected[CK_PAGE_SIZE], *pages;
+    uint8_t *pages;
     int found = 0, rc = map_pages(libs, domid, PROT_READ, pfns, count, &pages);
 
     if (rc)
         return rc;
-    for (uint32_t i = 0; rc == 0 && i < count; i++) {
-        rc = read_image(image, pfns[i], 1, expected);
-        if (rc == 0 && memcmp(expected, pages + (size_t)i * CK_PAGE_SIZE, CK_PAGE_SIZE) != 0)
+    for (uint32_t i = 0; i < count; i++)
+        if (memcmp(image_page(image, pfns[i]), pages + (size_t)i * CK_PAGE_SIZE, CK_PAGE_SIZE) != 0)
             pfns[found++] = pfns[i];
-    }
     libs->xenforeignmemory_unmap(libs->memory, pages, count);
-    return rc ? rc : found;
+    return found;
 }
 
 int xen_take_dirty(struct xen_libs *libs, uint32_t domid, void *bitmap)

@@ -21,11 +21,11 @@ int xen_populate_missing(struct xen_libs *libs, uint32_t domid, uint64_t *pfns, 
 /* Free those of `pfns` that have memory. They are moved to the front, and their number is returned. */
 int xen_free_present(struct xen_libs *libs, uint32_t domid, uint64_t *pfns, uint32_t count);
 
-/* Copy these pages from the file `image`, which has pfn p at byte p * 4096. The pages are unmapped on return. */
-int xen_write_pages(struct xen_libs *libs, uint32_t domid, int image, const uint64_t *pfns, uint32_t count);
+/* Copy these pages from the address `image`, which has pfn p at byte p * 4096. The pages are unmapped on return. */
+int xen_write_pages(struct xen_libs *libs, uint32_t domid, uintptr_t image, const uint64_t *pfns, uint32_t count);
 
 /* Compare these pages with `image`. Those that differ are moved to the front, and their number is returned. */
-int xen_compare_pages(struct xen_libs *libs, uint32_t domid, int image, uint64_t *pfns, uint32_t count);
+int xen_compare_pages(struct xen_libs *libs, uint32_t domid, uintptr_t image, uint64_t *pfns, uint32_t count);
 
 /* Clean the dirty log, and add its pages to `bitmap`, a `struct ck_bitmap *`. */
 int xen_take_dirty(struct xen_libs *libs, uint32_t domid, void *bitmap);

@@ -12,7 +12,7 @@ import fcntl
 import os
 import stat
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
@@ -52,6 +52,20 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         raise VolumeError(
             f"{target} is read-only, and needs no replication. Remove `script=block-checkpointd` from it."
         )
+    if guest and guest[1].endswith(REPLICA_SHELL):
+        nodes = {"hotplug-status": "connected"}  # the backend waits for a device, which the promotion attaches
+    else:
+        nodes = attach(domid, guest, disk, target, state_dir, run_dir, root)
+    _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
+
+
+def attach(
+    domid: int, guest: Sequence[str], disk: str, target: str, state_dir: Path, run_dir: Path, root: Path = Path("/")
+) -> dict[str, str]:
+    """Pass the start gate, and create the device of `disk` over the volume `target`. Returns the nodes to write to the
+    backend's directory, in order. `guest`: the domain's nodes `vm` and `name`; empty for a boot loader. Raises as add()
+    does.
+    """
     if not stat.S_ISBLK(_mode_of(target)) and not stat.S_ISREG(_mode_of(target)):
         raise VolumeError(
             f"Cannot replicate {target}: it is neither a block device nor a raw file. Correct `target=` in the "
@@ -84,13 +98,12 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
     with suppress(FileNotFoundError):  # this kernel has no persistent grants
         (root / _PERSISTENT_GRANTS).write_text("N\n", encoding="ascii")
     major, minor = dm.number(device)
-    nodes = {
+    return {
         "discard-enable": "0",  # the content of a discarded block may differ between the hosts
         "physical-device-path": f"/dev/mapper/{device}",
         "physical-device": f"{major:x}:{minor:x}",  # from here on the backend may connect
         "hotplug-status": "connected",
     }
-    _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
 
 
 def _overlay_device(uuid: str, name: str, disk: str) -> str:

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from checkpointd.ha.failover_log import FailoverLog, fence_summary, lost
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
-from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SHELLS
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restore.receiver import (
     DomainControl,
@@ -156,7 +156,7 @@ class UuidReservation:
         """Return the name for the guest's domain. libxl needs unique names, so append part of the UUID if a local or
         incoming domain already has the name.
         """
-        if not any(self._domains.has_name(name) for name in (wanted, wanted + INCOMING, wanted + SECONDARY_VM)):
+        if not any(self._domains.has_name(wanted + suffix) for suffix in ("", INCOMING, *SHELLS)):
             return wanted
         own = f"{wanted}-{self._uuid[:8]}"
         log.warning(
@@ -183,7 +183,7 @@ class UuidReservation:
             stop_builder(builder, 0, self._limits)
         contained = self._contained()  # check again, because xl may take long to exit
         for found in contained:
-            if found.domid == domid or found.is_secondary_vm:
+            if found.domid == domid or found.is_shell:
                 log.info("%s: Destroying orphaned domain %d (%s).", self._uuid, found.domid, found.name)
                 self._domains.destroy(found.domid, self._limits.destroy)
         # If the file has no domid, a paused domain may still be an orphan. Keep the file for a later acquire().

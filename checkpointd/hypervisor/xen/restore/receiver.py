@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Protocol, TypeVar
 
-from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SHELLS
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, identify
 from checkpointd.wire.stream.records import BytesLike, RecordType, split_records
@@ -76,13 +76,13 @@ class DomainEntry:
     paused: bool  # its pause count is above zero
 
     @property
-    def is_secondary_vm(self) -> bool:
-        return self.name.endswith(SECONDARY_VM)
+    def is_shell(self) -> bool:
+        return self.name.endswith(SHELLS)
 
     @property
     def is_contained(self) -> bool:
         """Whether it can reach neither the network nor a volume now, so that it may be only a copy of the guest."""
-        return self.paused or self.is_secondary_vm
+        return self.paused or self.is_shell
 
 
 class DomainControl(Protocol):

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.util.errors import HypervisorError
 
 TIMEOUT: Final = 30.0  # s for each wait; it takes microseconds once the vCPU is scheduled

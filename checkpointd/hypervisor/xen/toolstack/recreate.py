@@ -4,7 +4,7 @@
 
 CONFIG is the "config" object of `xl list -l`. The new domid is printed to stdout, and libxl's errors to stderr. Exit
 code 3: the domain could not be created. `--replace` first destroys the guest's previous domain. `--shell` creates the
-paused shell of a secondary VM (toolstack/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even
+guest's paused shell (toolstack/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even
 then, so that the guest boots its own kernel after a promotion.
 
 This is a separate process because libxl forks and takes over SIGCHLD. It performs both steps so that the guest is not

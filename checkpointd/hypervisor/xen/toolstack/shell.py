@@ -1,12 +1,13 @@
-"""Checks whether a guest can have a secondary VM, and derives the libxl configuration of its *shell* (pure).
+"""Checks whether a guest can have a *shell*, and derives the shell's libxl configuration (pure).
 
-The shell is a domain with the guest's UUID, vCPUs and devices, but with a stub kernel that never runs. The first
-rollback replaces its memory and registers.
+A shell is a domain with the guest's UUID, vCPUs and devices, but with a stub kernel that never runs. A checkpoint
+replaces its memory and registers. It holds the replica, or runs as COLO's secondary VM.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
 from typing import Final
 
@@ -16,6 +17,31 @@ from checkpointd.util.problem import Problem
 # These settings of b_info select what a domain boots. A boot loader would also read the guest's volume.
 _BOOT_SETTINGS: Final = ("cmdline", "ramdisk", "bootloader", "bootloader_args")
 _ROUTING_SCRIPT: Final = re.compile(r"vif-(route|nat)[^/]*$")  # Xen's, and copies of them
+# Scripts that only add a port to a bridge. Any other could attract the guest's traffic before a failover.
+_BRIDGING_SCRIPTS: Final = ("vif-bridge", "vif-openvswitch", "vif-openvswitch-checkpointd")
+STUB_MEMORY: Final = 16 << 10  # KiB with which a shell is created; enough for libxl's builder
+
+
+def can_have_shell(config: str) -> bool:
+    """Return whether a shell can hold the replica of the guest with `config` (libxl's JSON): its devices must be known
+    to have no effect while the guest runs on another host.
+    """
+    try:
+        fields = json.loads(config)
+        kinds = {kind for kind, devices in fields.items() if isinstance(devices, list) and devices}
+        return (
+            colo_problem(config) is None
+            and kinds <= {"disks", "nics"}
+            and fields["b_info"].get("type.pvh", {}).get("pvshim") != "True"
+            and all(not disk.get("script") or is_replicated(disk["script"]) for disk in fields.get("disks", ()))
+            and all(
+                # The readiness checks require that a `vifname` is unused.
+                os.path.basename(nic.get("script", "vif-bridge")) in _BRIDGING_SCRIPTS and not nic.get("ifname")
+                for nic in fields.get("nics", ())
+            )
+        )
+    except (ValueError, TypeError, KeyError, AttributeError):  # xl reports what is malformed
+        return False
 
 
 def colo_problem(config: str) -> Problem | None:
@@ -65,6 +91,8 @@ def shell_config(config: str, kernel: str) -> str:
         build.pop(key, None)
     build["kernel"] = kernel
     build["type.pvh"] = {}  # the PV shim would take the place of the kernel
-    # With a lower target, libxl would use populate-on-demand, and Xen would refuse pages above the target.
-    build["target_memkb"] = build["max_memkb"]
+    # libxl would size the paging pool for the stub. This is its formula for the guest: 1 MiB per vCPU, 8 KiB per MiB.
+    build.setdefault("shadow_memkb", 1024 * build.get("max_vcpus", 1) + 8 * (build["max_memkb"] // 1024))
+    build.pop("vnuma_nodes", None)  # their sizes must add up to the maximum, and only a boot reads them
+    build["target_memkb"] = build["max_memkb"] = STUB_MEMORY
     return json.dumps(fields, separators=(",", ":"))

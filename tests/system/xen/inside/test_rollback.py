@@ -20,10 +20,10 @@ import pytest
 
 from checkpointd.hypervisor.xen.colo.backends import Backends
 from checkpointd.hypervisor.xen.colo.memory import DomainMemory
-from checkpointd.hypervisor.xen.colo.rollback import DomainRollback, end_rollbacks
 from checkpointd.hypervisor.xen.colo.store_ring import StoreConnection
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import lib, open_libs
+from checkpointd.hypervisor.xen.shell.loader import ContextLoader, end_loading
 from checkpointd.native import Bitmap
 from tests.support.lab.guests import MEMORY
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine
@@ -158,13 +158,13 @@ class TestWithDisk:
     def test_without_vcpu_reset_an_idle_vcpu_never_runs_again(self, vm: SecondaryVm, omit: Omit) -> None:
         blocked: dict[int, int] = {}
 
-        def only_record(_: DomainRollback) -> None:
+        def only_record(_: ContextLoader) -> None:
             nonlocal blocked
             blocked = vm.idle_vcpus()
             log.info("blocked vCPUs: %s", list(blocked))
 
         with pytest.raises(GuestFailedError, match="no response"):
-            omit(idle, (DomainRollback, "_reset_vcpus", only_record))
+            omit(idle, (ContextLoader, "reset_vcpus", only_record))
         assert blocked.items() & vm.idle_vcpus().items(), "every vCPU has run since the rollback"
 
     def test_without_xenstore_reset_the_drivers_fail_to_resume(self, vm: SecondaryVm, omit: Omit) -> None:
@@ -229,7 +229,7 @@ class TestWithDisk:
         roll_back_and_check(vm, "one vCPU")
         assert vm.info.nr_online_vcpus == 1
 
-        end_rollbacks(open_libs(), vm.domid)
+        end_loading(open_libs(), vm.domid)
         run("xl", "mem-set", str(vm.domid), str(MEMORY))
         vm.wait_for_size(MEMORY)
         with closing(Engine(vm.domid)) as engine:  # needs the dirty log, and xenstored's report of a suspend

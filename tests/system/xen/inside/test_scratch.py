@@ -18,8 +18,8 @@ import pytest
 
 from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
 from checkpointd.hypervisor.xen import self_test
-from checkpointd.hypervisor.xen.colo.context import entries
 from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.core.context import entries
 from checkpointd.hypervisor.xen.core.lib import Xenstore, each_domain, lib, open_libs
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
@@ -51,7 +51,7 @@ CONFIGS = {"pvh": PVH, "hvm": HVM, "shim": Guest(NAME, memory=400, pages=64, rat
 
 OWNER = """
 import sys
-from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
+from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.scratch.domain import ScratchDomain
 scratch = ScratchDomain(open_libs(), stub_kernel(), {"type": "pvh", "vcpus": 1})

@@ -18,12 +18,12 @@ import pytest
 
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.hypervisor.xen.colo import memory, store_ring
-from checkpointd.hypervisor.xen.colo import rollback as rollbacks
-from checkpointd.hypervisor.xen.colo.context import CheckpointContext, with_msrs_cleared
-from checkpointd.hypervisor.xen.colo.rollback import CONSOLE_PFN, STORE_PFN, DomainRollback, end_rollbacks
+from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
 from checkpointd.hypervisor.xen.colo.store_ring import CONNECTION, FEATURES, REQ_CONS, REQ_PROD, RSP_CONS, RSP_PROD
-from checkpointd.hypervisor.xen.colo.stub_kernel import stub_kernel
+from checkpointd.hypervisor.xen.core.context import CheckpointContext, with_msrs_cleared
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib
+from checkpointd.hypervisor.xen.shell.loader import CONSOLE_PFN, MIB, STORE_PFN, end_loading
+from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED
@@ -354,9 +354,9 @@ def test_balloon_target_follows_the_checkpoint_and_release_restores_the_limit(sh
     assert shell.guest.policy_entries == 2
     shell.domain.close()
     assert shell.replica.changed is None
-    end_rollbacks(shell.dom0.libs, DOMID)
+    end_loading(shell.dom0.libs, DOMID)
     assert not shell.guest.log_on
-    assert shell.guest.max_pages == len(shell.expected) + rollbacks.MIB // 4
+    assert shell.guest.max_pages == len(shell.expected) + MIB // 4
 
 
 def test_msrs_of_the_old_state_are_cleared_before_those_of_the_checkpoint() -> None:

@@ -13,9 +13,9 @@ from checkpointd.devices.block import overlay_devices
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
-from checkpointd.hypervisor.xen.colo.promotion import VmHost
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import boot_id
@@ -27,10 +27,10 @@ NAME = "guest--secondary-vm"
 
 
 @pytest.fixture
-def host(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> VmHost:
+def host(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> ShellHost:
     """A host with a running secondary VM. Its conversion only renames the domain."""
-    monkeypatch.setattr(VmHost, "convert", lambda _self, uuid, _domid: xen.put(uuid, name="guest"))
-    made = VmHost(xen, xen.folder / "incoming", failover_log_in(xen.folder))
+    monkeypatch.setattr(ShellHost, "convert", lambda _self, uuid, _domid: xen.put(uuid, name="guest"))
+    made = ShellHost(xen, xen.folder / "incoming", failover_log_in(xen.folder))
     xen.put(UUID, domid=DOMID, name=NAME, pauses=0)
     made.incoming_files.write(UUID, None, DOMID)
     return made
@@ -42,7 +42,7 @@ def begin(failover_log: FailoverLog, phase: FailoverPhase, domid: int | None) ->
     return record
 
 
-def test_running_vm_is_destroyed_at_the_start(xen: FakeDomains, host: VmHost) -> None:
+def test_running_vm_is_destroyed_at_the_start(xen: FakeDomains, host: ShellHost) -> None:
     host.destroy_orphans({UUID})
     assert xen.get(UUID) is None
 
@@ -54,7 +54,7 @@ def test_running_vm_is_replaced_by_the_warm_domain(xen: FakeDomains, restorer: X
 
 
 @pytest.mark.parametrize("pauses", [1, 0])
-def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: VmHost, restorer: XlRestorer, pauses: int) -> None:
+def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: ShellHost, restorer: XlRestorer, pauses: int) -> None:
     xen.put(UUID, pauses=pauses)
     record = begin(host.failover_log, FailoverPhase.SEALED, DOMID)
     host.destroy_orphans({UUID})
@@ -64,7 +64,7 @@ def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: VmHost, restorer
 
 @pytest.mark.parametrize("pauses", [1, 0])
 def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
-    xen: FakeDomains, host: VmHost, restorer: XlRestorer, pauses: int
+    xen: FakeDomains, host: ShellHost, restorer: XlRestorer, pauses: int
 ) -> None:
     xen.put(UUID, pauses=pauses)
     with pytest.raises(NoCompleteCheckpointError):
@@ -72,14 +72,14 @@ def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
     assert xen.get(UUID) is None
 
 
-def test_paused_domain_is_not_resumed_after_a_boot(xen: FakeDomains, host: VmHost, restorer: XlRestorer) -> None:
+def test_paused_domain_is_not_resumed_after_a_boot(xen: FakeDomains, host: ShellHost, restorer: XlRestorer) -> None:
     xen.put(UUID, name="guest", pauses=1)
     with pytest.raises(NoCompleteCheckpointError):
         restorer.resume(replace(begin(host.failover_log, FailoverPhase.FINISHED, DOMID), booted=True))
 
 
 def test_promoted_guest_is_kept_beside_leftover_overlay_devices(
-    xen: FakeDomains, host: VmHost, monkeypatch: pytest.MonkeyPatch
+    xen: FakeDomains, host: ShellHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(overlay_devices, "guests", lambda: {UUID})
     xen.put(UUID, name="guest", pauses=1)
@@ -90,14 +90,14 @@ def test_promoted_guest_is_kept_beside_leftover_overlay_devices(
 
 @pytest.mark.parametrize("ended", [None, EndReason.CRASH])
 def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
-    xen: FakeDomains, host: VmHost, restorer: XlRestorer, ended: EndReason | None
+    xen: FakeDomains, host: ShellHost, restorer: XlRestorer, ended: EndReason | None
 ) -> None:
     info = mock.Mock(uuid=UUID)
     vm = XenSecondaryVm(host, info, b"", None, (), lambda: None)
     vm._domid, vm._domain, vm._reservation.made = DOMID, mock.Mock(ended=lambda: ended), True
     xen.put(UUID, pauses=1)
     begin(host.failover_log, FailoverPhase.FEEDING, None)
-    with mock.patch.object(VmHost, "convert", side_effect=VolumeError("in use")), pytest.raises(VolumeError):
+    with mock.patch.object(ShellHost, "convert", side_effect=VolumeError("in use")), pytest.raises(VolumeError):
         vm.promote(info)
     vm.close()
     if ended:
@@ -109,7 +109,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
         assert xen.the(UUID) == {"domid": DOMID, "name": "guest", "pauses": 0}
 
 
-def test_vm_whose_state_cannot_be_queried_has_not_ended(host: VmHost) -> None:
+def test_vm_whose_state_cannot_be_queried_has_not_ended(host: ShellHost) -> None:
     with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, (), lambda: None)) as vm:
         vm._domain = mock.Mock(ended=mock.Mock(side_effect=HypervisorError("Cannot allocate memory")))
         assert vm.ended() is None

@@ -1,6 +1,6 @@
 """The kernel of a shell domain: the smallest ELF file from which xl builds a PVH domain.
 
-The domain is created paused, and the first rollback replaces its memory and registers, so the kernel never runs.
+The domain is created paused, and a checkpoint replaces its memory and registers, so the kernel never runs.
 Source: Xen, docs/misc/pvh.pandoc and public/elfnote.h; System V ABI, chapters 4 and 5.
 """
 

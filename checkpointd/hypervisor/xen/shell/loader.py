@@ -1,0 +1,91 @@
+"""Loads all of a checkpoint except its memory into a paused shell."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Any
+
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen.core.context import CheckpointContext, cpu_policy, with_msrs_cleared
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, lib
+from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
+
+STORE_PFN, CONSOLE_PFN = 1, 17  # HVM parameters, public/hvm/params.h
+PAGE_KIB = PAGE_SIZE // 1024
+MIB = 1024  # KiB
+
+
+class ContextLoader:
+    """Sets the state of one shell. The methods need it paused, and raise HypervisorError."""
+
+    def __init__(self, libs: Any, domid: int) -> None:
+        """`libs`: from open_libs()."""
+        self._libs = libs
+        self._domid = domid
+        # The pfns that xenstored and xenconsoled have mapped, by HVM parameter. They must not be freed or written.
+        self.rings = {param: self._param(param) for param in (STORE_PFN, CONSOLE_PFN)}
+
+    def set_cpu_policy(self, static_records: bytes) -> None:
+        """Give the shell the guest's CPU policy. Xen refuses this after the first unpause."""
+        cpuid, msrs = map(ffi.from_buffer, cpu_policy(static_records))
+        self._check(
+            lib.xen_set_cpu_policy(self._libs, self._domid, cpuid, len(cpuid), msrs, len(msrs)), "set the CPU policy"
+        )
+
+    def reset_vcpus(self) -> None:
+        """Take all vCPUs offline until load(). This also unblocks those that were idle, which load() does not."""
+        for vcpu in range(_state(self._libs, self._domid).max_vcpu_id + 1):
+            self._check(lib.xen_reset_vcpu(self._libs, self._domid, vcpu), f"reset vCPU {vcpu}")
+
+    def has_rings_of(self, context: CheckpointContext) -> bool:
+        """Return whether the guest expects its rings where the shell has them."""
+        return all(context.params.get(param) == pfn for param, pfn in self.rings.items())
+
+    def load(self, context: CheckpointContext) -> None:
+        """Load the clock and the registers. vCPUs that are offline in the checkpoint stay offline."""
+        libs, domid, tsc = self._libs, self._domid, context.tsc
+        self._check(lib.xen_set_tsc(libs, domid, tsc.mode, tsc.khz, tsc.nsec, tsc.incarnation), "set the TSC")
+        for param, value in context.params.items():
+            self._check(lib.xen_set_param(libs, domid, param, value), f"set HVM parameter {param}")
+        current = ffi.new("uint8_t[]", self._check(lib.xen_get_context(libs, domid, ffi.NULL, 0), "read the registers"))
+        length = self._check(lib.xen_get_context(libs, domid, current, len(current)), "read the registers")
+        hvm = with_msrs_cleared(context.hvm, bytes(ffi.buffer(current, length)))
+        self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
+
+    def follow_balloon(self, store: Xenstore) -> None:
+        """Set the balloon target to the domain's size, because the guest reads it when it resumes. A target that
+        differs only by rounding and libxl's slack is the primary's, and is kept.
+        """
+        size = _state(self._libs, self._domid).tot_pages * PAGE_KIB
+        if abs(_target(store, self._domid) - size) > SLACK:
+            store.write(f"/local/domain/{self._domid}/memory/target", str(round(size / MIB) * MIB))
+
+    def _param(self, param: int) -> int:
+        value = ffi.new("uint64_t *")
+        self._check(lib.xen_get_param(self._libs, self._domid, param, value), f"read HVM parameter {param}")
+        return int(value[0])
+
+    def _check(self, rc: int, action: str) -> int:
+        return check(rc, f"Cannot {action} of domain {self._domid}")
+
+
+def end_loading(libs: Any, domid: int) -> None:
+    """Give a shell libxl's memory limit, and disable its dirty log. Call this before it is promoted, also from a later
+    process. Idempotent. Raises HypervisorError.
+    """
+    with closing(Xenstore(libs)) as store:
+        size = max(_target(store, domid), _state(libs, domid).tot_pages * PAGE_KIB)
+    check(lib.xen_limit_memory(libs, domid, size + SLACK), f"Cannot set the memory limit of domain {domid}")
+    check(lib.xen_log_off(libs, domid), f"Cannot disable the dirty log of domain {domid}")
+
+
+def _state(libs: Any, domid: int) -> Any:
+    info = ffi.new("struct xen_dominfo *")
+    check(lib.xen_domain_state(libs, domid, info), f"Cannot query domain {domid}")
+    return info
+
+
+def _target(store: Xenstore, domid: int) -> int:
+    """Return the domain's balloon target in KiB; 0 if it has none."""
+    text = store.read(f"/local/domain/{domid}/memory/target") or ""
+    return int(text) if text.isdecimal() else 0

@@ -1,0 +1,170 @@
+"""Turns a shell into a normal guest, and handles the shells that a dead secondary has left.
+
+Nothing here needs the process that has created the shell: the state is in Xen, xenstore, the kernel and the failover
+record. So the next process can finish a promotion in the phase SEALED, if the shell has the guest's registers.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from checkpointd.devices.block import overlay_devices
+from checkpointd.devices.block.overlay_devices import OverlayDevices
+from checkpointd.devices.net import isolated_port
+from checkpointd.ha.failover_log import FailoverLog
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
+from checkpointd.hypervisor.xen.devices import hotplug
+from checkpointd.hypervisor.xen.devices.attached import devices_of, interfaces
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.receiver import DomainControl, DomainEntry, XlTimeouts
+from checkpointd.hypervisor.xen.shell.loader import end_loading
+from checkpointd.hypervisor.xen.toolstack import monitor
+from checkpointd.util import failpoints
+from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.errors import CheckpointdError, HypervisorError
+from checkpointd.util.proc import is_this_boot
+
+log = logging.getLogger(__name__)
+
+_LOADED: Final = "/libxl/{}/checkpointd-loaded"  # libxl removes this directory with the domain
+
+
+@dataclass(frozen=True, slots=True)
+class ShellHost:
+    """The host on which shells are created."""
+
+    domains: DomainControl
+    directory: Path  # RUN_DIR/xen
+    failover_log: FailoverLog
+
+    @property
+    def libs(self) -> Any:
+        return open_libs()
+
+    @property
+    def incoming_files(self) -> IncomingFiles:
+        return IncomingFiles(self.directory)
+
+    def reservation(self, uuid: str) -> UuidReservation:
+        return UuidReservation(self.domains, self.incoming_files, uuid, XlTimeouts())
+
+    def mark_loaded(self, domid: int) -> None:
+        """Record that the shell of a replica has all state of the checkpoint. Raises HypervisorError."""
+        with closing(Xenstore(self.libs)) as store:
+            store.write(_LOADED.format(domid), "1")
+
+    def convert(self, uuid: str, domid: int) -> None:
+        """Give a paused shell the guest's volumes, network and name. The overlay devices of a secondary VM must be
+        suspended, and its overlay merged. The name changes last, so it shows that the domain is complete. Idempotent.
+        Raises CheckpointdError and OSError.
+        """
+        with closing(Xenstore(self.libs)) as store:
+            current = store.read(f"/local/domain/{domid}/name")
+            if current is None:
+                raise HypervisorError(f"Cannot promote domain {domid}: it no longer exists.")
+            if current.endswith(SECONDARY_VM):
+                name = current.removesuffix(SECONDARY_VM)
+                self._end_isolation(store, uuid, domid, name)
+            elif current.endswith(REPLICA_SHELL):
+                name = current.removesuffix(REPLICA_SHELL)
+                self._attach_disks(store, uuid, domid, name)
+            else:
+                return
+            end_loading(self.libs, domid)
+            failpoints.point("xl.vm-connected")
+            self._unmonitored(uuid, domid).touch()
+            if self.domains.has_name(name):  # another domain has taken it since the shell was created
+                name = self.reservation(uuid).name(name)
+            store.write(f"/vm/{uuid}/name", name)  # the two nodes of `xl rename`
+            store.write(f"/local/domain/{domid}/name", name)
+
+    def _end_isolation(self, store: Xenstore, uuid: str, domid: int, name: str) -> None:
+        overlay = OverlayDevices(uuid)
+        devices, on_overlay = devices_of(store, domid), overlay.disks()
+        for disk in (each for each in devices if each.name in on_overlay):
+            target = store.read(f"{disk.backend}/params") or ""
+            hotplug.move_to_volume(self.failover_log.records, domid, uuid, name, disk.name, target)
+            failpoints.point("xl.vm-disk-moved")
+        overlay.disconnect()
+        for vif in interfaces(devices):
+            isolated_port.connect(vif)
+
+    def _attach_disks(self, store: Xenstore, uuid: str, domid: int, name: str) -> None:
+        """Do what the hotplug script does for a domain that xl receives."""
+        guest, state_dir = (f"/vm/{uuid}", name + INCOMING), self.failover_log.records.state_dir
+        for disk in devices_of(store, domid):
+            if disk.ours and store.read(f"{disk.backend}/physical-device") is None:
+                target = store.read(f"{disk.backend}/params") or ""
+                nodes = hotplug.attach(domid, guest, disk.name, target, state_dir, self.directory.parent)
+                failpoints.point("xl.shell-disk-created")
+                for key, value in nodes.items():
+                    store.write(f"{disk.backend}/{key}", value)
+
+    def start_monitor(self, uuid: str, domid: int) -> None:
+        """Start the monitor process of a domain that was a shell, and so has none of xl. Call this after the unpause,
+        which the start of a process would delay. An error is only logged.
+        """
+        marker = self._unmonitored(uuid, domid)
+        try:
+            # In a cluster, the agent applies the shutdown actions.
+            if marker.exists() and self.failover_log.records.load(uuid).arbiter is ArbiterKind.PAIR:
+                monitor.start(self.directory.parent, domid, uuid)
+            marker.unlink(missing_ok=True)
+        except (CheckpointdError, OSError) as error:
+            log.error(
+                "%s: Cannot start the monitor process, so the guest would stay down after a reboot. Protect the guest "
+                "again. %s",
+                uuid,
+                error,
+            )
+
+    def _unmonitored(self, uuid: str, domid: int) -> Path:
+        """Return the file that exists from convert() until start_monitor(), which the next process may have to call."""
+        return self.directory / f"{uuid}.{domid}.unmonitored"
+
+    def recover(self, record: FailoverRecord) -> None:
+        """Convert the shell of an interrupted failover if it is the complete guest, so that FailoverResumer finds a
+        finished domain. Destroy any other shell of the guest. Raises CheckpointdError and OSError.
+        """
+        for found in self.domains.all_of(record.uuid):
+            if not found.is_shell:
+                continue
+            sealed = record.phase is FailoverPhase.SEALED and record.domid == found.domid
+            if sealed and is_this_boot(record.boot_id) and self._has_registers(found):
+                self.convert(record.uuid, found.domid)
+            else:
+                self.destroy(record.uuid)
+
+    def _has_registers(self, shell: DomainEntry) -> bool:
+        if shell.name.endswith(SECONDARY_VM):
+            return True
+        with closing(Xenstore(self.libs)) as store:
+            return store.read(_LOADED.format(shell.domid)) is not None
+
+    def destroy(self, uuid: str) -> None:
+        """Destroy what exists of a guest's shell. Raises HypervisorError and OSError."""
+        self.reservation(uuid).cancel()
+        OverlayDevices(uuid).remove()
+
+    def destroy_orphans(self, with_shell: set[str]) -> None:
+        """See Hypervisor.destroy_orphaned_vms(). `with_shell`: the UUIDs of all shells on this host."""
+        for uuid in sorted(with_shell | overlay_devices.guests()):
+            try:
+                record = self.failover_log.load(uuid)
+                if uuid not in with_shell:  # a paused domain with this UUID may be the promoted guest
+                    OverlayDevices(uuid).remove()
+                elif record is None or record.phase is not FailoverPhase.SEALED:
+                    self.destroy(uuid)
+            except (CheckpointdError, OSError) as error:
+                log.error(
+                    "%s: Cannot destroy the domain of an earlier secondary process. It stays isolated, and this "
+                    "is retried when the guest is protected again. %s",
+                    uuid,
+                    error,
+                )
