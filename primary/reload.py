@@ -144,7 +144,9 @@ class Reloader:
         )
         if self._engine:
             self._engine.check_options(options)
-        return _configuration(self._with_mode(options), status)
+        options = self._with_mode(options)
+        changed = (options, overrides) != (self.current.options, self.current.status.overrides)
+        return _configuration(options, replace(status, changed=changed))
 
     def _commit(self, configuration: Configuration) -> None:
         if self._engine:

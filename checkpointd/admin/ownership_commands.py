@@ -23,6 +23,8 @@ from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
 
@@ -39,13 +41,25 @@ def force(
         if membership and (guest := _cluster_guest(membership, run_dir, name, namespace)):
             client = stack.enter_context(ClusterClient(membership, patience=COMMAND_PATIENCE))
             checked = cluster_overrides.check(client, guest.records, guest.record)
+            if checked is None:
+                return _unchanged(
+                    f"This host already owns {guest.quoted}, and etcd is available, so its agent needs no override. "
+                    "If the guest does not run, check `checkpointd status` and checkpointd.service"
+                )
             name, namespace = guest.record.uuid, guest.records.namespace
             use_replica &= guest.is_replica  # the best remaining copy may be a former owner's
-        report = (failover if use_replica else standalone)(run_dir, state_dir, name, namespace)
-        if checked:
+        if use_replica:
+            report = failover(run_dir, state_dir, name, namespace)
+        else:  # an earlier override may be missing from etcd
+            report = standalone(run_dir, state_dir, name, namespace, new_term=bool(checked and checked.in_etcd))
+        if checked and report.changed:
             report.verified += checked.verified
             report.result = checked.publish(run_dir)
     return report
+
+
+def _unchanged(result: str) -> ownership_overrides.OverrideReport:
+    return ownership_overrides.OverrideReport(result, changed=False)
 
 
 def _cluster_guest(
@@ -67,6 +81,11 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
     guest = ownership_overrides.find(
         state_dir, replica.uuid if replica else name, namespace, lambda guest: guest.is_replica
     )
+    record = guest.record
+    if not guest.is_replica and record.is_owner and record.copy is Copy.CURRENT:
+        runs = record.promoted and record.failover is None and guest.running(run_dir) is not None
+        if runs or (record.cause is Cause.FORCED and not record.promoted):
+            return _unchanged(f"This host has already taken {guest.quoted} over")
     if replica and not guest.is_replica and guest.record.promoted and not replica.inactive:
         raise OwnershipError(
             f"{guest.quoted} has already failed over to this host (state {replica.state}). Nothing was changed. If "
@@ -76,6 +95,7 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
         raise OwnershipError(
             f"This host has no replica of {guest.quoted}. Nothing was changed. To start the guest from its disks on "
             f"this host, run `checkpointd standalone {guest.quoted} --force`."
+            + (f" To use the replica, run this command on {record.peer.host}." if record.peer else "")
         )
     if secondary:
         reason = "an operator is starting the guest from its disks"
@@ -108,9 +128,15 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership
     return report
 
 
-def standalone(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:
-    """Let a running guest continue without its secondary, or else let a stopped one boot on this host."""
+def standalone(
+    run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, new_term: bool = False
+) -> ownership_overrides.OverrideReport:
+    """Let a running guest continue without its secondary, or else let a stopped one boot on this host. `new_term`: as
+    for ownership_overrides.standalone().
+    """
     if found := daemons.find(run_dir, PrimaryStatus, name):
+        if not new_term and _continues_alone(*found):
+            return _unchanged(f"{found[1].name} already continues without its secondary")
         return _continue_primary(*found)
     guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: not guest.is_replica)
     secondary = daemons.find(run_dir, ReplicaStatus, guest.record.uuid)
@@ -119,7 +145,16 @@ def standalone(run_dir: Path, state_dir: Path, name: str, namespace: str | None)
             f"This host is the secondary of {guest.quoted}. Nothing was changed. To start the guest from the replica, "
             f"run `checkpointd failover {guest.quoted} --force`."
         )
-    return ownership_overrides.standalone(guest, run_dir)
+    return ownership_overrides.standalone(guest, run_dir, new_term=new_term)
+
+
+def _continues_alone(primary: DaemonEntry, status: PrimaryStatus) -> bool:
+    """Return whether a primary is in the term of an override, and has had no secondary since."""
+    records = (store.load(status.uuid) for store in OwnershipStore.all_in(Path(primary.state_dir)))
+    return not (status.can_force or status.peer_connected) and any(
+        each.is_owner and each.cause is Cause.FORCED and each.term == status.term and not each.replicated
+        for each in records
+    )
 
 
 def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_overrides.OverrideReport:
@@ -153,11 +188,12 @@ class DiscardPlan:
     def may_be_only_copy(self) -> bool:
         return self.guest.record.copy is Copy.CURRENT and not self.guest.record.conflict
 
-    def execute(self) -> None:
+    def execute(self) -> bool:
+        """Return whether anything has changed."""
         if self.secondary:
             reason = "an operator has discarded it"
             send_command(self.secondary, requests.Evict(guest=self.guest.record.uuid, reason=reason, replica=True))
-        ownership_overrides.discard(self.guest)
+        return ownership_overrides.discard(self.guest)
 
 
 def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> DiscardPlan:

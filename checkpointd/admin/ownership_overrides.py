@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from checkpointd.daemon.history import utc
+from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha import permits, start_gate, start_rules
@@ -22,8 +23,9 @@ from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
+from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
-from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.hypervisor.factory import blocked_outputs, choose_hypervisor
 from checkpointd.primary.main import lock_guest
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.store import DiskError, DiskFailedError
@@ -43,8 +45,15 @@ class OverrideReport:
     data: str = ""  # which data the guest has from now on, and how old it is
     verified: list[str] = field(default_factory=list)
     unverified: list[str] = field(default_factory=list)
+    changed: bool = True  # False: only `result` is set
+
+    def show(self, output: Output) -> None:
+        output.changed = self.changed
+        output.line(str(self))
 
     def __str__(self) -> str:
+        if not self.changed:
+            return f"{self.result}. Nothing was changed."
         lines = [
             *(f"Verified:     {text}." for text in self.verified or ["nothing"]),
             *(f"NOT verified: {text}." for text in self.unverified),
@@ -105,7 +114,8 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
         raise damaged
     if not found:
         raise UsageError(
-            f"{state_dir} has no ownership record of {guest}. See `checkpointd status`, or pass --state-dir."
+            f"{state_dir} has no ownership record of {guest}. This command acts only on this host's copy. "
+            "`checkpointd status` shows the guest's hosts. If this is one of them, pass --state-dir."
         )
     found = [each for each in found if prefer(each)] or found
     if len(found) > 1:
@@ -185,9 +195,11 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
 # -------------------------------------------------------------------- standalone --force, without a running primary
 
 
-def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
+def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> OverrideReport:
     """Let a guest continue or boot on this host without its peer. The later term is on stable storage before any output
     is released. Raises OwnershipError if the peer is known to run the guest or may fail over to it.
+
+    `new_term`: begin one even if an earlier override is still in effect.
     """
     records, record = guest.records, guest.record
     if record.replicas:
@@ -215,6 +227,8 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             report.unverified.append(NOT_RUN_SINCE_HANDOVER)
             if running:  # its output stays blocked until the record has changed
                 running[0].resume(running[1])
+        elif not (new_term or mismatch) and _is_overridden(guest, volumes, run_dir):
+            return OverrideReport(f"This host already owns {guest.quoted} without its peer", changed=False)
         permits.update(records, run_dir, record.uuid, overridden)
         if running:
             running[0].unblock_output(running[1])
@@ -230,6 +244,18 @@ def standalone(guest: StoredGuest, run_dir: Path) -> OverrideReport:
     if mismatch:
         report.unverified.append(f"that the disks here are current or consistent: {mismatch}")
     return report
+
+
+def _is_overridden(guest: StoredGuest, volumes: Sequence[VolumeProbe], run_dir: Path) -> bool:
+    """Return whether an earlier override has completed, and nothing has blocked the guest or its boot since."""
+    record = guest.record
+    return (
+        record.cause is Cause.FORCED
+        and record.is_owner
+        and not (record.peer or record.replicated or record.failover)
+        and start_gate.check(guest.records, record, start_rules.StartAttempt("", volumes), run_dir) is None
+        and all(each.uuid != record.uuid for each in blocked_outputs(run_dir))
+    )
 
 
 def _mismatch(record: Ownership, volumes: Sequence[VolumeProbe], objection: Problem | None) -> str:
@@ -307,9 +333,10 @@ def losses(guest: StoredGuest) -> list[str]:
     return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if volume.content in what]
 
 
-def discard(guest: StoredGuest) -> None:
+def discard(guest: StoredGuest) -> bool:
     """Allow the secondary to overwrite this host's copy of a guest, and keep that copy from booting. No volume is
-    written to before a primary connects. Raises VolumeError if one is in use, OwnershipError and StateError.
+    written to before a primary connects. Returns whether the record has changed. Raises VolumeError if one is in use,
+    OwnershipError and StateError.
     """
     for volume in guest.record.volumes:
         if Path(volume.path).exists():
@@ -324,6 +351,7 @@ def discard(guest: StoredGuest) -> None:
     record = guest.records.update(guest.record.uuid, discarded)
     if record.peer is not None and record.peer.port:
         start_gate.query_peer(guest.records, record, {}, discarded=True)  # ends the alert there
+    return record != guest.record
 
 
 # -------------------------------------------------------------------- disk accept
@@ -342,17 +370,22 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
         raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
 
 
-def accept(guest: StoredGuest) -> None:
+def accept(guest: StoredGuest) -> bool:
     """Let a guest boot from its volumes as they are, after require_acceptable(). No volume is written to, and every
-    other copy is kept until it is discarded. Raises OwnershipError and StateError.
+    other copy is kept until it is discarded. Returns False if they were accepted before, and the guest has not booted
+    since. Raises OwnershipError and StateError.
     """
 
     def accepted(current: Ownership) -> Ownership:
         _require_same(current, guest.record)
-        return current.accepted()
+        new = current.accepted()
+        is_unrelated = len(current.generations) == 1 and current.since
+        repeats = is_unrelated and replace(new, generations=current.generations, since=current.since) == current
+        return current if repeats else new
 
-    guest.records.update(guest.record.uuid, accepted)
+    record = guest.records.update(guest.record.uuid, accepted)
     _remove_change_logs(guest)
+    return record != guest.record
 
 
 # -------------------------------------------------------------------- disk assign
@@ -393,10 +426,12 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     )
 
 
-def unassign(guest: StoredGuest, path: Path) -> None:
-    """Remove a volume from a guest's record, and leave its content as it is. Raises VolumeError and StateError."""
+def unassign(guest: StoredGuest, path: Path) -> bool:
+    """Remove a volume from a guest's record, and leave its content as it is. Returns False if it was not assigned.
+    Raises VolumeError and StateError.
+    """
     if guest.record.volume(str(path)) is None:
-        raise VolumeError(f"{path} is not assigned to {guest.quoted}. See `checkpointd disk list`.")
+        return False
     if path.exists():
         start_gate.require_unused(path)
 
@@ -408,3 +443,4 @@ def unassign(guest: StoredGuest, path: Path) -> None:
         return record.restored() if removed and removed.content in TRACKED else record
 
     guest.records.update(guest.record.uuid, without)
+    return True

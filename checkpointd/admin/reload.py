@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
@@ -22,17 +23,16 @@ APPLY_TIMEOUT: Final = 60.0  # s; covers a guest that is slow to suspend, or tha
 
 
 def primaries(run_dir: Path, guest: str | None) -> list[DaemonStatus]:
-    """Return the primary of `guest`; None: of each guest. Raises CheckpointdError if there is none."""
+    """Return the primary of `guest`; None: of each guest. Raises CheckpointdError if `guest` has none."""
     if guest is None:
-        found = [daemon for daemon in daemons.query_all(run_dir) if daemon.role == "primary"]
-    else:
-        found = [match[0]] if (match := daemons.find(run_dir, PrimaryStatus, guest)) else []
-    if not found:
-        raise NoSuchDomainError(
-            f"No primary on this host protects {guest or 'a guest'}. Nothing was changed. See `checkpointd status`. If "
-            "the guest is rebooting, retry."
-        )
-    return found
+        daemons.check_run_dir(run_dir)
+        return [daemon for daemon in daemons.query_all(run_dir) if daemon.role == "primary"]
+    if found := daemons.find(run_dir, PrimaryStatus, guest):
+        return [found[0]]
+    raise NoSuchDomainError(
+        f"No primary on this host protects {guest}. Nothing was changed. See `checkpointd status`. If the guest is "
+        "rebooting, retry."
+    )
 
 
 def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> OptionsStatus:
@@ -54,7 +54,7 @@ def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> 
         for entry in registry.running(run_dir):
             now = _status(daemons.query(entry)) if (entry.id, entry.pid) == (primary.id, primary.pid) else None
             if now and now.options.reloads >= accepted.reloads:
-                return now.options
+                return replace(now.options, changed=accepted.changed)
         time.sleep(POLL)
     raise DaemonError("The primary has accepted the options, but has not applied them. See `checkpointd status`.")
 

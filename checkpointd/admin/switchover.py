@@ -22,15 +22,16 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import history
 from checkpointd.daemon.registry import DaemonEntry
-from checkpointd.daemon.status import PrimaryStatus
+from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha.store import OwnershipStore, has_primary
+from checkpointd.ha.term import Cause
 from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.primary.switchover_client import POLL, Handover
 from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import ClusterError, DaemonError, NoSuchDomainError, UsageError
+from checkpointd.util.errors import ClusterError, DaemonError, NoSuchDomainError, UsageError, WrongHostError
 
 # ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a warm
 # domain, in which the toolstack reads all of the guest's memory.
@@ -65,6 +66,9 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     the guest has not moved or the result is not known.
     """
     if (membership := _cluster_of(run_dir, state_dir, guest)) is None:
+        if to is not None and _is_owned_by(run_dir, state_dir, guest, to):
+            output.line(f"{guest} is already on {to}. Nothing was changed.")
+            return
         _follow(_DirectMove(run_dir, guest, to, output), output, Deadline(PAIR_TIMEOUT if timeout is None else timeout))
     elif to is None and (primary := _unfit_primary(run_dir, guest)):
         _follow(_UnfitOwnerMove(primary, guest, output), output, Deadline(timeout))
@@ -80,6 +84,31 @@ def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
         deadline.sleep(move.interval, f"The switchover of {move.name} continues. {step or 'See `checkpointd status`.'}")
     output.line(step.message)
     move.report_protection()
+
+
+def _is_owned_by(run_dir: Path, state_dir: Path, guest: str, host: str) -> bool:
+    """Return whether a guest of a pair runs on `host`, or this host has handed it over to that one."""
+    if found := daemons.find(run_dir, PrimaryStatus, guest):
+        return _is_same_host(host, socket.gethostname()) and not _is_peer(found[1], host)
+    if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
+        return _is_same_host(host, standby[1].peer or "")
+    records = [each for store in OwnershipStore.all_in(state_dir) for each in store.records()]
+    return any(
+        not each.is_owner and each.cause is Cause.SWITCHOVER
+        for each in records
+        if each.peer and selector.matches(guest, each) and _is_same_host(host, each.peer.host)
+    )
+
+
+def _is_peer(status: PrimaryStatus, host: str) -> bool:
+    return any(_is_same_host(host, each) for each in (status.peer or "", *(link.address for link in status.links)))
+
+
+def _hand_over(primary: DaemonEntry, guest: str, output: Output) -> Handover:
+    output.plan(f"move {guest} to its standby")
+    handover = Handover(primary)
+    output.changed = True
+    return handover
 
 
 def _unfit_primary(run_dir: Path, guest: str) -> DaemonEntry | None:
@@ -110,21 +139,22 @@ class _DirectMove:
     def __init__(self, run_dir: Path, guest: str, to: str | None, output: Output) -> None:
         found = daemons.find(run_dir, PrimaryStatus, guest)
         if found is None:
+            if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
+                raise WrongHostError.of(guest, "owner", standby[1].peer or "", ("switchover", guest))
             raise NoSuchDomainError(
                 f"No primary on this host protects {guest}. Nothing was changed. Run this command on the guest's host, "
                 "when `checkpointd status` shows the guest as protected."
             )
         primary, status = found
         self.name, self._peer = status.name, status.peer or ""
-        addresses = (self._peer, *(link.address for link in status.links))
-        if to is not None and not any(_is_same_host(to, each) for each in addresses):
+        if to is not None and not _is_peer(status, to):
             raise UsageError(
                 f"The secondary of {self.name} is {self._peer}, not {to}. Nothing was changed. Omit --to, or protect "
                 f"the guest to {to} first."
             )
         self._status, self._state_dir, self._output = status, Path(primary.state_dir), output
         self._began = time.time()
-        self._handover = Handover(primary)
+        self._handover = _hand_over(primary, self.name, output)
 
     def poll(self) -> _Moved | str | None:
         if has_primary(self._state_dir, self._status.uuid):
@@ -158,7 +188,7 @@ class _UnfitOwnerMove:
     interval = POLL
 
     def __init__(self, primary: DaemonEntry, guest: str, output: Output) -> None:
-        self.name, self._output, self._handover = guest, output, Handover(primary)
+        self.name, self._output, self._handover = guest, output, _hand_over(primary, guest, output)
 
     def poll(self) -> _Moved | None:
         done = self._handover.status().state == PrimaryState.HANDED_OVER
@@ -178,6 +208,8 @@ class _AgentMove:
 
     def poll(self) -> _Moved | str | None:
         uuid, target = self._uuid, self._target
+        if target == self._owner:
+            return _Moved(f"{self.name} already runs on {target.name}.")
         if (survey := self._cluster.poll(f"{self.name} has not moved yet")) is None:
             return None
         now, stored = survey.guest(uuid), survey.state.guests[uuid]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
 from checkpointd.daemon.config import AgentOptions
 
@@ -24,6 +25,7 @@ Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the so
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--metrics HOST:PORT] [option ...]"
     options.add_arguments(parser, AgentOptions, ("metrics",))
+    declare(parser, Kind.SERVICE)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
-from contextlib import suppress
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from uuid import UUID
 
-from checkpointd.cli.stdio import print_error
+from checkpointd.cli.stdio import print_error, printable
 from checkpointd.daemon import paths
 from checkpointd.util.errors import UsageError
 
@@ -76,10 +76,18 @@ def confirm(args: argparse.Namespace, name: str, otherwise: str) -> None:
     """On a terminal and without --yes, have the operator type a guest's name. Raises UsageError with `otherwise`."""
     if args.yes or not sys.stdin.isatty():
         return
-    with suppress(EOFError):
+    if args.json:  # the operator has not seen what will be lost
+        print(*map(printable, args.result.lines), sep="\n", file=sys.stderr)
+    with suppress(EOFError), redirect_stdout(sys.stderr if args.json else sys.stdout):
         if input(f"Type {name} to confirm: ").strip() == name:
             return
     raise UsageError(f"Not confirmed. {otherwise}. Repeat the command, and type the name exactly.")
+
+
+def require_file(args: argparse.Namespace, target: str) -> None:
+    """Raise UsageError if both a stream and the result are to go to standard output."""
+    if args.json and target == "-":
+        raise UsageError("--json needs standard output. Nothing was written. Name a file instead of -.")
 
 
 def require_force(args: argparse.Namespace) -> None:

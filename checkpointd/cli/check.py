@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import argparse
-import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
+from checkpointd.cli.declaration import Kind, Role, declare
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import options
@@ -26,6 +26,10 @@ OTHER_OPTIONS = (
     *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
     *("on_peer_loss", "fence_command", "fence_check", "unsafe_disk", "unsafe_output", "unsafe_untested_xen"),
 )
+_FORWARDED = (
+    *("uuid", "mode", "interval", "max_interval"),
+    *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
+)
 
 DESCRIPTION = """\
 Check whether a guest can be protected, and whether a failover would work. The command inspects this host and the
@@ -35,7 +39,8 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
   checkpointd check web --secondary beta.lan
   checkpointd check web --secondary beta.lan --mode colo
 
-On a member of a cluster, omit --secondary. The command then queries the guest's standby, if it has one.
+In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
+it has one.
 
 Each line has a verdict: ok, warning (works, with a caveat), refused (does not work) or unknown (could not be checked).
 The exit code is 0 if nothing is refused: protection would start or is running, and the secondary would fail over if
@@ -45,7 +50,7 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--secondary HOST] [--json] [option ...]"
     options.add_arguments(parser, PrimaryOptions, EVERYDAY_OPTIONS, OTHER_OPTIONS)
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    declare(parser, Kind.QUERY, on=Role.OWNER, forward=_FORWARDED)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -60,10 +65,8 @@ def run(args: argparse.Namespace) -> int:
         parsed = replace(parsed, namespace=membership.name)
     results = run_checks(gather_for_standby(parsed) if membership else gather(parsed))
     code = exit_code(results)
-    if args.json:
-        print(json.dumps({"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}))
-    else:
-        print("\n".join(lines(results)))
+    args.result.data = {"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}
+    args.result.line("\n".join(lines(results)))
     return code
 
 

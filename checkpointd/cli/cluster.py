@@ -12,13 +12,14 @@ from checkpointd.admin import daemons
 from checkpointd.admin.cluster import hosts, rebuild
 from checkpointd.admin.cluster.client import ClusterClient
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster import etcd, rpc
 from checkpointd.cluster.local import services
 from checkpointd.cluster.local.services import AGENT_UNIT
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
-from checkpointd.daemon import paths
+from checkpointd.daemon import paths, registry
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
 from checkpointd.ha.schema import Desired
 from checkpointd.util.errors import ClusterError, DaemonError
@@ -115,8 +116,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     remove = commands.add_parser("remove", help="take another host out of the cluster", description=_REMOVE)
     remove.add_argument("host", metavar="HOST", help="the host's name, as in `checkpointd status`")
     rebuild = commands.add_parser("rebuild", help="rebuild etcd's content from the hosts", description=_REBUILD)
-    for each in (join, leave, remove, rebuild):
-        arguments.add_state_dir(each)
+    for each in (certificates, join, leave, remove, rebuild):
+        declare(each, Kind.CHANGE)
 
 
 def _port(text: str) -> int:
@@ -130,28 +131,35 @@ def run(args: argparse.Namespace) -> int:
         return _certificates(args)
     if args.cluster_command == "join":
         return _join(args)
-    membership = Membership.require(args.state_dir)
     if args.cluster_command == "leave":
-        return _leave(args, membership)
-    with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
+        return _leave(args)
+    with ClusterClient(Membership.require(args.state_dir), patience=COMMAND_PATIENCE) as client:
         cluster = client.store
         if args.cluster_command == "rebuild":
-            return _print_rebuild(rebuild.rebuild(cluster, client.rpc))
-        hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])))
-        print(f"{args.host} was removed from the cluster.")
+            return _report_rebuild(args, rebuild.rebuild(cluster, client.rpc))
+        args.result.changed = hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])))
+        if args.result.changed:
+            args.result.line(f"{args.host} was removed from the cluster.")
+        else:
+            names = ", ".join(sorted(host.name for host in client.hosts()))
+            args.result.line(f"The cluster has no host {args.host}. Nothing was changed. Its hosts are {names}.")
         return 0
 
 
-def _leave(args: argparse.Namespace, membership: Membership) -> int:
+def _leave(args: argparse.Namespace) -> int:
+    if (membership := Membership.load(args.state_dir)) is None:
+        args.result.line("This host is not a member of a cluster. Nothing was changed.")
+        return 0
     is_clone = membership.clone_problem() is not None
     was_member = not is_clone and _withdraw(args, membership)
+    args.result.changed = True
     if _has_unit(args.state_dir):
         _systemctl("disable", "--now")
     services.stop_daemons(args.run_dir, [record.uuid for _, record in hosts.managed_records(args.state_dir)])
     hosts.leave(membership, args.run_dir, was_member=was_member)
-    print(f"{'This copy of ' * is_clone}{membership.name} has left the cluster. Its volumes were kept.")
+    args.result.line(f"{'This copy of ' * is_clone}{membership.name} has left the cluster. Its volumes were kept.")
     for guest in daemons.blocked_guests(args.run_dir):
-        print(printable(f"{guest.domain}: {guest.problem}"))
+        args.result.line(printable(f"{guest.domain}: {guest.problem}"))
     return 0
 
 
@@ -170,8 +178,8 @@ def _withdraw(args: argparse.Namespace, membership: Membership) -> bool:
         for _, record in hosts.managed_records(args.state_dir)
         if record.is_owner or record.is_standby
     ]
-    print("Leaving without etcd loses:", *map(printable, losses or ["nothing"]), sep="\n  ")
-    print(f"If etcd returns, run `checkpointd cluster remove {membership.name}` on a member.", flush=True)
+    args.result.line("\n  ".join(["Leaving without etcd loses:", *(losses or ["nothing"])]))
+    args.result.line(f"If etcd returns, run `checkpointd cluster remove {membership.name}` on a member.")
     arguments.confirm(args, membership.name, "Nothing was changed")
     return True
 
@@ -182,11 +190,17 @@ def _certificates(args: argparse.Namespace) -> int:
     machines = [bundles.Machine.parse(text) for text in args.machines]
     if args.renew:
         bundles.renew(args.out, machines)
-        print(f"Renewed. Back up {args.out / bundles.AUTHORITY}, and copy each bundle to its machine.")
-        print(f"On one etcd member at a time, run:\n  sh BUNDLE/{bundles.SCRIPT} --renew\nThen run on each Xen host:")
-        print(f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE")
+        args.result.changed = True
+        args.result.line(f"Renewed. Back up {args.out / bundles.AUTHORITY}, and copy each bundle to its machine.")
+        args.result.line(
+            f"On one etcd member at a time, run:\n  sh BUNDLE/{bundles.SCRIPT} --renew\nThen run on each Xen host:"
+        )
+        args.result.line(
+            f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE"
+        )
         return 0
     written = bundles.write(args.out, machines)
+    args.result.changed = bool(written)
     for machine in machines:
         bundle, script = args.out / machine.name, f"{machine.name}/{bundles.SCRIPT}"
         if machine not in written:
@@ -199,9 +213,11 @@ def _certificates(args: argparse.Namespace) -> int:
             outcome = f"run `sh {bundle / bundles.SCRIPT}` here"
         else:
             outcome = f"copy it to {machine.name}, and run `sh {script}` there"
-        print(f"{bundle}: {outcome}.")
-    print(f"Back up {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each new Xen host:")
-    print(f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE")
+        args.result.line(f"{bundle}: {outcome}.")
+    args.result.line(
+        f"Back up {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each new Xen host:"
+    )
+    args.result.line(f"  checkpointd cluster join --etcd {bundles.endpoints(machines) or 'URLS'} --certificates BUNDLE")
     return 0
 
 
@@ -209,38 +225,42 @@ def _join(args: argparse.Namespace) -> int:
     args.address = ",".join(args.address) if args.address else None
     options = ("certificates", "name", "address", "agent_port", "control_port", "bulk_port", "replace")
     request = hosts.JoinRequest(endpoints=etcd.parse_endpoints(args.etcd), **{n: getattr(args, n) for n in options})
-    print(hosts.join(args.state_dir, request, timeout_factor()), flush=True)
+    args.result.changed, message = hosts.join(args.state_dir, request, timeout_factor())
+    args.result.line(message)
     if args.no_start:
         return 0
     if _has_unit(args.state_dir):
+        action = "restart" if args.result.changed else "start"
+        args.result.changed |= registry.agent(paths.run_dir()) is None
         _systemctl("enable")
-        _systemctl("restart")  # a running agent has to read the membership again
-        print(f"{AGENT_UNIT} is running.")
-    else:
-        print("Start or restart `checkpointd agent` on this host.")
+        _systemctl(action)  # a running agent has to read a changed membership again
+        args.result.line(f"{AGENT_UNIT} is running.")
+    elif args.result.changed:
+        args.result.line("Start or restart `checkpointd agent` on this host.")
     return 0
 
 
-def _print_rebuild(plan: rebuild.Plan | None) -> int:
+def _report_rebuild(args: argparse.Namespace, plan: rebuild.Plan | None) -> int:
     if plan is None:
-        print("etcd is consistent with the hosts that have replied. Nothing was changed.")
+        args.result.line("etcd is consistent with the hosts that have replied. Nothing was changed.")
         return 0
+    args.result.changed = True
     names = {key: host.name for key, host in plan.hosts.items()}
     for uuid, guest in plan.guests.items():
         name = guest.spec.name if guest.spec else uuid
         if guest.frozen:
-            print(printable(f"{name}: FROZEN. {guest.frozen}"))
+            args.result.line(printable(f"{name}: FROZEN. {guest.frozen}"))
         elif guest.spec and guest.spec.desired is Desired.UNMANAGED:
-            print(printable(f"{name} ({uuid}): was taken out of the cluster with `unprotect`"))
+            args.result.line(printable(f"{name} ({uuid}): was taken out of the cluster with `unprotect`"))
         elif record := guest.record:
             standby = names.get(record.standby or "", "none")
-            print(
+            args.result.line(
                 printable(
                     f"{name}: owner {names.get(record.owner, record.owner)}, standby {standby}, term {record.term}"
                 )
             )
     frozen = sum(guest.frozen is not None for guest in plan.guests.values())
-    print(f"etcd was rebuilt. Hosts: {len(plan.hosts)}. Guests that stay frozen: {frozen}.")
+    args.result.line(f"etcd was rebuilt. Hosts: {len(plan.hosts)}. Guests that stay frozen: {frozen}.")
     return 1 if frozen else 0
 
 

@@ -25,6 +25,8 @@ from typing import Final
 from checkpointd import __version__
 from checkpointd.admin import daemons
 from checkpointd.cli import arguments
+from checkpointd.cli.command_record import HIDDEN, MIN_SECRET_LENGTH, URL_CREDENTIALS
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.status import reader
 from checkpointd.daemon import fence_tables, history, paths, registry
 from checkpointd.daemon.control import send_command
@@ -44,8 +46,6 @@ hosts and guests."""
 PROGRAM_TIMEOUT: Final = 10.0  # s per external program, because xl and device-mapper may hang on a failing host
 MAX_OUTPUT: Final = 32 << 20  # bytes of one program's output; only the tail of longer output is kept
 LOGS_SINCE: Final = "-2days"  # for journalctl; covers a weekend
-HIDDEN: Final = "***"
-MIN_SECRET_LENGTH: Final = 4  # characters; shorter arguments, such as -H, are not secret and occur everywhere
 UNIT: Final = "Id,ActiveState,SubState,StateChangeTimestamp,Result,ExecMainStatus,NRestarts,DropInPaths"
 
 # Selects the kernel messages about guests, their disks and networks, and host failures.
@@ -68,7 +68,6 @@ _LABELLED: Final = re.compile(
     r"((?:pass(?:word|wd|phrase)?|secret|token|credentials?)[\"']?(?:\s*[=:]\s*|\s+))(\"[^\"]*\"|'[^']*'|\S+)",
     re.IGNORECASE,
 )
-_IN_ADDRESS: Final = re.compile(r"(?<=://)[^/\s@]+(?=@)")  # USER:PASSWORD
 _BYTES: Final = re.compile(r"\bb(['\"])(?:\\.|(?!\1).)*(?:\1|$)", re.MULTILINE)  # a bytes literal may be guest memory
 
 
@@ -96,7 +95,7 @@ class Secrets:
         """Redact the known secrets, and anything that resembles a secret or guest memory."""
         for word in sorted(self._known, key=len, reverse=True):
             text = re.sub(rf"(?<!\w){re.escape(word)}(?!\w)", HIDDEN, text)
-        return _BYTES.sub("<bytes>", _IN_ADDRESS.sub(HIDDEN, _LABELLED.sub(rf"\1{HIDDEN}", text)))
+        return _BYTES.sub("<bytes>", URL_CREDENTIALS.sub(HIDDEN, _LABELLED.sub(rf"\1{HIDDEN}", text)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +117,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)
+    declare(parser, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -130,10 +130,13 @@ def run(args: argparse.Namespace) -> int:
     with open(descriptor, "wb") as file, tarfile.open(fileobj=file, mode="w:gz") as archive:
         for part, (_, collect) in PARTS.items():
             _pack(archive, f"{name}/{part}", host.secrets.redact(_collect(collect, host)))
-    print(f"{path.absolute()} ({format_size(-(-path.stat().st_size >> 10) << 10)}) contains:")
+    args.result.data["path"] = str(path.absolute())
+    args.result.line(f"{path.absolute()} ({format_size(-(-path.stat().st_size >> 10) << 10)}) contains:")
     for part, (what, _) in PARTS.items():
-        print(f"  {part:14} {what}")
-    print("It contains no keys, passwords, guest memory or disk contents. It does contain names and addresses.")
+        args.result.line(f"  {part:14} {what}")
+    args.result.line(
+        "It contains no keys, passwords, guest memory or disk contents. It does contain names and addresses."
+    )
     return 0
 
 
@@ -270,7 +273,7 @@ def cluster(host: HostPaths) -> str:
 
 
 def events(host: HostPaths) -> str:
-    return "".join(json.dumps(asdict(change)) + "\n" for change in history.read(host.state_dir))
+    return "".join(json.dumps(asdict(change)) + "\n" for change in history.read_with_commands(host.state_dir))
 
 
 def failures(host: HostPaths) -> str:

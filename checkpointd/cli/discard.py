@@ -6,6 +6,7 @@ import argparse
 
 from checkpointd.admin import ownership_commands
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.util.domain_info import ArbiterKind
 
@@ -21,16 +22,17 @@ unchanged, and `checkpointd standalone GUEST --force` makes them bootable again.
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_override(parser)
     arguments.add_yes(parser)
+    declare(parser, Kind.CHANGE)
 
 
 def run(args: argparse.Namespace) -> int:
     plan = ownership_commands.plan_discard(args.run_dir, args.state_dir, args.guest, args.namespace)
     quoted, name = plan.guest.quoted, plan.guest.record.display_name
-    print(f"Discarding {quoted} on this host loses:", *(plan.losses or ["no data"]), sep="\n  ", flush=True)
+    args.result.line("\n  ".join([f"Discarding {quoted} on this host loses:", *(plan.losses or ["no data"])]))
     if plan.may_be_only_copy:
-        print("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.", flush=True)
+        args.result.line("This host owns the guest, and no split brain is known: THIS MAY BE ITS ONLY CURRENT COPY.")
     arguments.confirm(args, name, "Nothing was discarded")
-    plan.execute()
+    args.result.changed = plan.execute()
     wake_agent(args.run_dir)  # `cluster rebuild` uses its report
     if plan.guest.record.arbiter is ArbiterKind.CLUSTER:
         then = "The agents may now overwrite its volumes."
@@ -41,5 +43,5 @@ def run(args: argparse.Namespace) -> int:
             )
     else:
         then = f"To protect it again, run `checkpointd primary {quoted}` on the other host."
-    print(f"Discarded {quoted} on this host. {then}")
+    args.result.line(f"Discarded {quoted} on this host. {then}")
     return 0

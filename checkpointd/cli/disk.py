@@ -7,8 +7,11 @@ from pathlib import Path
 from uuid import UUID
 
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, Role, declare
+from checkpointd.cli.result import Result
 from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.util import codec
 
 DESCRIPTION = """\
 Manage the volumes that hold the disks of guests on this host.
@@ -21,7 +24,8 @@ Manage the volumes that hold the disks of guests on this host.
       On the guest's host, while it is off: let it boot from its volumes as they are, after you have restored, mounted
       or checked one. The other host's copy is kept, and the guest stays unprotected, until `checkpointd discard` there.
   checkpointd disk resize GUEST
-      On the guest's host: grow the running guest's disks to the size of their volumes, and protect it again.
+      On the guest's host, or any host of a cluster: grow the running guest's disks to the size of their volumes, and
+      protect it again.
   checkpointd disk quiesce GUEST [--timeout 30] -- COMMAND...
       On the secondary's host: keep the volumes at one epoch while COMMAND takes a snapshot of them. The exit code is
       not 0 if COMMAND fails or the snapshot may be inconsistent."""
@@ -37,25 +41,31 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         arguments.add_run_dir(added)
         return added
 
-    action("list", "show each volume, its content, and whether its guest is allowed to start here")
+    declare(action("list", "show each volume, its content, and whether its guest is allowed to start here"), Kind.QUERY)
     for added in (
         action("assign", "let the secondary keep a guest's replica on volumes"),
         action("unassign", "remove a guest's volumes without changing their content"),
     ):
         added.add_argument("guest", help="the guest's UUID, or its name if this host already has a record of it")
         added.add_argument("volume", nargs="+", type=Path, help="a block device or raw file")
+        declare(added, Kind.CHANGE)
     text = "let a stopped guest boot from volumes that were restored or modified"
     accept = actions.add_parser("accept", help=text, description=text)
     arguments.add_override(accept)
     arguments.add_yes(accept)
-    action("resize", "grow a running guest's disks to the size of their volumes").add_argument("guest", help=GUEST)
+    declare(accept, Kind.CHANGE, on=Role.OWNER)
+    resize = action("resize", "grow a running guest's disks to the size of their volumes")
+    resize.add_argument("guest", help=GUEST)
+    declare(resize, Kind.CHANGE, on=Role.OWNER, forward=())
     quiesce = action("quiesce", "keep a replica's volumes at one epoch while a command takes a snapshot")
     quiesce.add_argument("guest", help=GUEST)
     quiesce.add_argument("program", nargs="+", metavar="COMMAND", help="the command and its arguments, after --")
     quiesce.add_argument("--timeout", type=float, default=30, help="seconds until writes resume (default: 30)")
+    declare(quiesce, Kind.CHANGE, on=Role.STANDBY, secret=("program",))
     for name, text in (("add", "attach a disk"), ("remove", "detach a disk"), ("vif", "admit a network interface")):
         added = action(name, f"for Xen's hotplug scripts: {text}")
         added.add_argument("backend", help="the device's node in xenstore, such as backend/vbd/4/51712")
+        declare(added, Kind.SERVICE)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -63,10 +73,10 @@ def run(args: argparse.Namespace) -> int:
         from checkpointd.cli import disk_online  # imported late, because libxl waits for `add`
 
         if args.action == "resize":
-            return disk_online.resize(args.run_dir, args.guest)
-        return disk_online.quiesce(args.run_dir, args.guest, args.program, round(args.timeout * 1e9))
+            return disk_online.resize(args.run_dir, args.guest, args.result)
+        return disk_online.quiesce(args.run_dir, args.guest, args.program, round(args.timeout * 1e9), args.result)
     if args.action == "list":
-        _list(args.state_dir)
+        _list(args.state_dir, args.result)
     elif args.action == "accept":
         _accept(args)
     elif args.action in ("assign", "unassign"):
@@ -83,15 +93,18 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _list(state_dir: Path) -> None:
+def _list(state_dir: Path, result: Result) -> None:
+    result.data["guests"] = []
     for records in OwnershipStore.all_in(state_dir):
         for record in filter(lambda record: record.volumes, records.records()):
             generation = record.generations[-1] if record.generations else "unknown"
-            print(f"{record.display_name}: term {record.term}, copy {record.copy}, generation {generation}")
+            result.line(f"{record.display_name}: term {record.term}, copy {record.copy}, generation {generation}")
             for volume in record.volumes:
-                print(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
+                result.line(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
             if refusal := start_rules.may_start(record, start_rules.StartAttempt(""), None):
-                print(f"  {refusal}")
+                result.line(f"  {refusal}")
+            fields = {name: getattr(record, name) for name in ("name", "uuid", "term", "copy", "volumes")}
+            result.data["guests"].append(codec.encode({**fields, "start_refusal": refusal}))
 
 
 def _accept(args: argparse.Namespace) -> None:
@@ -100,18 +113,17 @@ def _accept(args: argparse.Namespace) -> None:
 
     guest = ownership_overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: not guest.is_replica)
     ownership_overrides.require_acceptable(guest, args.run_dir)
-    print(
+    args.result.line(
         f"{guest.quoted} will boot from its volumes as they are. It loses every write that is not on them, also "
-        "acknowledged ones:",
-        *(volume.path for volume in guest.record.volumes),
-        sep="\n  ",
-        flush=True,
+        "acknowledged ones:"
     )
+    for volume in guest.record.volumes:
+        args.result.line(f"  {volume.path}")
     arguments.confirm(args, guest.record.display_name, "Nothing was changed")
-    ownership_overrides.accept(guest)
+    args.result.changed = ownership_overrides.accept(guest)
     wake_agent(args.run_dir)
     peer = guest.record.peer.host if guest.record.peer else "any other host"
-    print(
+    args.result.line(
         f"Accepted. The copy on {peer} is unchanged. Start the guest and check its data. To protect it again, run "
         f"`checkpointd discard {guest.quoted}` there, which destroys that copy."
     )
@@ -129,7 +141,9 @@ def _assign(args: argparse.Namespace) -> None:
         )
     for path in (volume.absolute() for volume in args.volume):
         if args.action == "assign":
-            print(ownership_overrides.assign(guest.records, guest.record.uuid, path))
+            args.result.line(ownership_overrides.assign(guest.records, guest.record.uuid, path))
+        elif ownership_overrides.unassign(guest, path):
+            args.result.line(f"{path} is no longer assigned to {guest.quoted}.")
         else:
-            ownership_overrides.unassign(guest, path)
-            print(f"{path} is no longer assigned to {guest.quoted}.")
+            args.result.line(f"{path} is not assigned to {guest.quoted}. See `checkpointd disk list`.")
+        args.result.changed |= guest.records.load(guest.record.uuid).volumes != guest.record.volumes

@@ -8,9 +8,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TextIO
 
 from checkpointd.admin import daemons
+from checkpointd.cli.result import Result
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
@@ -33,7 +34,7 @@ RESIZE_TIMEOUT: Final = 300.0  # s; the primary needs a second, and minutes on a
 POLL: Final = 0.2  # s
 
 
-def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) -> int:
+def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int, result: Result) -> int:
     """Run `command` while the secondary on this host keeps the guest's volumes at one epoch, and return its exit code.
 
     Raises StateError if the volumes cannot be quiesced, or changed while the command ran; UsageError; DaemonError.
@@ -44,8 +45,13 @@ def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) 
     entry, uuid = found[0], found[1].uuid
     quiesced = send_command(entry, requests.Quiesce(guest=uuid, timeout_ns=timeout_ns))
     token = quiesced["token"]
+    result.changed, result.data = True, {"epoch": quiesced["epoch"], "time": quiesced["time"]}
     try:
-        code = _run(command, lambda: send_command(entry, requests.RenewQuiesce(guest=uuid, token=token)))
+        code = _run(
+            command,
+            sys.stderr if result.as_json else None,
+            lambda: send_command(entry, requests.RenewQuiesce(guest=uuid, token=token)),
+        )
     except BaseException:
         with suppress(CheckpointdError):  # the lease expires
             send_command(entry, requests.Unquiesce(guest=uuid, token=token))
@@ -55,17 +61,14 @@ def quiesce(run_dir: Path, guest: str, command: Sequence[str], timeout_ns: int) 
     except DaemonError as error:
         raise DaemonError(f"{error} The snapshot may be inconsistent. Delete it, and retry.") from error
     # Not on stdout, which may carry the backup itself.
-    print(
-        f"{guest}: the volumes were quiesced at epoch {quiesced['epoch']}, from {utc(quiesced['time'])}",
-        file=sys.stderr,
-    )
+    result.warn(f"{guest}: the volumes were quiesced at epoch {quiesced['epoch']}, from {utc(quiesced['time'])}")
     return code
 
 
-def _run(command: Sequence[str], renew: Callable[[], object]) -> int:
+def _run(command: Sequence[str], stdout: TextIO | None, renew: Callable[[], object]) -> int:
     """Run a command, call `renew` until it exits, and return its exit code as a shell would. Raises UsageError."""
     try:
-        process = subprocess.Popen(command)
+        process = subprocess.Popen(command, stdout=stdout)
     except OSError as error:
         raise UsageError(
             f"Cannot run {command[0]}: {error.strerror}. Check the command's path and permissions, and retry."
@@ -80,7 +83,7 @@ def _run(command: Sequence[str], renew: Callable[[], object]) -> int:
             return code if code >= 0 else 128 - code
 
 
-def resize(run_dir: Path, guest: str) -> int:
+def resize(run_dir: Path, guest: str, result: Result) -> int:
     """Grow the disks of a running Xen guest to the size of their volumes on this host, and return the exit code.
 
     The guest's primary, if it has one, ends its session, grows the disks, and starts a new session. Raises
@@ -98,22 +101,24 @@ def resize(run_dir: Path, guest: str) -> int:
         )
     wanted = {disk: size.volume for disk, size in sizes.items() if size.disk < size.volume}
     if not wanted:
-        print(f"{guest}: every disk already fills its volume. Grow the volume, then repeat this command.")
+        result.line(f"{guest}: every disk already fills its volume. Grow the volume, then repeat this command.")
         return 0
     if primary is None:
         disks.grow(run_dir, uuid)
+        result.changed = True
     else:
         _require_capacity(primary[0], wanted)
         send_command(primary[0], requests.Resize())
+        result.changed = True
         if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
             raise DaemonError(
                 f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
                 f"`journalctl -u checkpointd-primary@{uuid}`, and retry."
             )
     for disk, size in wanted.items():
-        print(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
+        result.line(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
     if primary is not None:
-        print("A resync follows. The guest is protected again once `checkpointd status` shows `protected`.")
+        result.line("A resync follows. The guest is protected again once `checkpointd status` shows `protected`.")
     return 0
 
 

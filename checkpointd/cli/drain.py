@@ -6,6 +6,7 @@ import argparse
 from typing import Final
 
 from checkpointd.cli import cluster_commands
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon.units import format_duration, parse_duration
 
 SHUTDOWN_TIMEOUT: Final = parse_duration("5m")  # ns; a guest may first need a copy to a new standby
@@ -26,6 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="for checkpointd.service: if this host is shutting down, drain it until its next boot",
     )
     cluster_commands.add_arguments(parser, f"no limit; {format_duration(SHUTDOWN_TIMEOUT)} with --shutdown")
+    declare(parser, Kind.CHANGE, dry_run=True)
 
 
 def run(args: argparse.Namespace) -> int:

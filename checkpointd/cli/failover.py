@@ -6,6 +6,7 @@ import argparse
 
 from checkpointd.admin.ownership_commands import force
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 
 DESCRIPTION = """\
 Start a guest from its replica on this host, without fencing. Run it on the secondary's host.
@@ -23,9 +24,10 @@ owner's own copy. The agent boots the guest. Without etcd, the guest stays unpro
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_override(parser, "confirm that the guest is not running on its old host")
+    declare(parser, Kind.CHANGE)
 
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    print(force(args.run_dir, args.state_dir, args.guest, args.namespace, use_replica=True))
+    force(args.run_dir, args.state_dir, args.guest, args.namespace, use_replica=True).show(args.result)
     return 0

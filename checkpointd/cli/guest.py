@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import argparse
 import mmap
-import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 from uuid import UUID
 
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
 from checkpointd.daemon.options import integer
@@ -51,10 +52,26 @@ hosts, in the order of the failovers, and can compare the result with an image.
 """
 
 
+class _SelectAction(argparse.Action):
+    """Stores the action, on which the kind of the command depends."""
+
+    def __call__(
+        self,
+        parser: argparse.ArgumentParser,
+        namespace: argparse.Namespace,
+        values: object,
+        option_string: str | None = None,
+    ) -> None:
+        namespace.action = values
+        if values in ("destroy", "resume"):
+            namespace.declaration = replace(namespace.declaration, kind=Kind.CHANGE)
+
+
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "action",
         nargs="?",
+        action=_SelectAction,
         choices=("list", "destroy", "resume"),
         help="an action on existing guests (default: run a new guest)",
     )
@@ -111,6 +128,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"compare with a raw image or a libxc stream; exit code {DIFFERS} if it differs",
     )
     replay.add_argument("--out", type=Path, metavar="FILE", help="write the memory to FILE as a raw image")
+    declare(parser, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -135,12 +153,16 @@ def _manage(args: argparse.Namespace) -> int:
         if args.namespace in (None, namespace) and (guest is None or selector.matches(guest, info))
     ]
     if args.action == "list":
+        args.result.data["guests"] = [
+            {"name": info.name, "uuid": info.uuid, "domid": info.domid, "namespace": namespace}
+            for namespace, info in found
+        ]
         if not found:
-            print("No embedded guest is running.", file=sys.stderr)
+            args.result.warn("No embedded guest is running.")
         for namespace, info in found:
             others = (each for where, each in everywhere if where == namespace)
             unique = [each for each in others if selector.matches(info.name, each)] == [info]
-            print(_describe(namespace, info, by_name=unique))
+            args.result.line(_describe(namespace, info, by_name=unique))
         return 0
     if guest is None:
         raise UsageError(f"Specify the guest to {args.action}. See `checkpointd guest list`.")
@@ -149,15 +171,20 @@ def _manage(args: argparse.Namespace) -> int:
             f"{guest} is ambiguous: it exists in several namespaces. Add --namespace {' or '.join(namespaces)}."
         )
     selected = selector.select(guest, (info for _, info in found))
+    if selected is None and args.action == "destroy":
+        args.result.line(f"No embedded guest matches {guest}. Nothing was changed.")
+        return 0
     if selected is None:
         raise NoSuchDomainError(f"No embedded guest matches {guest}. See `checkpointd guest list`.")
     if args.action == "destroy":
         toolstack.destroy(selected)
+        args.result.changed = True
     else:
         _require_only_copy(selected, args.run_dir)
+        args.result.changed = toolstack.query(selected).paused
         toolstack.unpause(selected)
-    done = "destroyed" if args.action == "destroy" else "resumed"
-    print(f"domain {selected.domid} ({selected.name}) in {found[0][0]}: {done}")
+    done = "destroyed" if args.action == "destroy" else "resumed" if args.result.changed else "already running"
+    args.result.line(f"domain {selected.domid} ({selected.name}) in {found[0][0]}: {done}")
     return 0
 
 
@@ -213,7 +240,7 @@ def _run(args: argparse.Namespace) -> int:
             state_dir=str(args.state_dir.absolute()),
         )
     )
-    print(f"guest stopped: {reason}", flush=True)
+    args.result.line(f"guest stopped: {reason}")
     return 1 if reason is EndReason.CRASH else 0
 
 
@@ -222,13 +249,13 @@ def _replay(args: argparse.Namespace) -> int:
 
     with replay(args.replay, args.until) as memory:
         populated = sum(byte.bit_count() for byte in memory.populated)
-        print(f"step {memory.step}: {populated} of {memory.nr_pfns} pages populated")
+        args.result.line(f"step {memory.step}: {populated} of {memory.nr_pfns} pages populated")
         if args.out:
             memory.write(args.out)
         if not args.compare:
             return 0
         difference = _compare(memory, args.compare)
-    print(f"{args.compare}: {difference}")
+    args.result.line(f"{args.compare}: {difference}")
     return DIFFERS if difference else 0
 
 

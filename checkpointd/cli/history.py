@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import argparse
-import json
-import sys
+import shlex
 from collections.abc import Sequence
 from dataclasses import asdict
 
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
+from checkpointd.cli.result import Result
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import history
@@ -27,64 +28,85 @@ acknowledged.
 
 On a member of a cluster, merge the events of all reachable hosts: changes of ownership, failovers and switchovers with
 their duration, and outages of hosts and etcd. Otherwise show the guests that this host is or was the primary or
-secondary of."""
+secondary of.
+
+Each command that can change something is shown with its user and its outcome."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("guest", nargs="?", help="show only this guest's events, by name or UUID")
-    parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--all", action="store_true", help="in a cluster: show every state change of every daemon")
     arguments.add_state_dir(parser)
+    declare(parser, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
+    result: Result = args.result
+    membership = Membership.load(args.state_dir)
     try:
-        events = history.read(args.state_dir)
+        events = [(membership.name if membership else "", each) for each in history.read_with_commands(args.state_dir)]
     except OSError as error:
         raise StateError(
             f"Cannot read the history in {args.state_dir}: {error.strerror}. Run this command as the daemons' user or "
             "as root."
         ) from error
-    events = [event for event in events if args.guest is None or selector.matches(args.guest, event)]
-    if membership := Membership.load(args.state_dir):
+    if membership:
         _show_cluster(args, membership, events)
-    elif args.json:
-        print(json.dumps({"schema": SCHEMA, "events": [_encode(event) for event in events]}))
     else:
-        for event in events:
-            print(printable(f"{history.utc(event.time)}  {_describe(event)}"))
+        events = of_guest(args.guest, events)
+        result.data = {"schema": SCHEMA, "events": [_encode(event) for _, event in events]}
+        for _, event in events:
+            result.line(printable(f"{history.utc(event.time)}  {_describe(event)}"))
     return 0
 
 
-def _show_cluster(args: argparse.Namespace, membership: Membership, local: Sequence[StateChange]) -> None:
+def _show_cluster(args: argparse.Namespace, membership: Membership, local: Sequence[tuple[str, StateChange]]) -> None:
     from checkpointd.admin.cluster.client import (
         ClusterClient,  # imported late, because only a member needs the etcd client
     )
 
+    result: Result = args.result
     with ClusterClient(membership) as client:
-        remote = client.history([host for host in client.hosts() if host.id != membership.host], args.guest)
-    events = sorted([*remote.events, *((membership.name, each) for each in local)], key=lambda event: event[1].time)
-    if args.json:
-        shown = [{"host": host, **_encode(event)} for host, event in events]
-        print(json.dumps({"schema": SCHEMA, "events": shown, "missing_hosts": remote.missing}))
-        return
+        remote = client.history([host for host in client.hosts() if host.id != membership.host])
+    events = of_guest(args.guest, sorted([*remote.events, *local], key=lambda event: event[1].time))
+    shown = [{"host": host, **_encode(event)} for host, event in events]
+    result.data = {"schema": SCHEMA, "events": shown, "missing_hosts": remote.missing}
     width = max((len(host) for host, _ in events), default=0)
     for host, event in events if args.all else essential(events):
-        text = _describe(event) if args.all and event.role != "agent" else _summarize(event)
-        print(printable(f"{history.utc(event.time)}  {host:{width}}  {text}"))
+        text = _describe(event) if event.command or (args.all and event.role != "agent") else _summarize(event)
+        result.line(printable(f"{history.utc(event.time)}  {host:{width}}  {text}"))
     if args.guest and not events:
-        print(
-            printable(f"No events were found for {args.guest}. `checkpointd status` lists the guests."), file=sys.stderr
-        )
+        result.warn(f"No events were found for {args.guest}. `checkpointd status` lists the guests.")
     if remote.missing:
-        print(f"The events of {', '.join(remote.missing)} are missing: no agent responds there.", file=sys.stderr)
+        result.warn(f"The events of {', '.join(remote.missing)} are missing: no agent responds there.")
+
+
+def of_guest(guest: str | None, events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
+    """Return a guest's events; None: all. A command has only the name or the UUID that was typed. One with neither,
+    such as `drain`, may be the cause of the guest's events, and is included unless it has changed nothing.
+    """
+    if guest is None:
+        return list(events)
+    own = [event for _, event in events if selector.matches(guest, event)]
+    names = {name for event in own for name in (event.guest, event.uuid)}
+
+    def concerns(event: StateChange) -> bool:
+        if event.command is None:
+            return selector.matches(guest, event)
+        if (name := event.guest or event.uuid) and selector.as_domid(name) is None:
+            return name in names
+        return bool(own) and event.time >= own[0].time and event.command.changed is not False
+
+    return [(host, event) for host, event in events if concerns(event)]
 
 
 def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
-    """Return the agents' events and the daemons' outcomes. An outage that several agents record is returned once."""
+    """Return the commands, the agents' events and the daemons' outcomes. An outage is returned only once."""
     shown, last_seen = [], dict[tuple[str, str], float]()
     for host, event in events:
-        if event.role != "agent":
+        if event.command:
+            wanted = True
+        elif event.role != "agent":
             wanted = bool(event.duration_ns) or event.state in ("protected", "failed", *history.COLO_STATES)
         elif event.uuid:
             wanted = True
@@ -111,7 +133,18 @@ def _encode(event: StateChange) -> dict[str, object]:
     return {name: value for name, value in asdict(event).items() if name != "recorded"}
 
 
+def _outcome(command: history.Command) -> str:
+    if command.exit_code is None:
+        return "still running, or killed"
+    effect = "changed" if command.changed else "unchanged"
+    return f"exit code {command.exit_code}, {effect}" if command.exit_code else effect
+
+
 def _describe(event: StateChange) -> str:
+    if command := event.command:
+        where = f" on {command.forwarded_to}" if command.forwarded_to else ""
+        ran = f"{command.user} ran `checkpointd {shlex.join(command.arguments)}`{where}"
+        return " ".join([f"{ran}: {_outcome(command)}.", *event.reason.split()])
     took = f" after {event.duration_ns / SECOND:.2f} s" if event.duration_ns else ""
     change = f"{event.before} -> {event.state}{took}"
     return f"{event.guest or event.uuid}, {event.role}: {change}{': ' * bool(event.reason)}{event.reason}"

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import argparse
 import shlex
-from collections.abc import Sequence
 from pathlib import Path
 
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
+from checkpointd.cli.result import Result
 from checkpointd.util.errors import KeyFileError
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
 
@@ -27,46 +28,55 @@ Keys may contain shell metacharacters. Put them in single quotes.
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     commands = parser.add_subparsers(dest="keys_command", metavar="COMMAND", required=True)
-    show = _command(commands, "show", "print this host's public key, which is generated on first use")
+    show = _command(commands, "show", "print this host's public key, which is generated on first use", Kind.QUERY)
     show.add_argument("--quiet", action="store_true", help="print only the key")
-    renew = _command(commands, "renew", "replace this host's key, if it is damaged or disclosed")
+    renew = _command(commands, "renew", "replace this host's key, if it is damaged or disclosed", Kind.CHANGE)
     renew.add_argument("--force", action="store_true", help="also replace a valid key; stop all protection first")
-    trust = _command(commands, "trust", "trust a peer's public key")
+    trust = _command(commands, "trust", "trust a peer's public key", Kind.CHANGE)
     trust.add_argument("name", metavar="NAME", help="the peer's name or address, as given to --secondary")
     trust.add_argument("key", metavar="PUBLICKEY", help="the peer's public key, or a file that contains it")
-    _command(commands, "list", "list the trusted peers")
-    remove = _command(commands, "remove", "stop trusting a peer")
+    _command(commands, "list", "list the trusted peers", Kind.QUERY)
+    remove = _command(commands, "remove", "stop trusting a peer", Kind.CHANGE)
     remove.add_argument("name", metavar="NAME", help="the peer, as shown by `keys list`")
 
 
 def _command(
-    commands: argparse._SubParsersAction[argparse.ArgumentParser], name: str, text: str
+    commands: argparse._SubParsersAction[argparse.ArgumentParser], name: str, text: str, kind: Kind
 ) -> argparse.ArgumentParser:
     parser = commands.add_parser(name, help=text, description=f"{text[0].upper()}{text[1:]}.")
     arguments.add_state_dir(parser)
+    declare(parser, kind)
     return parser
 
 
 def run(args: argparse.Namespace) -> int:
     """Run the command. Raises KeyFileError."""
     store = KeyStore(args.state_dir / "keys")
+    result: Result = args.result
     match args.keys_command:
         case "show":
-            _show(store, quiet=args.quiet)
+            _show(store, result, quiet=args.quiet)
         case "renew":
-            _renew(store, force=args.force)
+            _renew(store, result, force=args.force)
         case "trust":
-            store.trust(args.name, _public_key(args.key))
-            print(f"{args.name} is now trusted by this host.")
+            result.changed = store.trust(args.name, _public_key(args.key))
+            result.line(f"{args.name} is now trusted by this host.")
         case "list":
-            _print_table([(name, key.decode("ascii")) for name, key in store.trusted().items()])
+            peers = result.data["peers"] = {name: key.decode("ascii") for name, key in store.trusted().items()}
+            for name, key in peers.items():
+                result.line(f"{name:<{max(map(len, peers))}}  {key}")
         case "remove":
-            store.remove(args.name)
-            print(f"{args.name} is no longer trusted. Restart the secondary to close its existing connections.")
+            result.changed = store.remove(args.name)
+            if result.changed:
+                result.line(
+                    f"{args.name} is no longer trusted. Restart the secondary to close its existing connections."
+                )
+            else:
+                result.line(f"No peer {args.name} is trusted. Trusted peers: {', '.join(store.trusted()) or 'none'}.")
     return 0
 
 
-def _renew(store: KeyStore, *, force: bool) -> None:
+def _renew(store: KeyStore, result: Result, *, force: bool) -> None:
     try:
         store.own()
     except KeyFileError:
@@ -78,18 +88,19 @@ def _renew(store: KeyStore, *, force: bool) -> None:
                 "failover. Stop the primaries or leave the cluster, then run `checkpointd keys renew --force`."
             )
     store.renew()
-    _show(store, quiet=False)
-    print("\nRun `checkpointd keys remove NAME` there first. Then restart the daemons on this host.")
+    result.changed = True
+    _show(store, result, quiet=False)
+    result.line("\nRun `checkpointd keys remove NAME` there first. Then restart the daemons on this host.")
 
 
-def _show(store: KeyStore, *, quiet: bool) -> None:
-    public = store.own().public.decode("ascii")
+def _show(store: KeyStore, result: Result, *, quiet: bool) -> None:
+    public = result.data["public_key"] = store.own().public.decode("ascii")
     if quiet:
-        print(public)
+        result.line(public)
         return
-    print(f"Public key of this host:\n\n  {public}\n")
-    print("To trust it, run on the other host:\n")
-    print(f"  checkpointd keys trust NAME {shlex.quote(public)}")
+    result.line(f"Public key of this host:\n\n  {public}\n")
+    result.line("To trust it, run on the other host:\n")
+    result.line(f"  checkpointd keys trust NAME {shlex.quote(public)}")
 
 
 def _public_key(argument: str) -> bytes:
@@ -101,9 +112,3 @@ def _public_key(argument: str) -> bytes:
         if not path.is_file():
             raise
         return read_public(path)
-
-
-def _print_table(rows: Sequence[tuple[str, str]]) -> None:
-    width = max((len(name) for name, _ in rows), default=0)
-    for name, key in rows:
-        print(f"{name:<{width}}  {key}")

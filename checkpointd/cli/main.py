@@ -1,22 +1,27 @@
 """The entry point of `checkpointd`: imports a command's module, runs it, and maps errors to exit codes.
 
 A command NAME is the module checkpointd.cli.NAME with ``DESCRIPTION``, ``add_arguments(parser)`` and ``run(args) ->
-int``. Only the module named on the command line is imported.
+int``. It calls declaration.declare(), and reports to ``args.result``. Only the module named on the command line is
+imported.
 """
 
 from __future__ import annotations
 
+import argparse
 import errno
 import importlib
 import inspect
 import signal
 import sys
 from collections.abc import Callable, Container, Sequence
+from itertools import takewhile
 
 from checkpointd import __version__
 from checkpointd.cli import stdio
 from checkpointd.cli.arguments import apply_configuration
-from checkpointd.cli.parser import Parser
+from checkpointd.cli.declaration import Kind
+from checkpointd.cli.parser import InvalidArguments, Parser
+from checkpointd.cli.result import DryRunComplete, Result
 from checkpointd.util import errors
 
 GROUPS = {
@@ -29,7 +34,7 @@ GROUPS = {
         "start": "boot a stopped guest of the cluster",
         "switchover": "move a running guest to its standby host",
         "disk": "list, assign and manage the volumes of guests",
-        "history": "show the state changes of the guests",
+        "history": "show the state changes of the guests, and who ran which command",
     },
     "hosts": {
         "cluster": "add or remove hosts, and set up or rebuild the cluster's etcd",
@@ -102,22 +107,35 @@ def build_parser(loaded: Container[str | None]) -> Parser:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command, and return its exit code."""
-    return exit_code_of(lambda: _run(list(sys.argv[1:] if argv is None else argv)))
+    """Run one command, and return its exit code. Raises SystemExit after --help and for invalid arguments."""
+    words = list(sys.argv[1:] if argv is None else argv)
+    # Not from the parser, whose errors are JSON too.
+    result = Result(as_json="--json" in takewhile(lambda word: word != "--", words))
+    try:
+        code = exit_code_of(lambda: _run(words, result), result)
+    except InvalidArguments as error:
+        result.error = errors.problem_of(errors.UsageError(error.message))
+        exit_code_of(lambda: result.finish(errors.UsageError.exit_code))
+        raise
+    return exit_code_of(lambda: result.finish(code))
 
 
-def exit_code_of(command: Callable[[], int]) -> int:
-    """Return the result of `command`. If it raises an expected error, print that and return its exit code."""
+def exit_code_of(command: Callable[[], int], result: Result | None = None) -> int:
+    """Return the value of `command`. If it raises an expected error, report that and return its exit code."""
     stdio.prepare()
+    result = result or Result()
     try:
         try:
             return command()
         finally:
             sys.stdout.flush()  # here, where a failure can still be reported
     except errors.CheckpointdError as error:
-        stdio.print_error(str(error))
+        result.fail(errors.problem_of(error))
         return error.exit_code
+    except DryRunComplete:
+        return 0
     except KeyboardInterrupt:
+        result.error = errors.problem_of(errors.CheckpointdError("The command was interrupted."))
         return INTERRUPTED
     except BrokenPipeError:  # the reader of our output has exited
         stdio.discard()
@@ -125,21 +143,58 @@ def exit_code_of(command: Callable[[], int]) -> int:
     except OSError as error:
         if error.filename is None and error.errno not in STORAGE_ERRORS:
             raise
-        stdio.discard()
+        if error.filename == stdio.STDOUT:
+            stdio.discard()
         what = error.filename or "a file in the state directory, in the run directory, or on the command line"
         hint = " Run this command as its owner or as root." if isinstance(error, PermissionError) else ""
-        stdio.print_error(f"Cannot access {what}: {error.strerror}.{hint}")
+        result.fail(errors.problem_of(errors.StateError(f"Cannot access {what}: {error.strerror}.{hint}")))
         return errors.StateError.exit_code
 
 
-def _run(arguments: list[str]) -> int:
-    command = next((text for text in arguments if not text.startswith("-")), None)
-    args, unknown = build_parser([command]).parse_known_args(arguments)
+def parse(words: Sequence[str], result: Result) -> argparse.Namespace:
+    """Parse a command line, whose command is to report to `result`. Raises SystemExit."""
+    command = next((text for text in words if not text.startswith("-")), None)
+    args: argparse.Namespace
+    args, args.unknown = build_parser([command]).parse_known_args(words)
+    args.result = result
+    result.reports_change = args.declaration.kind is Kind.CHANGE
+    result.dry_run = getattr(args, "dry_run", False)
+    return args
+
+
+def configure(args: argparse.Namespace) -> None:
+    """Fill in the defaults from the configuration file. Raises UsageError."""
     if not hasattr(args, "reports_unknown"):  # otherwise the command parses all its options with options.load()
         apply_configuration(args)
-    args.unknown = unknown
-    code: int = importlib.import_module(f"checkpointd.cli.{command}").run(args)
+
+
+def execute(args: argparse.Namespace) -> int:
+    """Run a command on this host, and return its exit code."""
+    code: int = importlib.import_module(f"checkpointd.cli.{args.command}").run(args)
     return code
+
+
+def _run(words: Sequence[str], result: Result) -> int:
+    args = parse(words, result)
+    configure(args)
+    if result.dry_run or not result.reports_change:
+        return _route(args, words)
+    from checkpointd.cli.command_record import CommandRecord  # late, because the hotplug scripts must start quickly
+
+    record = CommandRecord(args, words)
+    record.start()
+    code = exit_code_of(lambda: _route(args, words), result)
+    record.finish(code)
+    return code
+
+
+def _route(args: argparse.Namespace, words: Sequence[str]) -> int:
+    if args.declaration.on:
+        from checkpointd.cli.forwarding import forward  # late, as above
+
+        if (code := forward(args, words)) is not None:
+            return code
+    return execute(args)
 
 
 if __name__ == "__main__":

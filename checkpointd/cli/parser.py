@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import re
 import textwrap
-from typing import Any
+from typing import Any, NoReturn
 
 from checkpointd.util.spelling import suggestion
 
@@ -44,6 +44,14 @@ def _wrapped(line: str, width: int) -> str:
     return textwrap.fill(line, width, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
 
 
+class InvalidArguments(SystemExit):
+    """argparse's exit after an error, with the message that it has printed."""
+
+    def __init__(self, code: str | int | None, message: str) -> None:
+        super().__init__(code)
+        self.message = message
+
+
 class Parser(argparse.ArgumentParser):
     """Rejects abbreviated options, which a new option could make ambiguous, and suggests the nearest valid word."""
 
@@ -59,6 +67,12 @@ class Parser(argparse.ArgumentParser):
         if unknown and not hasattr(parsed, "reports_unknown"):
             self.error(f"unknown arguments: {' '.join(unknown)}{suggestion(unknown[0], self._option_string_actions)}")
         return parsed, unknown
+
+    def error(self, message: str) -> NoReturn:
+        try:
+            super().error(message)
+        except SystemExit as error:
+            raise InvalidArguments(error.code, message) from None
 
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         # argparse has suggest_on_error only from Python 3.14.

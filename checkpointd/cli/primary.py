@@ -7,6 +7,7 @@ import os
 import sys
 from functools import partial
 
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.progress import Progress
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
@@ -30,6 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     options.add_arguments(
         parser, PrimaryOptions, ("guest", "domid", "secondary", "interval", "max_overhead", "mode", "on_peer_loss")
     )
+    declare(parser, Kind.SERVICE)
 
 
 def run(args: argparse.Namespace) -> int:

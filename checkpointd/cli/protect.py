@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final
 
 from checkpointd.cli import arguments, cluster_commands
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.util.errors import UsageError
@@ -51,6 +52,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--overwrite", action="store_true", help="with --standby: DESTROY the data in existing volumes on that host"
     )
     cluster_commands.add_arguments(parser)
+    declare(parser, Kind.CHANGE, dry_run=True)
 
 
 def run(args: argparse.Namespace) -> int:

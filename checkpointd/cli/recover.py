@@ -5,10 +5,11 @@ from __future__ import annotations
 import argparse
 
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.hypervisor.factory import choose_backend
 
 DESCRIPTION = """\
-Resume a guest that a dead engine left suspended.
+Resume a guest that a dead engine left suspended. Run it on the guest's host.
 
 The command undoes the engine's changes to a Xen domain: the ioreq server, the suspend request, the suspend and the
 dirty log. It then unblocks the guest's network output, unless a secondary may have a replica. In that case it prints
@@ -30,9 +31,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="kill a running engine first, and resume the guest even without evidence that an engine suspended it",
     )
     arguments.add_run_dir(parser)
+    declare(parser, Kind.CHANGE)
 
 
 def run(args: argparse.Namespace) -> int:
-    for message in choose_backend("auto").recover(args.run_dir, arguments.guest_of(args), force=args.force):
-        print(message)
+    choose_backend("auto").recover(args.run_dir, arguments.guest_of(args), args.result, force=args.force)
     return 0

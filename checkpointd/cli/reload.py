@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 import argparse
+from dataclasses import replace
 from typing import Final
 
 from checkpointd.cli import arguments
-from checkpointd.cli.stdio import print_error
+from checkpointd.cli.declaration import Kind, Role, declare
+from checkpointd.cli.protect import PER_GUEST
 from checkpointd.daemon import options
 from checkpointd.daemon.config import RELOADABLE, PrimaryOptions
 from checkpointd.util.errors import CheckpointdError, UsageError
+from checkpointd.util.problem import Problem
 
 EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
 # The primary's options that have another meaning here, or select the guest.
-_SELECTORS: Final = ("guest", "domid", "uuid", "run_dir")
+_SELECTORS: Final = ("guest", "domid", "uuid", "run_dir", "state_dir")
 
 DESCRIPTION = """\
 Apply changed options to a running primary, which first reads its configuration file again. The guest stays protected,
-and is not resynced. If any value is invalid, nothing changes. Run this on the guest's host.
+and is not resynced. If any value is invalid, nothing changes. Run this on the guest's host, or on any host of a
+cluster.
 
   checkpointd reload                   all primaries of this host
   checkpointd reload web --mode colo
@@ -37,6 +41,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
             value = "?" if row.kind.toml is bool else None
             parser.add_argument(options.argument_of(name), nargs=value, const=value and "yes", help=argparse.SUPPRESS)
     arguments.add_run_dir(parser)
+    secret = [name for name, row in options.rows(PrimaryOptions).items() if row.kind.is_secret]
+    declare(parser, Kind.CHANGE, on=Role.OWNER, forward=PER_GUEST, secret=secret)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -46,17 +52,21 @@ def run(args: argparse.Namespace) -> int:
     if changes and args.guest is None:
         raise UsageError("Name the guest whose options are to change. Nothing was changed.")
     exit_code = 0
-    for primary in reload.primaries(args.run_dir, args.guest):
+    primaries = reload.primaries(args.run_dir, args.guest)
+    if not primaries:
+        args.result.line("No primary runs on this host. Nothing was changed.")
+    for primary in primaries:
         name = primary.domains[0].name if primary.domains else primary.id
         try:
             status = reload.reload(args.run_dir, primary, changes)
         except CheckpointdError as error:
-            print_error(f"{name}: {error}")
+            args.result.fail(Problem(error.problem_code, f"{name}: {error}"))
             exit_code = max(exit_code, error.exit_code)
             continue
-        print(f"{name}: Options in effect: {status.flags}.")
+        args.result.changed |= status.changed
+        args.result.line(f"{name}: Options in effect: {status.flags}.")
         if problem := status.restart_problem:
-            print_error(f"{name}: {problem}")
+            args.result.fail(replace(problem, message=f"{name}: {problem.message}"))
             exit_code = max(exit_code, 1)
     return exit_code
 

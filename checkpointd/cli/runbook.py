@@ -6,10 +6,10 @@ import argparse
 import re
 import textwrap
 
+from checkpointd.cli.declaration import Kind, declare
+from checkpointd.cli.tables import WIDTH
 from checkpointd.daemon import runbook
 from checkpointd.util.errors import UsageError
-
-WIDTH = 100  # columns
 
 DESCRIPTION = """\
 Print the runbook section for a problem: whether the guest is running, what happened, what to do, and what to avoid.
@@ -25,21 +25,24 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "name", nargs="*", help="a state, problem code, alert or exit code, or any text (default: list the sections)"
     )
+    declare(parser, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
     wanted = " ".join(args.name)
     sections = runbook.sections()
     if not wanted:
+        args.result.data["sections"] = {title: list(runbook.names(text)) for title, text in sections.items()}
         for title, text in sections.items():
             line = f"{title}: {', '.join(runbook.names(text)) or '-'}"
-            print(textwrap.fill(line, WIDTH, subsequent_indent="    ", break_on_hyphens=False))
+            args.result.line(textwrap.fill(line, WIDTH, subsequent_indent="    ", break_on_hyphens=False))
         return 0
     found = [text for text in sections.values() if wanted.lower() in map(str.lower, runbook.names(text))]
     found = found or [text for text in sections.values() if wanted.lower() in _unwrapped(text).lower()]
     if not found:
         raise UsageError(f"The runbook has no section about {wanted!r}. `checkpointd runbook` lists the sections.")
-    print("\n\n".join(map(plain, found)))
+    args.result.data["markdown"] = found
+    args.result.line("\n\n".join(map(plain, found)))
     return 0
 
 

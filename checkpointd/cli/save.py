@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import sys
 
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, Role, declare
 from checkpointd.cli.progress import progress_bar
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
@@ -52,12 +52,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="namespace of an embedded guest (default: primary)",
     )
     arguments.add_run_dir(parser)
+    declare(parser, Kind.CHANGE, on=Role.OWNER)
 
 
 MIN_BUFFER = 1 << 20  # bytes
 
 
 def run(args: argparse.Namespace) -> int:
+    arguments.require_file(args, args.file)
     if args.checkpoint_buffer < MIN_BUFFER:
         raise UsageError("--checkpoint-buffer must be at least 1MiB.")
     from checkpointd.admin.snapshot.save import AfterSave, SaveOptions, run_save
@@ -81,5 +83,6 @@ def run(args: argparse.Namespace) -> int:
         AfterSave.PAUSE: "is paused",
         AfterSave.DESTROY: "was destroyed",
     }
-    print(f"{args.file}: {saved.nbytes} bytes; the guest {ends[after]}", file=sys.stderr)
+    args.result.changed, args.result.data = True, {"bytes": saved.nbytes, "pause_ns": saved.pause_ns}
+    args.result.warn(f"{args.file}: {saved.nbytes} bytes; the guest {ends[after]}")
     return 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
 from checkpointd.daemon.config import SecondaryOptions
 
@@ -22,6 +23,7 @@ ignored. Restart the secondary to apply changed options."""
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--listen ADDRESS] [option ...]"
     options.add_arguments(parser, SecondaryOptions, ("listen", "peer_timeout", "fence_command", "receive_buffer"))
+    declare(parser, Kind.SERVICE)
 
 
 def run(args: argparse.Namespace) -> int:

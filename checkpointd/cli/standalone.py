@@ -6,6 +6,7 @@ import argparse
 
 from checkpointd.admin.ownership_commands import force
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 
 DESCRIPTION = """\
 Let a guest continue or boot on this host without its peer. Run it on the guest's host.
@@ -23,9 +24,10 @@ In a cluster, use it only if etcd is down or frozen, and the standby is lost. Th
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_override(parser, "confirm that the other host neither runs nor will start the guest")
+    declare(parser, Kind.CHANGE)
 
 
 def run(args: argparse.Namespace) -> int:
     arguments.require_force(args)
-    print(force(args.run_dir, args.state_dir, args.guest, args.namespace, use_replica=False))
+    force(args.run_dir, args.state_dir, args.guest, args.namespace, use_replica=False).show(args.result)
     return 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 
 from checkpointd.cli import cluster_commands
+from checkpointd.cli.declaration import Kind, declare
 
 DESCRIPTION = """\
 Boot a guest of the cluster that was shut down or destroyed, and wait until it is protected. It boots from its disks on
@@ -14,6 +15,7 @@ the host on which it last ran. Run this on any host."""
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("guest", help="the guest's name or UUID")
     cluster_commands.add_arguments(parser)
+    declare(parser, Kind.CHANGE, dry_run=True)
 
 
 def run(args: argparse.Namespace) -> int:

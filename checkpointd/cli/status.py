@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import shutil
 import socket
 import sys
@@ -17,6 +16,7 @@ from checkpointd.admin import daemons
 from checkpointd.admin.state_directory import require_responsive
 from checkpointd.admin.status import LocalFacts, Status, status_of
 from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.status_page import page
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.summary import host_name
@@ -65,6 +65,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     arguments.add_run_dir(parser)
     arguments.add_state_dir(parser)
+    declare(parser, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -80,10 +81,8 @@ def run(args: argparse.Namespace) -> int:
         each.error for each in status.daemons if each.role == "secondary"
     ):
         raise NoSuchDomainError(f"There is no guest {' or '.join(missing)}. `checkpointd status` lists the guests.")
-    if args.json:
-        print(json.dumps(codec.encode(status)), flush=True)
-    else:
-        print("\n".join(page(status, time.time(), detailed=bool(args.guest))), flush=True)
+    args.result.data = codec.encode(status)
+    args.result.line("\n".join(page(status, time.time(), detailed=bool(args.guest))))
     if timed_out:
         raise ProtectionLostError("Timed out: not all guests are protected.")
     return int(not status.protected)

@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from typing_extensions import Buffer
 
+STDOUT = "standard output"  # the file name in its write errors
+
 
 class _NamedStdout(io.FileIO):
     """Standard output whose write errors have the file name "standard output"."""
@@ -18,7 +20,7 @@ class _NamedStdout(io.FileIO):
         try:
             return super().write(data)
         except OSError as error:
-            error.filename = "standard output"
+            error.filename = STDOUT
             raise
 
 

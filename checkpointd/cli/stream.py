@@ -11,6 +11,9 @@ import json
 import sys
 from collections import Counter
 
+from checkpointd.cli import arguments
+from checkpointd.cli.declaration import Kind, declare
+from checkpointd.cli.result import Result
 from checkpointd.util.errors import StreamError
 from checkpointd.wire.stream import bodies, file_io
 from checkpointd.wire.stream.convert import Converter
@@ -66,22 +69,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=(2, 3),
         help="write this version of the libxc stream (default: unchanged); 2 cannot carry the CPUID and MSR policies",
     )
+    for each in (show, check, copy):
+        declare(each, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
     if args.action == "show":
-        return run_show(args.file, as_json=args.json)
+        return run_show(args.file, args.result)
     if args.action == "verify":
-        return run_verify(args.file, as_json=args.json)
+        return run_verify(args.file, args.result)
+    arguments.require_file(args, args.target)
     return run_copy(args.source, args.target, args.to_version)
 
 
 # -- verify ----------------------------------------------------------------------------------------
 
 
-def run_verify(path: str, *, as_json: bool) -> int:
+def run_verify(path: str, result: Result) -> int:
     report = verify(file_io.read_chunks(path))
-    if as_json:
+    if result.as_json:
         findings = [
             {
                 "severity": finding.severity,
@@ -94,9 +100,9 @@ def run_verify(path: str, *, as_json: bool) -> int:
             }
             for finding in report.findings
         ]
-        print(json.dumps({"schema": SCHEMA, **summary(report), "findings": findings}))
+        result.data = {"schema": SCHEMA, **summary(report), "findings": findings}
     elif report.ok:
-        print(f"{path}: ok: {sentence(report)}")
+        result.line(f"{path}: ok: {sentence(report)}")
     print_findings(path, report)
     return 0 if report.ok else StreamError.exit_code
 
@@ -147,7 +153,7 @@ def domain_name(domain_type: int | None) -> str | None:
 # -- show ------------------------------------------------------------------------------------------
 
 
-def run_show(path: str, *, as_json: bool) -> int:
+def run_show(path: str, result: Result) -> int:
     reader, verifier = StreamReader(), Verifier()
     counts: Counter[str] = Counter()
     pages = 0
@@ -161,7 +167,7 @@ def run_show(path: str, *, as_json: bool) -> int:
                 counts[kind if kind in counts or len(counts) < KINDS_COUNTED else "others"] += 1
                 found = details.get("pages", 0)
                 pages += found if isinstance(found, int) else 0
-                if as_json:
+                if result.as_json:
                     where = {
                         "offset": position.offset,
                         "layer": position.layer,
@@ -181,8 +187,8 @@ def run_show(path: str, *, as_json: bool) -> int:
         verifier.broken(error)
         broken = error
     report = verifier.finish(reader)
-    if as_json:
-        print(json.dumps({"schema": SCHEMA, **summary(report), "pages": pages, "counts": counts}))
+    if result.as_json:
+        result.data = {"schema": SCHEMA, **summary(report), "pages": pages, "counts": counts}
     else:
         for name, count in counts.items():
             print(f"{count:>10}  {name}")

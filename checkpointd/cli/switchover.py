@@ -6,6 +6,7 @@ import argparse
 
 from checkpointd.admin import switchover
 from checkpointd.cli import arguments, cluster_commands
+from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon.units import format_duration
 
 DESCRIPTION = """\
@@ -15,7 +16,7 @@ The guest is paused for one checkpoint and for its start on the other host. No f
 start the guest, it keeps running where it is. Interrupting this command does not interrupt the switchover.
 
 In a cluster, run it on any host. If --to is not the standby, the guest is first copied there. The command returns when
-the guest is protected again, or cannot be.
+the guest is protected again, or cannot be. If it already runs on --to, nothing changes.
 
 In a pair, run it on the guest's host. The primary then exits, and the command prints how to protect the guest in the
 reverse direction."""
@@ -26,12 +27,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--to", metavar="HOST", help="the host to move it to (default: its standby)")
     arguments.add_run_dir(parser)
     cluster_commands.add_arguments(parser, f"{format_duration(switchover.PAIR_TIMEOUT)}; in a cluster, no limit")
+    declare(parser, Kind.CHANGE, dry_run=True)
 
 
 def run(args: argparse.Namespace) -> int:
-    console = cluster_commands.Console()
-    try:
-        switchover.switchover(args.run_dir, args.state_dir, args.guest, args.to, console, args.timeout)
-    finally:
-        console.erase()
+    switchover.switchover(args.run_dir, args.state_dir, args.guest, args.to, args.result, args.timeout)
     return 0

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, TextIO
 
 from checkpointd.cli.stdio import printable
 from checkpointd.daemon.units import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
@@ -31,6 +32,22 @@ def wrapped(text: str, label: str = "", indent: int = 2) -> list[str]:
             lines.append((" " * indent if number else lines.pop()) + first)
             lines += (" " * indent + part for part in rest)
     return [line.rstrip() for line in lines if line]
+
+
+def fitted(text: str, file: TextIO) -> str:
+    """Wrap the lines that are too long for `file`, if it is a terminal. The last column of a row keeps its indent."""
+    try:
+        columns = max(os.get_terminal_size(file.fileno()).columns, WIDTH)
+    except OSError:  # scripts and logs get each message on one line
+        return text
+    lines = []
+    for line in text.split("\n"):
+        if len(line) <= columns or line.lstrip().startswith("checkpointd "):  # a command must stay one line
+            lines.append(line)
+        else:
+            start = max((gap.end() for gap in re.finditer(r"  +", line[: WIDTH // 2])), default=0)
+            lines += wrapped(line[start:], line[:start], start or 2)
+    return "\n".join(lines)
 
 
 def _continued(command: str) -> Iterator[str]:

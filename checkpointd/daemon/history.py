@@ -3,6 +3,8 @@
 All daemons that share a state directory append to one file, one JSON line per event. The history must never stall a
 guest or terminate a daemon: a dedicated thread writes it, a full disk only loses events, and readers skip partial
 lines.
+
+Commands have a separate file, so that a script that repeats one cannot displace the record of a failover.
 """
 
 from __future__ import annotations
@@ -11,11 +13,14 @@ import fcntl
 import logging
 import os
 import queue
+import select
 import threading
 import time
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from typing import NoReturn
 
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
@@ -31,13 +36,26 @@ QUEUE_LIMIT = 1000  # events queued while the disk is blocked; further events ar
 CLOSE_TIMEOUT = 2.0  # s; how long a blocked disk may delay a daemon's exit
 # In the events of a primary with --mode colo: the mode in effect, or the window after the loss of a secondary VM.
 COLO_STATES = ("colo", "remus", "vm-lost")
+_COMMANDS = "commands.jsonl"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Command:
+    """An operator's command. Its event has the time of its start, and any error as the reason."""
+
+    user: str  # the login name, also after sudo
+    host: str  # the hostname of the machine on which it was entered
+    arguments: tuple[str, ...]  # with secrets redacted
+    exit_code: int | None = None  # None: it is still running, or was killed
+    changed: bool | None = None
+    forwarded_to: str | None = None  # the name of the host that has run it
 
 
 @dataclass(frozen=True, slots=True)
 class StateChange:
     """A history event: a guest's primary or secondary changed from the state `before` to `state`."""
 
-    role: str  # the daemon that recorded the event: `primary` or `secondary`
+    role: str  # the daemon that recorded the event: `primary`, `secondary` or `agent`; or `command`
     guest: str  # the guest's name; empty if unknown
     uuid: str  # the guest's UUID
     before: str  # the previous state
@@ -47,6 +65,7 @@ class StateChange:
     recorded: bool = True  # False for a repetition, such as fencing that fails every second
     code: str | None = None  # the stable code of the reason
     duration_ns: int | None = None  # how long the failover or switchover took that this event completes
+    command: Command | None = None  # if the role is `command`
 
     @property
     def name(self) -> str:
@@ -98,13 +117,62 @@ class HistoryWriter(Closing):
                 failing = True
 
 
+def add_command(state_dir: Path, event: StateChange) -> str:
+    """Append the event of a command, which replaces an earlier one with the same time. Return why that has failed, or
+    "". Does nothing unless `state_dir` exists and belongs to this user, because the daemons must be able to read it.
+
+    A child process writes, for at most CLOSE_TIMEOUT: `recover` and `switchover` are needed when the file system hangs,
+    and a thread that waits for it would keep them from exiting.
+    """
+    reader, writer = os.pipe()
+    with open(reader, "rb", buffering=0) as reply:
+        try:
+            if (child := os.fork()) == 0:
+                _append_and_exit(state_dir, event, writer)
+        except OSError as error:
+            return str(error.strerror)
+        finally:
+            os.close(writer)
+        poll = select.poll()
+        poll.register(reply, select.POLLIN)
+        if not poll.poll(CLOSE_TIMEOUT * 1000):
+            return "the state directory does not respond"
+        failure = reply.read(TEXT_LIMIT).decode()
+    with suppress(ChildProcessError):  # SIGCHLD is ignored
+        os.waitpid(child, 0)
+    return failure
+
+
+def _append_and_exit(state_dir: Path, event: StateChange, reply: int) -> NoReturn:
+    try:
+        os.closerange(0, 3)  # an abandoned child must not keep the command's pipes open
+        if os.path.isdir(state_dir) and state_dir.stat().st_uid == os.geteuid():
+            _append(state_dir / _COMMANDS, event)
+    except OSError as error:
+        os.write(reply, str(error.strerror).encode())
+    finally:
+        os._exit(0)
+
+
 def read(state_dir: Path) -> list[StateChange]:
     """Return the most recent events of all daemons, oldest first. Raises OSError if a file cannot be read."""
-    found: list[StateChange] = []
-    for path in (_old(state_dir), _current(state_dir)):
+    return _latest(_events(_current(state_dir)))
+
+
+def read_with_commands(state_dir: Path) -> list[StateChange]:
+    """Like read(), with the most recent commands."""
+    commands = {each.time: each for each in _events(state_dir / _COMMANDS)}
+    return sorted([*read(state_dir), *_latest(commands.values())], key=lambda change: change.time)
+
+
+def _events(current: Path) -> Iterator[StateChange]:
+    for path in (_old(current), current):
         with suppress(FileNotFoundError), path.open("rb") as file:
-            found += filter(None, map(_parse, file.read(2 * FILE_LIMIT).splitlines()))
-    return sorted(found, key=lambda change: change.time)[-KEPT:]
+            yield from filter(None, map(_parse, file.read(2 * FILE_LIMIT).splitlines()))
+
+
+def _latest(events: Iterable[StateChange]) -> list[StateChange]:
+    return sorted(events, key=lambda change: change.time)[-KEPT:]
 
 
 def last_of(role: str, state_dir: Path) -> dict[str, StateChange]:
@@ -124,8 +192,8 @@ def _current(state_dir: Path) -> Path:
     return state_dir / "history.jsonl"
 
 
-def _old(state_dir: Path) -> Path:
-    return state_dir / "history.old.jsonl"
+def _old(current: Path) -> Path:
+    return current.with_suffix(".old.jsonl")
 
 
 def _append(path: Path, change: StateChange) -> None:
@@ -144,7 +212,7 @@ def _append(path: Path, change: StateChange) -> None:
             fcntl.flock(file, fcntl.LOCK_EX)
             with suppress(FileNotFoundError):  # another daemon has just rotated the file
                 if path.stat().st_ino == os.fstat(file).st_ino:  # otherwise it has been rotated already
-                    path.rename(_old(path.parent))
+                    path.rename(_old(path))
     finally:
         os.close(file)
 

@@ -184,6 +184,7 @@ class OptionsStatus:
     overrides: Mapping[str, str] = field(default_factory=dict)  # those given to `reload` or `protect`; empty: removed
     pending_restart: tuple[str, ...] = ()  # those that have changed, and are not reloadable
     reloads: int = 0  # successful reloads since the primary started
+    changed: bool = False  # whether the last of them has changed an option or an override
     problem: Problem | None = None  # why the last reload of the configuration file has failed
 
     @property

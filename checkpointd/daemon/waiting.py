@@ -12,6 +12,11 @@ from checkpointd.util.errors import ProtectionLostError
 class Output(Protocol):
     """Where a command reports to the operator."""
 
+    changed: bool  # the command sets this as soon as it has changed something
+
+    def plan(self, change: str | None) -> None:
+        """Announce the first change, such as "drain alpha"; None: there is none. With --dry-run, the command ends."""
+
     def line(self, text: str) -> None:
         """Report a result."""
 

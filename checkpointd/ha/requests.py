@@ -23,6 +23,7 @@ METRICS_TIMEOUT: Final = 3.0  # s; a daemon that hangs must not fail the scrape 
 WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd
 PREPARE_TIMEOUT: Final = 60.0  # s to check a guest and create its volumes
 TOOLSTACK_TIMEOUT: Final = 120.0  # s for a request that runs the toolstack or LVM
+COMMAND_TIMEOUT: Final = 3600.0  # s; commands have their own timeouts, and TCP keepalive detects a lost host
 
 
 # -------------------------------------------------------------------- to any daemon
@@ -202,6 +203,27 @@ class History(Request[list[StateChange]]):
     """Return the host's events, oldest first."""
 
     guest: str | None = None  # only those of this name or UUID
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class CommandResult:
+    """The reply to RunCommand: the exit code, and the fields of cli.result.Result."""
+
+    exit_code: int
+    changed: bool
+    data: dict[str, Any]
+    lines: tuple[str, ...]
+    warnings: tuple[str, ...]
+    error: Problem | None
+
+
+@dataclass(frozen=True)
+class RunCommand(Request[CommandResult]):
+    """Run `checkpointd` with these arguments, if that command has declared that it may be forwarded with them."""
+
+    words: tuple[str, ...]
+    timeout = COMMAND_TIMEOUT
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from checkpointd.daemon.waiting import Output
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.util.domain_info import ArbiterKind, CpuPolicy
 
@@ -317,8 +318,8 @@ class Backend(Protocol):
         """`served`: the UUIDs of the guests that have a primary, which are skipped."""
         ...
 
-    def recover(self, run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
-        """Undo what a dead engine has left of a guest, and yield a message for each step (`checkpointd recover`).
+    def recover(self, run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
+        """Undo what a dead engine has left of a guest, and report each step (`checkpointd recover`).
         `guest`: its name, domain ID or UUID. Raises DomainBusyError, HypervisorError and UsageError.
         """
         ...

@@ -7,6 +7,8 @@ signal n. A test keeps them unique.
 
 from __future__ import annotations
 
+import shlex
+from collections.abc import Sequence
 from typing import ClassVar, Final
 
 from checkpointd.util.problem import Problem, ProblemCode
@@ -174,6 +176,21 @@ class ClusterError(CheckpointdError):
 
     exit_code = 22
     problem_code = "cluster-error"
+
+
+class WrongHostError(CheckpointdError):
+    """The command must be run on another host; the message names the host and the command."""
+
+    exit_code = 30
+    problem_code = "usage-error"
+
+    @classmethod
+    def of(cls, guest: str, role: str, host: str, words: Sequence[str]) -> WrongHostError:
+        """Return the error for the command line `words`, which works only on `host`, the guest's `role`."""
+        return cls(
+            f"This command works only on the {role} of {guest}. Nothing was changed. Run on {host}: `checkpointd "
+            f"{shlex.join(words)}`"
+        )
 
 
 class EngineStalledError(CheckpointdError):

@@ -156,20 +156,19 @@ class KeyStore:
             if valid.get(name) != key:
                 _write_new(_path(self._cluster, name), parse_public(key.decode("ascii", "replace")))
 
-    def trust(self, name: str, public: bytes) -> None:
-        """Trust a peer with this public key. Raises KeyFileError if the name already has another key."""
+    def trust(self, name: str, public: bytes) -> bool:
+        """Trust a peer with this key, and return whether it is new. Raises KeyFileError if the name has another key."""
         path = _path(self._trusted, name)
         public = parse_public(public.decode("ascii", "replace"))
-        if not _write_new(path, public) and _read(path)[0] != public:
+        if not (is_new := _write_new(path, public)) and _read(path)[0] != public:
             raise KeyFileError(
                 f"{name!r} is already trusted with another key. Run `checkpointd keys remove {name}` first."
             )
+        return is_new
 
-    def remove(self, name: str) -> None:
-        """Stop trusting this peer, from its next handshake on."""
-        if not _remove(_path(self._trusted, name)):
-            known = ", ".join(self.trusted()) or "none"
-            raise KeyFileError(f"No peer {name!r} is trusted. Trusted peers: {known}. Specify one of these.")
+    def remove(self, name: str) -> bool:
+        """Stop trusting this peer, from its next handshake on. Return whether it was trusted."""
+        return _remove(_path(self._trusted, name))
 
     def stamp(self) -> object:
         """Return a value that changes whenever a peer is added, removed or changed. Cheap enough for each handshake."""

@@ -108,6 +108,9 @@ class Operations:
         term = max(self._last_pair_term(survey, owner, info), old.record.term if old else 0) + 1
         spec = GuestSpec(info=info, options=options)
         self._require_mode(spec, owner)
+        if wanted:
+            self._require_available(survey, wanted, owner, spec.name)
+        self._output.plan(f"protect {info.name}, which runs on {owner.name}")
         standby = self._admit(survey, spec, owner, wanted, overwrite=overwrite)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
@@ -117,6 +120,7 @@ class Operations:
             won = store.compare_and_swap(info.uuid, old.record, guest.record) == guest.record
             written = won and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
         self._commit(survey, written, standby)
+        self._output.changed = True
         self._output.line(f"{info.name} runs on {owner.name}. Standby: {standby.name}.")
         return info.uuid
 
@@ -130,7 +134,13 @@ class Operations:
             if survey.guest(uuid).primary:
                 self._require_reloadable(spec, survey.owner(uuid))
         needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
-        if needs_standby or (wanted and wanted.id != guest.record.standby):
+        prefers_other = wanted is not None and wanted.id not in (guest.record.standby, spec.preferred_standby)
+        admits = needs_standby or (wanted is not None and wanted.id != guest.record.standby)
+        if wanted and admits:
+            self._require_available(survey, wanted, survey.owner(uuid), spec.name)
+        differs = spec != guest.spec or needs_standby or prefers_other or (admits and overwrite)
+        self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
+        if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
             spec = replace(spec, preferred_standby=chosen.id)
         self._update(survey, uuid, spec, chosen)
@@ -209,8 +219,6 @@ class Operations:
 
     def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, overwrite: bool) -> Host:
         """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
-        if wanted:
-            self._require_available(survey, wanted, owner, spec.name)
         view = View(
             host=owner.id, cluster=survey.state, quorum=True, local=survey.reports[owner.id], peers=survey.reports
         )
@@ -219,6 +227,7 @@ class Operations:
             try:
                 problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner, overwrite))
                 if problem is None:
+                    self._output.changed |= overwrite
                     return host
                 refusals.append(f"{host.name}: {problem}")
             except CheckpointdError as error:
@@ -248,12 +257,19 @@ class Operations:
     def unprotect(self, guest: str, *, purge: bool = False) -> None:
         """Take a guest out of the cluster. `purge`: remove its volumes on all hosts but its owner."""
         survey = self._begin()
+        is_known = any(each.spec.name == guest for each in survey.state.guests.values())
+        if not is_known and any(guest in host.other_guests for host in survey.summary.hosts):
+            self._output.line(f"{guest} is not in the cluster. {UNCHANGED}")
+            return
         uuid = self._select(survey, guest, unmanaged=True)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         if spec.desired is not Desired.UNMANAGED and survey.guest(uuid).state is GuestState.SWITCHING:
             raise ClusterError(f"{spec.name} is being moved or booted. {UNCHANGED} Retry when that has completed.")
         if purge:
             self._require_owners_copy(survey, uuid)
+        steps = [f"take {spec.name} out of the cluster"] * (spec.desired is not Desired.UNMANAGED)
+        steps += [f"delete any replica volumes of {spec.name}"] * bool(purge and spec.info.disks)
+        self._output.plan(", and ".join(steps) or None)
         self._update(survey, uuid, replace(spec, desired=Desired.UNMANAGED, move_to=None))
         for survey in self._surveys(f"{spec.name} has not left the cluster yet"):
             holders = [host for host in survey.hosts_up if survey.report(host.id, uuid).stored]
@@ -296,6 +312,7 @@ class Operations:
             if isinstance(result := results[host.id], CheckpointdError):
                 failures.append(f"{host.name}: {result}")
             elif result:
+                self._output.changed = True
                 self._output.line(f"Removed on {host.name}: {', '.join(result)}.")
         if failures:
             raise ClusterError("\n  ".join(["Volumes may remain on these hosts. Repeat the command later.", *failures]))
@@ -305,6 +322,7 @@ class Operations:
         survey = self._begin()
         uuid = self._select(survey, guest)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
+        self._output.plan(None if spec.desired is Desired.RUNNING else f"boot {spec.name} on {owner.name}")
         self._update(survey, uuid, replace(spec, desired=Desired.RUNNING))
         for survey in self._surveys(f"{spec.name} is not running yet"):
             now = survey.guest(uuid)
@@ -324,11 +342,17 @@ class Operations:
 
     def request_move(self, guest: str, to: str | None) -> tuple[DomainInfo, Host, Host]:
         """Request that the owner's agent hands a guest over to the host `to`, by default its standby. The agent first
-        makes `to` the standby. Return the guest, its owner and the target, without waiting for the move.
+        makes `to` the standby. Return the guest, its owner and the target, without waiting for the move. If
+        the guest already runs on `to`, nothing is requested.
         """
         survey = self._begin()
         uuid = self._select(survey, guest)
         target = survey.host(to) if to else None
+        stored = survey.state.guests[uuid]
+        stays = stored.spec.move_to is None and survey.guest(uuid).state is not GuestState.SWITCHING
+        if target and target.id == stored.record.owner and not target.drain and stays and survey.is_running(uuid):
+            self._output.plan(None)
+            return stored.spec.info, target, target
         while self._may_become_protected(survey, uuid):
             time.sleep(self.interval)
             survey = self._begin()
@@ -345,6 +369,7 @@ class Operations:
                 f"{owner.name} cannot receive the request through etcd. {UNCHANGED} Run `checkpointd switchover "
                 f"{shlex.quote(spec.name)}` on {owner.name}."
             )
+        self._output.plan(f"move {spec.name} from {owner.name} to {target.name}")
         prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
         self._update(survey, uuid, replace(spec, move_to=target.id), prepared)
         return spec.info, owner, target
@@ -472,10 +497,13 @@ class Operations:
     def _update(self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None) -> None:
         old = survey.state.guests[uuid].spec
         self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new) == new, prepared)
+        self._output.changed |= new != old
 
     def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
         new = replace(host, drain=drain)
+        self._output.plan(None if new == host else f"{'drain' if drain else 'undrain'} {host.name}")
         self._commit(survey, new == host or self._client.store.update_host(host, new) == new)
+        self._output.changed |= new != host
 
     def _commit(self, survey: Survey, succeeded: bool, prepared: Host | None = None) -> None:
         """Wake the agents after a write, or raise if it has lost. `prepared`: the host that _admit() has returned."""

@@ -74,9 +74,9 @@ class JoinRequest:
     replace: bool = False  # take the place of the member with this name
 
 
-def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> str:
-    """Make this host a member, or update its entry, URLs and certificates. Return sentences for the operator. Raises
-    a CheckpointdError, and then nothing was changed.
+def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tuple[bool, str]:
+    """Make this host a member, or update its entry, URLs and certificates. Return whether any of that has changed, and
+    sentences for the operator. Raises a CheckpointdError, and then nothing was changed.
     """
     try:
         earlier = Membership.load(state_dir)
@@ -98,8 +98,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             if earlier and (problem := store.foreign_problem(snapshot, earlier)):
                 raise EtcdError(problem)
             if earlier and store.restore_problem(snapshot, earlier.cluster_id):
-                _install(replace(earlier, endpoints=request.endpoints), files)
-                return (
+                return _install(replace(earlier, endpoints=request.endpoints), files), (
                     "This etcd was restored or rebuilt, so only its URLs and certificates were stored. Do the same on "
                     "the other hosts, then run `checkpointd cluster rebuild` on one."
                 )
@@ -133,7 +132,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             fingerprint=fingerprint,
         )
         try:
-            _install(membership, files)
+            changed = _install(membership, files) or host != old
         except StateError:
             if old is None:
                 store.write(client, snapshot.cluster_id, (), [etcd.delete(store.host_key(host.id))])
@@ -142,10 +141,10 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> st
             raise
     if request.replace:
         with ClusterStore(membership, patience=patience, timeout=timeout) as cluster:
-            return _complete_replacement(cluster, host)
+            return True, _complete_replacement(cluster, host)
     count = len({*state.hosts, host.id})
     verb = "is already a member" if host.id in state.hosts else "joined"
-    return f"{name} {verb} ({count} host{'s' if count > 1 else ''}), with the address {','.join(host.addresses)}."
+    return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), with the address {','.join(host.addresses)}."
 
 
 def _named(state: ClusterState, name: str) -> Host:
@@ -305,7 +304,12 @@ def _publish(client: EtcdClient, snapshot: store.Snapshot, identity: Identity, h
     return old == host or store.write(client, snapshot.cluster_id, conditions, changes).succeeded
 
 
-def _install(membership: Membership, files: Mapping[str, bytes]) -> None:
+def _install(membership: Membership, files: Mapping[str, bytes]) -> bool:
+    """Store the membership and the certificates. Return False if they were stored already."""
+    with suppress(OSError, StateError):
+        stored = {name: (membership.directory / name).read_bytes() for name in files}
+        if stored == files and Membership.load(membership.state_dir) == membership:
+            return False
     try:
         atomic.make_directory(membership.directory)
         for name, content in files.items():
@@ -315,6 +319,7 @@ def _install(membership: Membership, files: Mapping[str, bytes]) -> None:
         raise StateError(
             f"Cannot write to {membership.directory}: {error.strerror}. Fix that, and repeat the command."
         ) from error
+    return True
 
 
 # -------------------------------------------------------------------- leave and remove
@@ -371,16 +376,24 @@ def leave(membership: Membership, run_dir: Path, *, was_member: bool) -> None:
     membership.delete()
 
 
-def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> None:
-    """Take another host out of the cluster. `is_up` returns whether its agent replies. Raises a CheckpointdError."""
+def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> bool:
+    """Take another host out of the cluster, and return whether it was a member. `is_up` returns whether its agent
+    replies. Raises a CheckpointdError.
+    """
     if name == cluster.membership.name:
         raise UsageError(f"{name} is this host. Run `checkpointd cluster leave`.")
-    host = _named(cluster.read(), name)
+    known = cluster.read()
+    if known.frozen:
+        raise EtcdError(known.frozen)
+    if all(host.name != name for host in known.hosts.values()):
+        return False
+    host = _named(known, name)
 
     def check(state: ClusterState) -> None:
         _require_no_role(state, host.id, name, is_up=lambda: host.id in state.heartbeats or is_up(host))
 
     _delete(cluster, host.id, check)
+    return True
 
 
 def _delete(cluster: ClusterStore, host: HostId, check: Callable[[ClusterState], None]) -> None:

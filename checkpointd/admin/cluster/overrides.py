@@ -113,9 +113,9 @@ class CheckedOverride:
         )
 
 
-def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride:
-    """Raise OwnershipError if no override is needed, or if another host that is alive may have the guest. That can take
-    LIVENESS_TIMEOUT. Raises ClusterError if this host cannot become the owner. Changes nothing.
+def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride | None:
+    """Return None if etcd already names this host as the owner. Raise OwnershipError if another host that is alive may
+    have the guest, which can take LIVENESS_TIMEOUT, and ClusterError if this host cannot own it. Changes nothing.
     """
     deadline = time.monotonic() + LIVENESS_TIMEOUT * client.factor
     while time.monotonic() < deadline:
@@ -129,7 +129,7 @@ class _HostAliveError(OwnershipError):
     """The guest's other host, or another holder of this host's key, sends no report and was recently alive."""
 
 
-def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride:
+def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride | None:
     state, obstacle = client.store.probe()
     if state and is_foreign(client.store.heartbeat(), machine_boot()):
         raise _HostAliveError(f"Nothing was changed. {HEARTBEAT_HELD}")
@@ -144,10 +144,7 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
     reports, statuses = client.query(state.hosts.values())
     owns = record.is_owner and record.copy is Copy.CURRENT and record.term_record == in_etcd
     if owns and uuid not in state.frozen_guests and not _keeps_replica(reports.get(host), uuid):
-        raise OwnershipError(
-            f"This host already owns {guest}, and etcd is available, so its agent needs no override. "
-            "Nothing was changed. Check `checkpointd status`, and that checkpointd.service is running."
-        )
+        return None
     if record.arbiter is not ArbiterKind.CLUSTER and in_etcd is None:
         raise ClusterError(
             f"This host has no record of its role for {guest}, so an override needs etcd. Nothing was "

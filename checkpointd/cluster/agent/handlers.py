@@ -2,20 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+import subprocess
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.local.probes import Probes
+from checkpointd.cluster.local.services import variables
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.ha import requests
 from checkpointd.ha.requests import Status
 from checkpointd.ha.schema import ClusterState
-from checkpointd.util.errors import CheckpointdError, StateError
+from checkpointd.util import codec
+from checkpointd.util.errors import CheckpointdError, ClusterError, StateError
+from checkpointd.util.spawn import module_command
 
 if TYPE_CHECKING:
     from checkpointd.cluster.local.resource_manager import LocalHost
@@ -35,6 +40,7 @@ class BlockingHandlers:
         return {
             requests.DaemonStatuses: self.status,
             requests.History: self.history,
+            requests.RunCommand: self.run_command,
             requests.CachedState: self._state,
             requests.PrepareStandby: lambda spec, owner, overwrite: local.prepare_standby(spec, owner, overwrite),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
@@ -56,10 +62,34 @@ class BlockingHandlers:
     def history(self, guest: str | None = None) -> list[history.StateChange]:
         """Return this host's events, oldest first. `guest`: only those of this name or UUID."""
         try:
-            events = history.read(self._options.state_dir)
+            events = history.read_with_commands(self._options.state_dir)
         except OSError as error:
             raise StateError(f"Cannot read {error.filename}: {error.strerror}. Check that file.") from error
         return [event for event in events if guest in (None, event.guest, event.uuid)]
+
+    def run_command(self, words: Sequence[str]) -> requests.CommandResult:
+        """Run a forwarded command in a separate process, which first checks that it is allowed."""
+        options = self._options
+        files = {"run-dir": options.run_dir, "state-dir": options.state_dir, "config": options.config}
+        environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+        environment |= variables({name: str(path) for name, path in files.items() if path})
+        try:
+            done = subprocess.run(
+                module_command("checkpointd.cli.forwarded", *words),
+                stdin=subprocess.DEVNULL,
+                capture_output=True,
+                env=environment,
+                timeout=requests.RunCommand.timeout * options.timeout_factor,
+            )
+        except (OSError, ValueError, subprocess.TimeoutExpired) as error:
+            raise ClusterError(f"Its process has failed: {error}. Run the command on that host.") from error
+        try:
+            return codec.loads(requests.CommandResult, done.stdout)
+        except codec.CodecError:
+            last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or "no message"
+            raise ClusterError(
+                f"Its process has exited with code {done.returncode} ({last}). Run the command on that host."
+            ) from None
 
 
 def _status_of(entry: registry.DaemonEntry, timeout_factor: int) -> Any:

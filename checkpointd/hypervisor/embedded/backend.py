@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from checkpointd.daemon.waiting import Output
 from checkpointd.hypervisor.base import BlockedOutput, Hypervisor, UnsafeOptions
 from checkpointd.util.check_result import CheckResult
 from checkpointd.util.errors import CheckpointdError
@@ -38,5 +39,5 @@ def blocked_outputs(run_dir: Path, served: Container[str]) -> Iterator[BlockedOu
                 yield BlockedOutput(info.uuid, info.name, info.domid, domain_dir.options_for(namespace, info))
 
 
-def recover(run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
-    yield "Nothing to recover: the host process of an embedded guest resumes it automatically."
+def recover(run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
+    output.line("Nothing to recover: the host process of an embedded guest resumes it automatically.")

@@ -6,6 +6,7 @@ import os
 from collections.abc import Container, Iterator
 from pathlib import Path
 
+from checkpointd.daemon.waiting import Output
 from checkpointd.hypervisor.base import BlockedOutput, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.lookup import locate
 from checkpointd.hypervisor.xen.core import versions
@@ -40,11 +41,13 @@ def blocked_outputs(run_dir: Path, served: Container[str]) -> Iterator[BlockedOu
             yield BlockedOutput(state.uuid, state.name, state.domid, f"--uuid {state.uuid}")
 
 
-def recover(run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
+def recover(run_dir: Path, guest: str, output: Output, *, force: bool) -> None:
     from checkpointd.devices.block.capture.nbd_server import detach_unserved
     from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 
-    yield from detach_unserved(run_dir)
+    for message in detach_unserved(run_dir):
+        output.changed = True
+        output.line(message)
     key = locate(guest, lambda: connect(run_dir, "", UnsafeOptions(disk=False, output=False, untested=False)).domains())
     which = key._asdict()
     domids = sorted({*engine_state.find(run_dir, **which), *unplug.find(run_dir, **which)})
@@ -53,10 +56,13 @@ def recover(run_dir: Path, guest: str, *, force: bool) -> Iterator[str]:
             raise UsageError("No engine state names this guest, so --force needs --domid. Find it with `xl list`.")
         domids = [key.domid]
     if not domids:
-        yield "Nothing to recover: no engine has left any state for this guest."
+        output.line("Nothing to recover: no engine has left any state for this guest on this host.")
     for domid in domids:
         ops = cleanup.XenDomainOps()
         done = cleanup.recover(run_dir, domid, ops, force=force)
+        output.changed |= bool(done)
         with engine_state.DomainLock(run_dir, domid):
-            output = unplug.describe(unplug.unplug_if_allowed(run_dir, domid, ops), guest)
-        yield f"Domain {domid}: {', '.join(done) or 'nothing to recover'}. {output or ''}".rstrip()
+            unplugged = unplug.unplug_if_allowed(run_dir, domid, ops)
+        output.changed |= unplugged is unplug.UnplugResult.UNPLUGGED
+        network = unplug.describe(unplugged, guest) or ""
+        output.line(f"Domain {domid}: {', '.join(done) or 'nothing to recover'}. {network}".rstrip())

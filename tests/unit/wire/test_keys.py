@@ -15,6 +15,7 @@ import pytest
 import zmq
 
 from checkpointd.cli import keys as command
+from checkpointd.cli.result import Result
 from checkpointd.util.errors import KeyFileError
 from checkpointd.wire import keys
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
@@ -213,7 +214,9 @@ def test_read_public_accepts_public_key_and_refuses_secret(store: KeyStore, tmp_
 def run(tmp_path: Path, *arguments: str) -> int:
     parser = argparse.ArgumentParser()
     command.add_arguments(parser)
-    return command.run(parser.parse_args([*arguments, "--state-dir", str(tmp_path)]))
+    return command.run(
+        parser.parse_args([*arguments, "--state-dir", str(tmp_path)], argparse.Namespace(result=Result()))
+    )
 
 
 def test_keys_command_shows_trusts_lists_and_removes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,0 +1,78 @@
+"""What each command declares about itself. main.py derives --json, the history record and the forwarding from it."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Collection
+from dataclasses import dataclass
+from enum import Enum, StrEnum, auto
+
+from checkpointd.cli import arguments
+
+
+class Kind(Enum):
+    QUERY = auto()  # changes no guest, host or cluster; it may write an output file
+    CHANGE = auto()  # reports `changed`, and is recorded in the history
+    SERVICE = auto()  # a daemon, or an action of Xen's hotplug scripts: it has a log instead of a result
+
+
+class Role(StrEnum):
+    """A host of the guest `args.guest`."""
+
+    OWNER = "owner"
+    STANDBY = "standby"
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """The arguments of declare(). A command's parsed arguments have it as `declaration`."""
+
+    parser: argparse.ArgumentParser
+    kind: Kind
+    on: Role | None
+    forward: Collection[str] | None
+    secret: Collection[str]
+
+    @property
+    def actions(self) -> list[argparse.Action]:
+        return self.parser._actions  # noqa: SLF001 (no public API)
+
+    def may_forward(self, args: argparse.Namespace, ignored: Collection[str] = ()) -> bool:
+        """Return whether one host may run this command line for another. `ignored`: arguments that are not sent."""
+        if self.forward is None:
+            return False
+        given = {each.dest for each in self.actions if getattr(args, each.dest, each.default) != _default(each)}
+        return given <= {"guest", "json", *self.forward, *ignored}
+
+
+def _default(action: argparse.Action) -> object:
+    """Return the value of an argument that is not given. argparse converts a default that is a string."""
+    return action.type(action.default) if isinstance(action.default, str) and callable(action.type) else action.default
+
+
+def declare(
+    parser: argparse.ArgumentParser,
+    kind: Kind,
+    *,
+    on: Role | None = None,
+    forward: Collection[str] | None = None,
+    secret: Collection[str] = (),
+    dry_run: bool = False,
+) -> None:
+    """Declare a command, after its own arguments have been added. Adds --json and the directories that main.py needs.
+
+    `on`: the host that must run it; None: any. `forward`: the arguments with which another host of the cluster may run
+    it there; None: the operator is referred to that host. Never list a program, a path, an address or an unsafe option
+    (SECURITY.md). `secret`: the arguments that the history redacts. `dry_run`: the command calls Output.plan().
+    """
+    declaration = Declaration(parser, kind, on, forward, secret)
+    parser.set_defaults(declaration=declaration)
+    existing = {action.dest for action in declaration.actions}
+    if dry_run:
+        parser.add_argument("--dry-run", action="store_true", help="only show what would change")
+    if kind is not Kind.SERVICE and "json" not in existing:
+        parser.add_argument("--json", action="store_true", help="print one JSON object")
+    if on and "run_dir" not in existing:
+        arguments.add_run_dir(parser)
+    if (on or kind is Kind.CHANGE) and "state_dir" not in existing:
+        arguments.add_state_dir(parser)

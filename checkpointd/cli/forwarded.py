@@ -1,0 +1,37 @@
+"""Runs a command that another host has forwarded (forwarding.py). The agent starts this module as a process.
+
+The arguments are the command line, and the standard output is a requests.CommandResult. The calling host's checks are
+not trusted. That host records the command, and this one never forwards it again.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from contextlib import redirect_stdout
+
+from checkpointd.cli import main
+from checkpointd.cli.result import Result
+from checkpointd.ha.requests import CommandResult
+from checkpointd.util import codec
+from checkpointd.util.errors import WrongHostError
+
+
+def run(words: Sequence[str]) -> CommandResult:
+    """Run a command line if its declaration allows that. Raises SystemExit if it cannot be parsed."""
+    result = Result(as_json=True)
+
+    def command() -> int:
+        args = main.parse(words, result)
+        if args.unknown or not args.declaration.may_forward(args):
+            raise WrongHostError("Another host may not request this command. Nothing was changed. Run it on this host.")
+        main.configure(args)
+        return main.execute(args)
+
+    with redirect_stdout(sys.stderr):
+        code = main.exit_code_of(command, result)
+    return CommandResult(code, result.changed, result.data, tuple(result.lines), tuple(result.warnings), result.error)
+
+
+if __name__ == "__main__":
+    sys.stdout.buffer.write(codec.dumps(run(sys.argv[1:])))
