@@ -25,7 +25,7 @@ from urllib.parse import urlsplit
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY
 from checkpointd.util.closing import Closing
 from checkpointd.util.codec import one_line, serializable
-from checkpointd.util.errors import ClusterError, UsageError
+from checkpointd.util.errors import ClusterError, UsageError, cluster_install_hint
 from checkpointd.util.problem import Problem, ProblemCode
 
 CLIENT_PORT: Final = 2379
@@ -228,7 +228,7 @@ class _Member:
             from requests.adapters import HTTPAdapter
         except ImportError as error:
             raise ClusterError(
-                f"The cluster needs the Python module {error.name}. Run `apt install python3-etcd3gw`."
+                f"The cluster needs the Python module {error.name}. {cluster_install_hint('python3-etcd3gw')}"
             ) from error
 
         class TimeoutAdapter(HTTPAdapter):

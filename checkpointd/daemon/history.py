@@ -46,8 +46,8 @@ class Command:
     user: str  # the login name, also after sudo
     host: str  # the hostname of the machine on which it was entered
     arguments: tuple[str, ...]  # with secrets redacted
-    exit_code: int | None = None  # None: it is still running, or was killed
-    changed: bool | None = None
+    exit_code: int | None = None  # null: it is still running, or was killed
+    changed: bool | None = None  # as in its result
     forwarded_to: str | None = None  # the name of the host that has run it
 
 

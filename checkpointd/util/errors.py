@@ -8,6 +8,7 @@ signal n. A test keeps them unique.
 from __future__ import annotations
 
 import shlex
+import sys
 from collections.abc import Sequence
 from typing import ClassVar, Final
 
@@ -197,6 +198,13 @@ class EngineStalledError(CheckpointdError):
     """The primary stalled and exited so that the guest can resume. The guest's output remains blocked."""
 
     exit_code = 70  # EX_SOFTWARE of sysexits(3): the engine itself is at fault
+
+
+def cluster_install_hint(package: str) -> str:
+    """Return how to install a module of the extra `cluster`. A virtual environment does not use Debian's `package`."""
+    if sys.prefix == sys.base_prefix:
+        return f"Run `apt install {package}`."
+    return f"In checkpointd's source directory, run `{shlex.quote(sys.executable)} -m pip install '.[cluster]'`."
 
 
 def problem_of(error: CheckpointdError) -> Problem:

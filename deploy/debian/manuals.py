@@ -23,6 +23,25 @@ FILES = """\
 /var/lib/checkpointd      keys, ownership records (guests/), disk journals (disks/), membership (cluster/)
 /run/checkpointd          sockets of running daemons"""
 
+# Shell functions that complete names. The names come from other hosts, so they are never evaluated, and those that
+# would need quotes are omitted.
+NAMES = r"""
+_checkpointd_names() {
+  timeout 5 checkpointd status --json 2>/dev/null | python3 -I -c '
+import json, re, sys
+status, (kind, prefix) = json.load(sys.stdin), sys.argv[1:]
+names = [each["name"] for each in status[kind]]
+names += [name for host in status["hosts"] for name in host["other_guests"] if kind == "guests"]
+print(*(name for name in names if name.startswith(prefix) and re.fullmatch(r"[\w.:-]+", name)))
+' "$1" "$2" 2>/dev/null
+}
+"""
+FUNCTION = {
+    "bash": '_checkpointd_KIND() { _checkpointd_names KIND "$1"; }\n',
+    "zsh": '_checkpointd_KIND() { compadd -- $(_checkpointd_names KIND ""); }\n',
+}
+NAMED = {"guest": "guests", "host": "hosts", "standby": "hosts", "to": "hosts"}  # the kind of name, by argument
+
 
 def page(name: str, text: str, parser: argparse.ArgumentParser) -> str:
     """Format the manual page of a command, including its subcommands."""
@@ -79,8 +98,20 @@ def main(root: Path) -> None:
         pages[f"checkpointd-{name}"] = page(f"checkpointd {name}", COMMANDS[name], command)
     for name, text in pages.items():
         write(root / f"usr/share/man/man8/{name}.8.gz", gzip.compress(f"{text}\n".encode(), mtime=0))
-    write(root / "usr/share/bash-completion/completions/checkpointd", for_bash(shtab.complete(parser, shell="bash")))
-    write(root / "usr/share/zsh/vendor-completions/_checkpointd", shtab.complete(parser, shell="zsh").encode())
+    write(root / "usr/share/bash-completion/completions/checkpointd", for_bash(completion_for("bash")))
+    write(root / "usr/share/zsh/vendor-completions/_checkpointd", completion_for("zsh").encode())
+
+
+def completion_for(shell: str) -> str:
+    """Return the completion of commands, options, their fixed values, and the names of guests and hosts."""
+    parser = full_parser()
+    for action in (action for _, command in commands(parser) for action in command._actions):  # noqa: SLF001
+        if kind := NAMED.get(action.dest):
+            vars(action)["complete"] = {shell: f"_checkpointd_{kind}"}
+        elif re.fullmatch(r"[a-z]+(\|[a-z]+)+", values := str(action.metavar)):  # options.choice()
+            action.choices = values.split("|")
+    functions = (FUNCTION[shell].replace("KIND", kind) for kind in sorted(set(NAMED.values())))
+    return str(shtab.complete(parser, shell=shell, preamble="".join([NAMES, *functions])))
 
 
 def for_bash(completion: str) -> bytes:

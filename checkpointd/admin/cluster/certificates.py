@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
-from checkpointd.util.errors import ClusterError, UsageError
+from checkpointd.util.errors import ClusterError, UsageError, cluster_install_hint
 
 try:
     from cryptography import x509
@@ -18,7 +18,7 @@ try:
     from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 except ImportError as error:
     raise ClusterError(
-        "Creating certificates needs the Python module cryptography. Run `apt install python3-cryptography`."
+        f"Creating certificates needs the Python module cryptography. {cluster_install_hint('python3-cryptography')}"
     ) from error
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from checkpointd.cluster.membership import CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY, Membership
-from checkpointd.util.errors import ClusterError
+from checkpointd.util.errors import ClusterError, cluster_install_hint
 
 CHECK_INTERVAL: Final = 300.0  # s; a warning begins weeks ahead, but should end soon after the renewal
 
@@ -56,7 +56,7 @@ def _expiry(pem: str) -> int:
         from cryptography import x509  # imported late, because the package only recommends it
     except ImportError as error:
         raise ClusterError(
-            "The expiry of certificates is not monitored. Run `apt install python3-cryptography`."
+            f"The expiry of certificates is not monitored. {cluster_install_hint('python3-cryptography')}"
         ) from error
     certificate = x509.load_pem_x509_certificate(pem.encode())
     end = getattr(certificate, "not_valid_after_utc", None) or certificate.not_valid_after  # the former: 42+

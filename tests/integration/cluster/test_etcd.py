@@ -98,9 +98,13 @@ def test_member_of_another_cluster_is_skipped(secure: EtcdCluster, tmp_path: Pat
             assert [member.healthy for member in client.health(pinned)] == [False, True]
 
 
-def test_missing_library_names_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("prefix", "hint"), [(sys.base_prefix, "apt install python3-etcd3gw"), ("/venv", r"pip install '\.\[cluster\]'")]
+)
+def test_missing_library_names_its_package(monkeypatch: pytest.MonkeyPatch, prefix: str, hint: str) -> None:
+    monkeypatch.setattr(sys, "prefix", prefix)
     monkeypatch.setitem(sys.modules, "etcd3gw.client", None)
-    with pytest.raises(ClusterError, match="apt install python3-etcd3gw"):
+    with pytest.raises(ClusterError, match=hint):
         EtcdClient(["http://localhost"], None)
 
 

@@ -43,15 +43,17 @@ def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) ->
     if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this user cannot create namespaces")
     (guest, secondary, primary), first, then, (again,), final_commands = blocks()
+    assert then[1] == final_commands[1] == "sleep 2"  # a pasted request would be sent before the failover
     commands = first + then
     script = [PRELUDE, terminal(guest), terminal(secondary), RUNS, 'reach "checkpointd status" "secondary is running"']
     script += [terminal(primary), PROTECTED]
     for lines in (commands, final_commands):
         for line in lines:
+            if line == "sleep 2":  # a busy machine needs longer
+                script.append(RUNS)
+                continue
             command, _, expected = line.partition("#")
             script.append(f"{command}; echo '|{expected.strip().replace(chr(39), '')}'" if expected else command)
-            if "pkill" in command:
-                script.append(RUNS)
         if lines is commands:
             script += [terminal(again), PROTECTED]
     own = {"CHECKPOINTD_STATE_DIR": str(tmp_path / "state"), "CHECKPOINTD_RUN_DIR": str(tmp_path / "run")}

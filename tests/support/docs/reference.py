@@ -17,7 +17,7 @@ from checkpointd.cluster import summary
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import options, registry, status
 from checkpointd.daemon.config import AgentOptions, CommonOptions, DaemonOptions, PrimaryOptions, SecondaryOptions
-from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.history import Command, StateChange
 from checkpointd.daemon.metrics import Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
 from checkpointd.primary.machine import PrimaryState
@@ -131,6 +131,7 @@ def page() -> str:
     )
     parts += ["## History JSON\n", textwrap.fill(text, WIDTH) + "\n"]
     parts.append(table(("Field", "Meaning"), (row for row in described_fields(StateChange) if row[0] != "`recorded`")))
+    parts += ["The field `command` has these members:\n", table(("Field", "Meaning"), described_fields(Command))]
     return "\n".join(parts)
 
 

@@ -35,6 +35,9 @@ ask() { COMP_WORDS=("$@") COMP_CWORD=$(($# - 1)); _shtab_checkpointd; echo "${CO
 ask checkpointd primary --on-peer
 ask checkpointd sta
 ask checkpointd keys tr
+ask checkpointd protect web --mode c
+timeout() { echo '{"guests": [{"name": "web"}, {"name": "w;id"}], "hosts": []}'; }
+ask checkpointd switchover w
 """
 
 
@@ -116,10 +119,12 @@ def test_installed_package_provides_extensions_cli_completion_and_needrestart_ru
     assert "checkpointd" in inside(debian, "checkpointd --version && checkpointd status --help", isolated=True)
     assert sorted(inside(debian, f"bash -c {shlex.quote(COMPLETE)}").split()) == [
         "--on-peer-loss",
+        "colo",
         "standalone",
         "start",
         "status",
         "trust",
+        "web",
     ]
     # Load the configuration as needrestart does, and print whether each service may be restarted.
     ask = (

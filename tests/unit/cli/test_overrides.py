@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import re
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -21,7 +22,7 @@ from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, VolumeContent
-from checkpointd.util.errors import DaemonError, OwnershipError, ProtectionLostError, UsageError
+from checkpointd.util.errors import DaemonError, OwnershipError, ProtectionLostError, UsageError, WrongHostError
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
 WAITS = {
@@ -185,3 +186,31 @@ def test_switchover_in_pair_stops_waiting_at_the_timeout(shell: Shell, monkeypat
     assert "The switchover of web continues" in shell.output
     monkeypatch.setattr(switchover, "PAIR_TIMEOUT", 1_000_000)
     assert shell.run("switchover", "web") == ProtectionLostError.exit_code
+
+
+@pytest.mark.parametrize(
+    "line", ["standalone web --force", "failover web --force", "discard web", "disk accept web", "disk unassign web {}"]
+)
+def test_repeated_override_changes_nothing(shell: Shell, line: str) -> None:
+    if line.startswith("failover"):
+        shell.stand_by()
+        with shell.replica():
+            pass
+    else:
+        shell.boot()
+    for changes in (True, False):
+        before = shell.record
+        assert shell.run(*line.format(shell.image).split(), "--json") == 0, shell.output
+        assert json.loads(shell.output)["changed"] == (shell.record != before) == changes
+
+
+@pytest.mark.parametrize("line", ["check web", "reload web --mode colo", "disk resize web", "switchover web"])
+def test_standby_of_a_pair_names_the_owner_and_the_command(shell: Shell, line: str) -> None:
+    shell.daemon("secondary", SERVED | {"peer_connected": True})
+    assert shell.run(*line.split()) == WrongHostError.exit_code
+    assert f"Run on 192.0.2.1: `checkpointd {line}`" in shell.output
+
+
+def test_switchover_in_pair_to_the_owner_changes_nothing(shell: Shell) -> None:
+    shell.daemon("secondary", SERVED | {"peer_connected": True})
+    assert (shell.run("switchover", "web", "--to", "192.0.2.1"), shell.commands) == (0, [])

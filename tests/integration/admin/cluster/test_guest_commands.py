@@ -544,3 +544,19 @@ def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> 
     protected.beta.server.close()
     assert "The events of beta are missing" in protected.run("history")[1]
     assert [event["host"] for event in json.loads(protected.run("history --json")[1])["events"]] == ["alpha"] * 2
+
+
+def test_dry_run_predicts_the_change_and_a_repetition_changes_nothing(cluster: FakeCluster) -> None:
+    def changed(line: str) -> bool:
+        code, output = cluster.run(f"{line} --json")
+        assert code == 0, output
+        return bool(json.loads(output)["changed"])
+
+    for line in (
+        *("protect web --standby beta", "protect web --interval 50ms", "switchover web --to gamma"),
+        *("drain alpha", "undrain alpha", "unprotect web"),
+    ):
+        before = cluster.store.read(), [len(agent.prepared) for agent in cluster.agents]
+        assert changed(f"{line} --dry-run"), line
+        assert (cluster.store.read(), [len(agent.prepared) for agent in cluster.agents]) == before
+        assert [changed(line), changed(f"{line} --dry-run"), changed(line)] == [True, False, False], line
