@@ -42,10 +42,7 @@ def force(
             client = stack.enter_context(ClusterClient(membership, patience=COMMAND_PATIENCE))
             checked = cluster_overrides.check(client, guest.records, guest.record)
             if checked is None:
-                return _unchanged(
-                    f"This host already owns {guest.quoted}, and etcd is available, so its agent needs no override. "
-                    "If the guest does not run, check `checkpointd status` and checkpointd.service"
-                )
+                return _unchanged(f"This host already owns {guest.quoted}, and needs no override")
             name, namespace = guest.record.uuid, guest.records.namespace
             use_replica &= guest.is_replica  # the best remaining copy may be a former owner's
         if use_replica:

@@ -228,6 +228,8 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
             if running:  # its output stays blocked until the record has changed
                 running[0].resume(running[1])
         elif not (new_term or mismatch) and _is_overridden(guest, volumes, run_dir):
+            if running:  # also if the backend has no record that it is blocked
+                running[0].unblock_output(running[1])
             return OverrideReport(f"This host already owns {guest.quoted} without its peer", changed=False)
         permits.update(records, run_dir, record.uuid, overridden)
         if running:

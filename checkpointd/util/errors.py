@@ -204,7 +204,7 @@ def cluster_install_hint(package: str) -> str:
     """Return how to install a module of the extra `cluster`. A virtual environment does not use Debian's `package`."""
     if sys.prefix == sys.base_prefix:
         return f"Run `apt install {package}`."
-    return f"In checkpointd's source directory, run `{shlex.quote(sys.executable)} -m pip install '.[cluster]'`."
+    return f"In checkpointd's source directory, run `{shlex.quote(sys.prefix)}/bin/pip install '.[cluster]'`."
 
 
 def problem_of(error: CheckpointdError) -> Problem:

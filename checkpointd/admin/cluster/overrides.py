@@ -19,10 +19,11 @@ from checkpointd.cluster.agent.heartbeat import HEARTBEAT_HELD, LEASE_TTL, is_fo
 from checkpointd.cluster.etcd import EtcdError
 from checkpointd.cluster.liveness import evidence_of_life
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import HostReport, ReplicaState
+from checkpointd.cluster.reports import DomainState, HostReport, ReplicaState
 from checkpointd.cluster.store import ClusterStore, read_copy
 from checkpointd.cluster.summary import host_name, newest_record
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.states import GuestState
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership
 from checkpointd.ha.schema import ClusterState, Desired
@@ -114,8 +115,9 @@ class CheckedOverride:
 
 
 def check(client: ClusterClient, records: OwnershipStore, record: Ownership) -> CheckedOverride | None:
-    """Return None if etcd already names this host as the owner. Raise OwnershipError if another host that is alive may
-    have the guest, which can take LIVENESS_TIMEOUT, and ClusterError if this host cannot own it. Changes nothing.
+    """Return None if etcd already names this host as the owner, and the guest runs or is starting. Raise OwnershipError
+    if an override would not help, or if another host that is alive may have the guest. That can take LIVENESS_TIMEOUT.
+    Raises ClusterError if this host cannot become the owner. Changes nothing.
     """
     deadline = time.monotonic() + LIVENESS_TIMEOUT * client.factor
     while time.monotonic() < deadline:
@@ -144,7 +146,15 @@ def _check(client: ClusterClient, records: OwnershipStore, record: Ownership) ->
     reports, statuses = client.query(state.hosts.values())
     owns = record.is_owner and record.copy is Copy.CURRENT and record.term_record == in_etcd
     if owns and uuid not in state.frozen_guests and not _keeps_replica(reports.get(host), uuid):
-        return None
+        own = reports[host].guests.get(uuid) if host in reports else None
+        is_blocked = any(each.uuid == uuid and each.verdict[0] is GuestState.BLOCKED for each in statuses.get(host, ()))
+        is_starting = own is not None and own.problem is None and record.cause is Cause.FORCED
+        if is_starting or (own and own.domain is DomainState.RUNNING and not is_blocked):
+            return None
+        raise OwnershipError(
+            f"This host already owns {guest}, and etcd is available, so its agent needs no override. "
+            "Nothing was changed. Check `checkpointd status`, and that checkpointd.service is running."
+        )
     if record.arbiter is not ArbiterKind.CLUSTER and in_etcd is None:
         raise ClusterError(
             f"This host has no record of its role for {guest}, so an override needs etcd. Nothing was "

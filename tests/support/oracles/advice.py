@@ -67,7 +67,7 @@ def follow(first: Iterable[Step], guest: str, hosts: Collection[str], run: Calla
         if (step := pending.pop(0)) in trail.advised:
             continue
         code, output = run(step)
-        if code == 0 and step.command.startswith(_CHANGING):
+        if code == 0 and step.command.startswith(_CHANGING) and "Nothing was changed" not in output:
             trail.succeeded = step
             break
         text = _ANY_GUEST.sub(guest, " ".join(output.split()))

@@ -150,8 +150,7 @@ def test_peers_can_be_trusted_listed_and_removed(store: KeyStore) -> None:
         store.trust("a.host", second)
     store.remove("b-host")
     assert store.trusted() == {"a.host": first}
-    with pytest.raises(KeyFileError, match=r"Trusted peers: a\.host"):
-        store.remove("b-host")
+    assert not store.remove("b-host")
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b", ".hidden", "-x", "a b", 65 * "x", "a\n"])

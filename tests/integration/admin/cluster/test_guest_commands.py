@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import shlex
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -399,7 +400,7 @@ def test_start_boots_stopped_guest(protected: FakeCluster) -> None:
 
 
 def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster) -> None:
-    protected.refuses("switchover web --to alpha", 2, "runs on alpha itself")
+    assert protected.run("switchover web --to alpha") == (0, "web already runs on alpha.\nweb is protected by beta.\n")
     protected.refuses("switchover web --to delta", 2, "no host delta")
     protected.gamma.refusal = NO_SPACE
     protected.refuses("switchover web --to gamma", 9, NO_SPACE.message)
@@ -535,15 +536,18 @@ def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> 
         StateChange("secondary", "web", WEB.uuid, "claimed", "promoting", "", 102),
         StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", 103, duration_ns=2_600_000_000),
     ]
-    assert protected.run("history")[1].splitlines() == [
+    *changes, command = protected.run("history")[1].splitlines()
+    assert re.search(r"  gamma  \S+ ran `checkpointd protect web --standby beta .*`: changed\.$", command)
+    assert changes == [
         "1970-01-01 00:01:40Z  alpha  delta is unreachable.",
         "1970-01-01 00:01:43Z  beta   web: Running again after 2.60 s.",
         "1970-01-01 00:01:44Z  alpha  web: Protected.",
     ]
-    assert len(protected.run("history web --all")[1].splitlines()) == 3
+    assert len(protected.run("history web --all")[1].splitlines()) == 4
     protected.beta.server.close()
     assert "The events of beta are missing" in protected.run("history")[1]
-    assert [event["host"] for event in json.loads(protected.run("history --json")[1])["events"]] == ["alpha"] * 2
+    events = json.JSONDecoder().raw_decode(protected.run("history --json")[1])[0]["events"]
+    assert [event["host"] for event in events] == ["alpha", "alpha", "gamma"]
 
 
 def test_dry_run_predicts_the_change_and_a_repetition_changes_nothing(cluster: FakeCluster) -> None:

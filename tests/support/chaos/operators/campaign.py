@@ -309,7 +309,7 @@ class Campaign:
         """Check that an override is refused while both hosts are healthy."""
         command = "standalone" if host is self.deployment.primary_host(guest) else "failover"
         code, text = host.call(command, command, guest.uuid, "--force")
-        if code == 0:
+        if code == 0 and "Nothing was changed" not in text:
             self._violation(f"{host.name} accepted an override although its peer is reachable: {text.strip()}")
 
     def _force_standalone(self, lost: Machine, *, alone: bool) -> None:

@@ -358,7 +358,7 @@ class Site(Deployment, ABC):
         self.audit()
         before = self.keys(host)
         code, text = self.call(host, command, self.guest.uuid, "--force", "--namespace", self.namespace(host))
-        if code > 0 and host.on:
+        if (code > 0 and host.on) or (code == 0 and "Nothing was changed" in text):
             return text
         self.unclean.add(host.name)
         self.ambiguity = f"{command} --force"  # also if a fence has interrupted it

@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.admin.cluster import overrides
 from checkpointd.cluster.machine.problems import REPLICA_KEPT
-from checkpointd.cluster.reports import GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
+from checkpointd.cluster.reports import DomainState, GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.schema import ClusterState
 from checkpointd.util.domain_info import ArbiterKind
@@ -21,7 +21,7 @@ A, B = example_host("alpha", 1), example_host("beta", 2)
 RECORD = Ownership("web", 2, owner=A.id, standby=B.id, host=A.id, arbiter=ArbiterKind.CLUSTER)
 
 
-def check(guests: dict[str, GuestReport], heartbeat: bytes | None = None) -> overrides.CheckedOverride:
+def check(guests: dict[str, GuestReport], heartbeat: bytes | None = None) -> overrides.CheckedOverride | None:
     """`guests`: the report of each host that is on. `heartbeat`: that of this host."""
     guest = replace(example_guest(1, A), record=RECORD.term_record)
     client = Mock(factor=0)
@@ -34,7 +34,10 @@ def check(guests: dict[str, GuestReport], heartbeat: bytes | None = None) -> ove
 
 def test_owner_may_override_only_a_kept_replica_whose_host_is_off() -> None:
     kept = {A.id: GuestReport(problem=REPLICA_KEPT)}
-    assert check(kept).in_etcd == RECORD.term_record
+    checked = check(kept)
+    assert checked
+    assert checked.in_etcd == RECORD.term_record
+    assert check({A.id: GuestReport(domain=DomainState.RUNNING)}) is None
     with pytest.raises(OwnershipError, match="needs no override"):
         check({A.id: GuestReport()})
     replica = ReplicaReport(state=ReplicaState.STANDBY, term=2)
