@@ -144,7 +144,6 @@ class GuestTable:
                 undo_limit=self._options.disk_undo_log,
             ),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
-            replica_dir=self._options.replica_dir,
             exporter=self._exporter,
             clock=self._clock,
         )

@@ -22,7 +22,6 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.requests import AgentPoll
@@ -54,7 +53,7 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, StateError
 from checkpointd.util.fitness import Condition
-from checkpointd.util.fs import make_private_directory, refuse_copy_on_write
+from checkpointd.util.fs import make_private_directory
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify
@@ -136,11 +135,8 @@ class SecondaryService:
         # By UUID: HELLOs that are retried at each tick, until the hypervisor reports whether the guest runs here.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
         tick_ns = min(TICK_NS, options.peer_timeout // MIN_TICKS_PER_TIMEOUT)
-        for directory in filter(None, (options.replica_dir, options.keep_images)):
-            make_private_directory(directory)
-        interrupted = FailoverLog(self._records).unfinished()
-        if options.replica_dir and not interrupted:  # otherwise it may hold the only copy of a guest
-            refuse_copy_on_write(options.replica_dir)
+        if options.keep_images:
+            make_private_directory(options.keep_images)
         self._server = ReplicationServer(
             context,
             options.listen,

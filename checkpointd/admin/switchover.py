@@ -33,7 +33,7 @@ from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, DaemonError, NoSuchDomainError, UsageError, WrongHostError
 
-# ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a warm
+# ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a paused
 # domain, in which the toolstack reads all of the guest's memory.
 PAIR_TIMEOUT: Final = 300 * SECOND
 

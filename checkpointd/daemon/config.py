@@ -269,7 +269,7 @@ class PrimaryOptions(CommonOptions):
         size("2MiB", "1TiB"),
         "",
         "guest memory that stays mapped between epochs; by default all of it, or 1GiB in a PVH dom0, where each "
-        "mapped page uses a page of dom0's memory",
+        "mapped page can use a page of dom0's memory",
         advanced=True,
     )
     audit_pages: int = setting(
@@ -414,7 +414,6 @@ class SecondaryOptions(CommonOptions):
         "allow Xen guest settings that make this host execute or write files as root: shell patterns separated by "
         "spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
     )
-    replica_dir: Path | None = setting(directory(), "", "store memory replicas in this directory instead of RAM")
     keep_images: Path | None = setting(
         directory(),
         "",

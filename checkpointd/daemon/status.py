@@ -277,18 +277,6 @@ class ReplicaDiskStatus:
 
 
 @serializable
-@dataclass(frozen=True, slots=True)
-class WarmDomainStatus:
-    """The paused domain that the secondary keeps ready for a failover."""
-
-    sent_epoch: int | None = None  # the last epoch sent to the toolstack
-    applied_epoch: int | None = None  # the last epoch that the toolstack has applied
-    sent_bytes: int = 0  # page data sent to the toolstack
-    alarm: Problem | None = None  # why there is no warm domain
-    problem: Problem | None = None  # why a failover would fail
-
-
-@serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SecondaryVmStatus:
     """The secondary VM of a guest in COLO mode."""
@@ -323,7 +311,7 @@ class ReplicaStatus(GuestStatus):
     alarm: Problem | None = None  # the last alarm
     internal_error: Problem | None = None  # the last internal error for this guest, since the secondary started
     host_dir: str = ""  # the directory with the guest's ownership record and disk journal
-    warm: WarmDomainStatus | None = None  # null if the hypervisor keeps no warm domain
+    replica_domid: int | None = None  # the paused domain whose memory is the replica; null if there is none
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
     copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` of a lost VM; null without a replica
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains

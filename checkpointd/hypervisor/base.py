@@ -1,7 +1,7 @@
 """The interface that the primary and the secondary use to access a hypervisor.
 
-The primary uses a Domain and its EngineSupervisor. The secondary uses a Restorer, which reads a Replica. A Hypervisor
-creates both, and a Backend creates the Hypervisor.
+The primary uses a Domain and its EngineSupervisor. The secondary uses a Restorer, which supplies the memory of a
+replica. A Hypervisor creates both, and a Backend creates the Hypervisor.
 
 Nothing in this file is called while the guest is suspended: the native checkpoint code calls the function table in
 csrc/hypervisor.h instead. The conformance tests (tests/integration/hypervisor) run on both backends, except those
@@ -27,11 +27,10 @@ from checkpointd.util.domain_info import DomainInfo as DomainInfo
 from checkpointd.util.domain_info import DomainState as DomainState
 from checkpointd.util.domain_info import EndReason as EndReason
 from checkpointd.util.domain_info import HostIdentity as HostIdentity
-from checkpointd.util.errors import HypervisorError
+from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.daemon.status import WarmDomainStatus
     from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.devices.block.overlay import DiskOverlay
@@ -52,6 +51,7 @@ if TYPE_CHECKING:
 
 PAGE_SIZE = 4096  # bytes; the only page size of the stream (libxc stream, domain header)
 EXTENT_PAGES = 512  # CK_EXTENT_PAGES in hypervisor.h
+PAGE_TABLE_ENTRY = 8  # bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,9 +333,9 @@ class Capacity:
     guest_memory_free: int  # available to a new guest; on Xen: not assigned to any domain; otherwise memory_free
     xen: str = ""  # running Xen version, such as "4.17"; "": not a Xen host
     cpu: CpuPolicy = field(default_factory=CpuPolicy)  # the maximum CPU policy for guests
-    ballooned: bool = False  # dom0 is PVH: each mapped guest page consumes a page of dom0's memory
+    mapping_cost: int = PAGE_TABLE_ENTRY  # of `memory_free`, for each page of a guest that a process has mapped
     mappable: int | None = None  # the most guest memory that one process can map; None: no limit
-    # What Xen has assigned to the domains of each guest, by UUID. Warm domains and secondary VMs count too.
+    # What Xen has assigned to the domains of each guest, by UUID. Replicas and secondary VMs count too.
     domains: Mapping[str, int] = field(default_factory=dict)
 
 
@@ -477,7 +477,7 @@ class Hypervisor(Protocol):
         ...
 
     def free_memory(self) -> int:
-        """Return the bytes that are available both to a replica and to a domain. Raises HypervisorError."""
+        """Return the bytes that are available to the replica of a further guest. Raises HypervisorError."""
         ...
 
     # ------------------------------------------------------------ replicas
@@ -548,11 +548,52 @@ class Hypervisor(Protocol):
 # -------------------------------------------------------------------- secondary
 
 
+class NoSpaceError(StateError):
+    """There is not enough memory for the pages of a replica."""
+
+
+class ReplicaMemory(Protocol):
+    """The memory in which a replica is kept, and in which its guest runs after a failover: on Xen, a paused domain's.
+
+    It is allocated in extents of EXTENT_PAGES pages. A reserved extent stays readable and writable, with its content,
+    until release() or close(), even if the domain is destroyed. Other extents must not be written. The backend may move
+    extents to other frames while it holds `lock`, so every access to a page, reserve() and release() need that lock.
+    """
+
+    @property
+    def address(self) -> int:
+        """Pfn p is at `address` + p * PAGE_SIZE in this process. It never changes."""
+        ...
+
+    @property
+    def lock(self) -> threading.Lock:
+        """Acks wait for it, so other threads hold it for milliseconds at most."""
+        ...
+
+    def reserve(self, extent: int) -> None:
+        """Allocate the pages from pfn `extent` * EXTENT_PAGES, which are not reserved, and make them zero. Raises
+        HypervisorError and OSError, and may then be retried.
+        """
+        ...
+
+    def release(self, extent: int) -> None:
+        """Free a reserved extent without a populated page: the guest has ballooned it out, or its epoch was aborted.
+        Raises HypervisorError and OSError, after which the extent counts as released.
+        """
+        ...
+
+    def close(self) -> None:
+        """Unmap the memory, and free it with its domain unless the guest was started in it. Called without `lock`. May
+        block. Idempotent. Logs errors.
+        """
+        ...
+
+
 class ReplicaView(Protocol):
     """A guest's memory and registers as of the last committed epoch. Kept by the secondary and read by a Restorer.
 
-    Read the attributes under `lock`, or while no epoch can be committed. Pages may be read at any time, but a page that
-    is read during a commit may be torn.
+    Read the attributes under `lock`, or while no epoch can be committed. Read only populated pages, and only
+    under `lock` (see ReplicaMemory). A secondary VM may read pages without it, but a commit may tear them.
     """
 
     nr_pfns: int
@@ -560,13 +601,18 @@ class ReplicaView(Protocol):
     context: bytes  # the tail records of that epoch
     devices: bytes  # device model state of that epoch, an EMULATOR_CONTEXT record; b"": no device model
     populated: Bitmap  # pfns that are backed by memory
-    lock: threading.Lock  # held by each commit
+    lock: threading.Lock  # that of its ReplicaMemory; held by each commit
     # Pages changed by commits. A restorer installs an empty bitmap to start tracking, and None to stop.
     changed: Bitmap | None
 
     @property
+    def address(self) -> int:
+        """See ReplicaMemory."""
+        ...
+
+    @property
     def fd(self) -> int:
-        """Descriptor of the file with the guest's memory: pfn p at byte p * PAGE_SIZE, nr_pfns pages long."""
+        """Descriptor of the file with the guest's memory, if that is a LocalMemory."""
         ...
 
     @property
@@ -657,9 +703,9 @@ class SecondaryVm(Protocol):
 
 
 class Restorer(Protocol):
-    """Starts one guest from its replica, and prepares for that while epochs arrive.
+    """Supplies the memory of one guest's replica, and starts the guest in it.
 
-    Only status(), unverified() and problem() are thread-safe.
+    Only the properties, unverified() and problem() are thread-safe.
     """
 
     def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
@@ -678,32 +724,41 @@ class Restorer(Protocol):
         """Free what start_context_check() has prepared. Never blocks or fails."""
         ...
 
-    def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
-        """Set the guest's description and static records, which apply to all epochs until the next call."""
-        ...
-
-    def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
-        """Prepare a fast start(), e.g. by building a domain. Called after a commit. Idempotent. Raises
-        HypervisorError.
+    def open_memory(self, info: DomainInfo, static_records: bytes) -> ReplicaMemory:
+        """Create the memory for a replica of `info.nr_pfns` pages, none of them reserved. Includes set_guest(). The
+        previous memory must be closed. Called once the guest's volumes are open. May block while a domain is built.
+        Raises NoSpaceError, HypervisorError and OSError, and then leaves nothing behind.
         """
         ...
 
-    def committed(self, replica: ReplicaView) -> None:
-        """Notify the restorer of a new epoch. Never blocks or fails, because the next commit waits for this call."""
+    def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
+        """Set the description of the replica's epoch, after a later session's first commit. `nr_pfns` is unchanged.
+        Never blocks or fails. If the domain does not suit the description, prepare() or start() replaces it.
+        """
+        ...
+
+    def prepare(self, replica: ReplicaView) -> Problem | None:
+        """Verify what start() needs, and begin to repair it: a domain that was destroyed, or that a closed secondary VM
+        had replaced. Called about once a second while the memory is open, also before the first commit, but not during
+        a promotion. Acks wait for this call, so slow work needs another thread. Failures are for problem().
+
+        Returns a problem only if the pages can no longer be trusted. The secondary then drops the replica.
+        """
         ...
 
     def secondary_vm(self, info: DomainInfo, overlay: DiskOverlay | None) -> SecondaryVm:
         """Return a secondary VM, which its first rollback builds. Never blocks, because the next commit waits for this
         call. `overlay`: None if the guest has no disks. Raises HypervisorError.
 
-        The VM replaces what prepare() has built, and nothing is prepared until it is closed. No other method affects
-        it. Close it before start() and purge().
+        The VM replaces the replica's domain: its first rollback moves the pages to this process's memory, where they
+        stay until it is closed. No other method affects it. Close it before start(), purge() and the memory.
         """
         ...
 
     def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
-        """Start the guest from the replica, in the term of `info`, and describe its new domain. Raises HypervisorError,
-        and StateError if the replica is incomplete.
+        """Start the guest in the replica's memory, in the term of `info`, and describe its domain. Unpopulated pages
+        may still be reserved. Raises HypervisorError, and StateError if the replica is incomplete. The populated pages
+        are then unchanged, and the call may be retried. After a success, the memory is only closed.
         """
         ...
 
@@ -720,8 +775,14 @@ class Restorer(Protocol):
         """
         ...
 
-    def status(self) -> WarmDomainStatus | None:
-        """Return the state of the warm domain, or None if this backend has none to report."""
+    @property
+    def domid(self) -> int | None:
+        """The paused domain that has all of the replica's pages; None: there is none."""
+        ...
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether the pages are being moved to a new domain, or are about to be, so that start() would be slow."""
         ...
 
     def unverified(self, info: DomainInfo) -> list[str]:
@@ -729,13 +790,9 @@ class Restorer(Protocol):
         ...
 
     def problem(self) -> Problem | None:
-        """Return a persistent reason why start() is likely to fail although the replica is complete."""
-        ...
-
-    def discard(self) -> None:
-        """Undo prepare(). Call this if the replica will not be started, or will change other than by commits."""
+        """Return why start() may fail although the replica is complete, such as a lost domain until it is replaced."""
         ...
 
     def purge(self, uuid: str) -> None:
-        """Undo prepare(), and destroy what earlier secondary processes have prepared for this guest."""
+        """Destroy what a failed start or an earlier process has left of this guest. An open memory keeps its pages."""
         ...

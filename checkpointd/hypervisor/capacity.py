@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -13,12 +15,25 @@ _MEMINFO: Final = Path("/proc/meminfo")
 _MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
 
 
-# Default mapping limit, in bytes, where each mapped page consumes a page of dom0's memory.
+# Default mapping limit, in bytes, where each mapped page can consume a page of dom0's memory.
 MAPPED_WITH_MEMORY: Final = 1 << 30
 # Bytes of metadata for each pfn of the p2m, holes included: up to twelve bitmaps, and the table of mapped extents.
 PER_PFN: Final = 2
 # Bytes for one guest's comparator: its three queues, and as much as one of them for its flow tables.
 COMPARATOR_MEMORY: Final = 128 << 20
+# Bytes for a mapped page that has no frame of dom0: its struct page, privcmd's pointer to that, and a page table entry.
+_UNPOPULATED_PAGE: Final = 64 + 8 + 8
+
+
+@cache
+def pvh_mapping_cost(kernel_config: Path) -> int:
+    """Return Capacity.mapping_cost of a PVH dom0, which needs one of its own pfns for each mapped page. Linux balloons
+    a page out for it, unless it can use an unpopulated range (drivers/xen/unpopulated-alloc.c).
+    """
+    with suppress(OSError):
+        if b"CONFIG_XEN_UNPOPULATED_ALLOC=y" in kernel_config.read_bytes().splitlines():
+            return _UNPOPULATED_PAGE
+    return PAGE_SIZE
 
 
 def mappable() -> int:

@@ -102,6 +102,11 @@ class Bitmap:
             first = chunk[found - 1] + 1
             yield chunk[0:found]
 
+    def pfn_words(self) -> Iterator[bytes]:
+        """Yield the set bits, ascending, as lists of the pfn words of normal pages, of up to 64 KiB each."""
+        for batch in self.batches(8192):
+            yield bytes(ffi.buffer(batch))
+
     def __contains__(self, bit: int) -> bool:
         return 0 <= bit < self.nr_bits and bool(self._memory[bit // 64] >> (bit % 64) & 1)
 

@@ -46,7 +46,7 @@ class ArbiterKind(StrEnum):
 
 
 class DomainState(StrEnum):
-    """A guest's domain on one host. A secondary's warm domain does not count."""
+    """A guest's domain on one host. A replica's paused domain does not count."""
 
     ABSENT = "absent"
     RUNNING = "running"  # also while it is suspended for a checkpoint

@@ -1,19 +1,14 @@
-"""File system helpers: private directories, Unix socket paths, and a check for copy-on-write file systems."""
+"""File system helpers: private directories and Unix socket paths."""
 
 from __future__ import annotations
 
 import os
 import socket
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
-from checkpointd.util.errors import StateError, UsageError
-
-# On these file systems even overwriting part of a file may allocate space.
-_COPY_ON_WRITE: Final = ("btrfs", "zfs", "bcachefs")
+from checkpointd.util.errors import StateError
 
 
 def make_private_directory(directory: Path) -> None:
@@ -50,19 +45,6 @@ def is_listening(path: Path) -> bool:
         except OSError:
             pass  # EPROTOTYPE: a stream socket is bound to it. Or access is denied.
     return True
-
-
-def refuse_copy_on_write(directory: Path) -> None:
-    """Raise UsageError if `directory` is on a copy-on-write file system. There a write to a mapped replica image would
-    raise SIGBUS when the disk is full.
-    """
-    command = ("stat", "--file-system", "--format=%T", str(directory))
-    found = subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip()
-    if found in _COPY_ON_WRITE:
-        raise UsageError(
-            f"{directory} is on {found}, a copy-on-write file system. A full disk would crash this process in the "
-            "middle of an epoch. Choose a directory on ext4 or XFS."
-        )
 
 
 def lock_failed(path: Path, error: OSError) -> StateError:

@@ -97,8 +97,8 @@ ProblemCode: TypeAlias = (
     ], "Protection has ended"]
     | Annotated[Literal[
         "no-fence", "fence-not-executable", "fence-misconfigured", "fence-check-failed", "record-unwritable",
-        "readiness-check-failed", "readiness-check-hung", "replica-dir-unusable", "replica-dir-full",
-        "image-write-failed", "requirements-missing", "guest-settings-denied", "xl-failed", "restore-failing",
+        "readiness-check-failed", "readiness-check-hung", "replica-unavailable",
+        "requirements-missing", "guest-settings-denied", "xl-failed", "restore-failing",
         "insufficient-memory", "guest-host-failed", "record-unreadable",
         "standby-not-ready",
     ], "Secondary is not ready"]

@@ -242,8 +242,8 @@ class PrimaryMachine:
                 self._on_hello_ack(event)
             case e.RefusedReceived("storage", text):
                 self._retry_session(problems.peer_storage_unusable(text))
-            case e.RefusedReceived("peer-memory-tight", text):
-                self._retry_session(problems.peer_memory_tight(text))
+            case e.RefusedReceived("peer-memory-tight" | "replica-unavailable" as code, text):
+                self._retry_session(problems.peer_without_memory(code, text))
             case e.RefusedReceived("internal-error") if self._shutdown is not None and not self._end_sent:
                 self._on_invalidated()
             case e.RefusedReceived("internal-error", text):

@@ -81,8 +81,8 @@ def peer_storage_unusable(cause: str) -> Problem:
     )
 
 
-def peer_memory_tight(cause: str) -> Problem:
-    return Problem("peer-memory-tight", f"The guest is unprotected, and the primary keeps retrying. {cause}")
+def peer_without_memory(code: ProblemCode, cause: str) -> Problem:
+    return Problem(code, f"The guest is unprotected, and the primary keeps retrying. {cause}")
 
 
 def replica_rejected(cause: str) -> Problem:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.config import CHECKPOINT_BUFFERS
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, PAGE_TABLE_ENTRY, Capacity
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, PER_PFN
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.native import DIGEST_SIZE
@@ -131,7 +131,7 @@ def _engine(domain: DomainFacts) -> CheckResult:
 def _mappings(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> Iterator[CheckResult]:
     """Warn if vm.max_map_count limits how much of the guest the primary can keep mapped."""
     ram = domain.info.ram_pages * PAGE_SIZE
-    if capacity.mappable is None or capacity.ballooned or min(ram, config.mapping_budget or ram) <= capacity.mappable:
+    if capacity.mappable is None or _mapped(ram, config, capacity) <= capacity.mappable:
         return
     enough = 1 << (2 * ram // (EXTENT_PAGES * PAGE_SIZE)).bit_length()  # some extents have only a few pages
     yield warning(
@@ -143,16 +143,19 @@ def _mappings(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) ->
     )
 
 
+def _mapped(ram: int, config: PrimaryConfig, capacity: Capacity) -> int:
+    """Return how many of the guest's `ram` bytes the mapping budget covers."""
+    return min(ram, config.mapping_budget or (ram if capacity.mapping_cost == PAGE_TABLE_ENTRY else MAPPED_WITH_MEMORY))
+
+
 def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> CheckResult:
     if domain.engine and domain.engine.protects:
         return ok("memory", f"The primary has allocated its memory, and {mib(capacity.memory_free)} are still free.")
     info = domain.info
     ram = info.ram_pages * PAGE_SIZE
-    mapped = min(ram, config.mapping_budget or (MAPPED_WITH_MEMORY if capacity.ballooned else ram))
     needs = {
         "checkpoint buffers": CHECKPOINT_BUFFERS * min(config.checkpoint_buffer, info.nr_pfns * PAGE_SIZE),
-        # Except in a PVH dom0, a mapping costs only its page table entries: 8 bytes per page.
-        "mappings": mapped if capacity.ballooned else mapped // 512,
+        "mappings": _mapped(ram, config, capacity) // PAGE_SIZE * capacity.mapping_cost,
         "delta cache": min(config.delta_cache, ram),
         "digests": DIGEST_SIZE * info.ram_pages,  # for a resync to a secondary that already has an image
         "write log": domain.write_log,

@@ -95,7 +95,7 @@ VmEvent = VmRequested | ReplicaChanged | VmOpened | RolledBack | VmReady | Diver
 
 @dataclass(frozen=True, slots=True)
 class OpenVm:
-    """Create the VM in place of the warm domain. Result: VmOpened or VmFailed."""
+    """Create the VM in place of the replica's domain. Result: VmOpened or VmFailed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +127,7 @@ class ReportEnd:
 
 @dataclass(frozen=True, slots=True)
 class CloseVm:
-    """Interrupt a rollback, destroy the VM if there is one, and bring the warm domain back. Result: VmClosed."""
+    """Interrupt a rollback, and destroy the VM if there is one. Result: VmClosed."""
 
 
 VmInstruction = OpenVm | RollBack | StartComparison | StopComparison | PauseVm | ReportEnd | CloseVm

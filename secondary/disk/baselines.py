@@ -201,14 +201,6 @@ class Baselines:
                 error.strerror,
             )
 
-    def is_merged(self, store: DiskStore, checkpoint: int) -> bool:
-        """Return whether an earlier process has begun to merge a disk overlay over this epoch of the guest's memory.
-        Raises DiskFailedError.
-        """
-        with self._errors():
-            merge = self._load(store).merge
-        return merge is not None and (merge.synced, merge.checkpoint) == (store.synced, checkpoint)
-
     def resynced(self) -> None:
         """Remove the change logs, because the volumes have become a replica. Raises DiskFailedError."""
         with self._errors():

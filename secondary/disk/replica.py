@@ -615,7 +615,7 @@ class GuestDisks:
 
     def sync_for_failover(self, epoch: int | None, *, merged: bool = False) -> EpochId | None:
         """Flush all committed writes before the guest is started from `epoch`. Return the last epoch that has changed
-        the volumes, for reopen_for_failover(); None: the guest has no disks. Raises StateError.
+        the volumes; None: the guest has no disks. Raises StateError.
 
         `merged`: the guest is the secondary VM, whose overlay merge() has written.
         """
@@ -639,27 +639,6 @@ class GuestDisks:
         """
         if self._store is not None:
             self._baselines.start_change_logs(self._store, self._paths)
-
-    def reopen_for_failover(self, info: DomainInfo, epoch: int, disks: EpochId | None) -> None:
-        """Open the volumes for a failover to `epoch` that an earlier process has started. Raises StateError unless they
-        are at `disks`, which sync_for_failover() returned in that process.
-        """
-        self._disks = info.disks
-        if not info.disks:
-            return
-        # No guest has run on them, or there would be no failover to finish.
-        self._paths = self._find(info)
-        store = self._store = self._open(info, self._paths, untouched=True)
-        if store.state is DiskState.CONSISTENT and store.synced == disks:
-            self._merged = self._baselines.is_merged(store, epoch)
-            self._replica = epoch
-            return
-        found = store.mismatch or f"They are {store.state}, at epoch {store.synced.number}."
-        self.close()
-        raise StateError(
-            f"The disks do not belong to epoch {epoch} of the guest's memory. {found} The guest is not started. See "
-            "`checkpointd runbook failover-epoch-lost`."
-        )
 
     def hand_over(self) -> None:
         """Mark the volumes as in use by the guest, and close them. Call this immediately before the guest is started,

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 OVERLAY_LEVEL: Final = 0.5  # share of the disk overlay at which a checkpoint is requested; a full one blocks the VM
-# ns after the end of COLO for which a switchover waits for the warm domain. The primary cancels it after 30 s.
+# ns after the end of COLO for which a switchover waits for the paused domain. The primary cancels it after 30 s.
 SWITCHOVER_DELAY_NS: Final = 20_000_000_000
 
 
@@ -114,12 +114,10 @@ class SecondaryVmDriver:
 
     @property
     def delays_switchover(self) -> bool:
-        """Whether COLO has just ended, and the warm domain is not back. The guest would be down while it is built."""
+        """Whether COLO has just ended, and the replica is not back in a domain. The guest would be down meanwhile."""
         if self._clock() >= self._switchover_by_ns:
             return False
-        warm = self._worker.warm()
-        building = warm is not None and warm.applied_epoch is None and warm.alarm is None
-        return building or self.machine.phase is not colo.VmPhase.NONE
+        return self._worker.is_preparing or self.machine.phase is not colo.VmPhase.NONE
 
     def on_request(self, attempt: int | None, interval_ns: int) -> NextEvent:
         """See VmRequested. `interval_ns`: the primary's --interval."""
@@ -265,9 +263,6 @@ class SecondaryVmDriver:
         for instruction in self.machine.handle(event):
             assert result is None, "an instruction with an immediate result must be the last of its batch"
             result = self._execute(instruction)
-        closed = isinstance(event, colo.VmClosed) and self.machine.phase is colo.VmPhase.NONE
-        if closed and self._replica.committed is not None:
-            self._replica_jobs.submit(self._worker.prepare)  # brings the warm domain back
         if result is None:  # otherwise the state is about to change again
             self._update_report(requested=isinstance(event, colo.VmRequested))
         return result or self._next_result()

@@ -44,6 +44,7 @@ from checkpointd.secondary.guest.monitor import (
     FenceChecked,
     HostChecked,
     MonitorEvent,
+    ReplicaChecked,
     SwitchoverChecked,
 )
 from checkpointd.secondary.guest.receiver import (
@@ -187,9 +188,7 @@ class GuestDriver:
     def ram_pages(self) -> int:
         """The number of pages that the replica takes or will take, also while its image is retained for a resync."""
         hello = self._connections.hello
-        # An image file is retained indefinitely, and takes no memory unless its primary resyncs.
-        is_retained = self._worker.nbytes > 0 and (self._worker.in_memory or self.peer_connected)
-        if hello is None or self.state in PROMOTED or (self.is_idle and not is_retained):
+        if hello is None or self.state in PROMOTED or (self.is_idle and not self._worker.nbytes):
             return 0
         return hello.info.ram_pages
 
@@ -282,7 +281,7 @@ class GuestDriver:
             owner_ready=self._owner_ready,
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
-            warm=self._worker.warm(),
+            replica_domid=self._worker.domid,
             host_dir=str(self._host.records.host_dir.absolute()),
         )
 
@@ -368,7 +367,7 @@ class GuestDriver:
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
             # A delayed request is repeated. An unfit primary may never send the checkpoint that ends COLO.
             case messages.SwitchoverRequest() if self.machine.peer_fitness.fault or not self._colo.delays_switchover:
-                self._jobs.replica.submit(self._worker.prepare)
+                self._check_replica(at_once=True)
                 self._monitor.check_switchover(self._hello.info)
 
     def on_handover(self, peer: Peer, header: Header, fault: Fault | None) -> bool:
@@ -449,19 +448,22 @@ class GuestDriver:
         self._tick_fitness()
         if self._digests:
             self._digests.tick()
-        checking = self.state in REPLICATING and self._monitor.check_if_due(self._hello.info, now_ns)
-        if checking and self.state is SecondaryState.STANDBY:
-            self._jobs.replica.submit(self._sync_image)
-            self._jobs.replica.submit(self._worker.prepare)  # in case the prepared domain has died
+        if self.state in REPLICATING:
+            self._monitor.check_if_due(self._hello.info, now_ns)
+        self._check_replica()
         if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
             self._next_poll_ns = None
             self._jobs.fencer.submit(self._poll_guest)
         if unreachable_ns is None:
             return
-        if unreachable_ns > MAX_UNREACHABLE_NS and self._worker.in_memory:
+        if unreachable_ns > MAX_UNREACHABLE_NS:
             self._drop_partial_copy()
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
+
+    def _check_replica(self, *, at_once: bool = False) -> None:
+        if not (self.is_idle or self.machine.has_claimed or self.state in PROMOTED):
+            self._monitor.check_replica(at_once=at_once)
 
     def _poll_guest(self) -> PollDone:
         running = self._host.domains.runs_promoted(self.uuid)
@@ -551,7 +553,8 @@ class GuestDriver:
             case DisksSynced():
                 self._on_disks_synced(event)
             case VolumesVerified():
-                result = self._on_volumes_verified(event)
+                self._volume_monitor.on_verified(event)
+                result = self._on_damage(event.problem)
             case Quiesced():
                 self.quiescer.on_quiesced(event)
             case DigestsComputed(sender, digests):
@@ -560,6 +563,9 @@ class GuestDriver:
                 self._on_reply_ready(event)
             case FenceChecked() | HostChecked() | SwitchoverChecked():
                 self._on_checked(event)
+            case ReplicaChecked(damage):
+                self._monitor.on_replica_checked()
+                result = self._on_damage(damage)
             case WritePrepared():
                 if event.vm_ended:
                     self._run_machine(event.vm_ended)
@@ -615,6 +621,7 @@ class GuestDriver:
             self._failover_cause = "peer-timeout"
             if before is not SecondaryState.PEER_LOST:
                 self._monitor.check_soon()
+                self._check_replica(at_once=True)
         elif started:
             if self.machine.handover:
                 self._metrics.switchover(now_ns - self._handover_ns)
@@ -697,14 +704,13 @@ class GuestDriver:
 
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
         hello = self._connections.accept(step.session)
-        has_image = self._receiver.has_pages or self._worker.has_image_file
         self._send(
             messages.HelloAck(
                 step.session,
                 hello.term,
                 step.last_epoch,
                 step.replica_epoch,
-                has_image,
+                self._receiver.has_pages,
                 self._host.budget.limit,
                 self._host.identity,
                 self._worker.disks.synced_disks,
@@ -739,10 +745,6 @@ class GuestDriver:
         digests = self._worker.disks.digests(DigestKey(hello.digest_seed), request.disk, request.first, request.count)
         return ReplyReady(hello.session, messages.RegionsReply(request.number, *digests))
 
-    def _sync_image(self) -> ev.ReplicaDamaged | None:
-        problem = self._worker.sync()
-        return ev.ReplicaDamaged(problem) if problem else None
-
     # ------------------------------------------------------------ results of jobs
 
     def _on_reply_ready(self, event: ReplyReady) -> None:
@@ -757,9 +759,8 @@ class GuestDriver:
         if event.ok:
             self._receiver.on_disks_synced()
 
-    def _on_volumes_verified(self, event: VolumesVerified) -> ev.ReplicaDamaged | None:
-        self._volume_monitor.on_verified(event)
-        if (problem := event.problem) and self.state in REPLICATING:
+    def _on_damage(self, problem: Problem | None) -> ev.ReplicaDamaged | None:
+        if problem and self.state in REPLICATING:
             return ev.ReplicaDamaged(problem)
         if problem and problem.message not in str(self._reporter.alarm):  # the alarm of a failed failover quotes it
             self._raise_alarm(problem)

@@ -73,7 +73,7 @@ class Connections:
             other_machine=self.peer is not None and self.peer.key != peer.key,
             split_brain=split_brain,
             stored_term=record.term,
-            has_disks=bool(info.disks),
+            needs_setup=bool(info.disks) or info.host.is_machine,
             arbiter=hello.arbiter,
             key=peer.key.decode(),
             request=(peer, hello),

@@ -18,6 +18,7 @@ from checkpointd.util.problem import Problem, sentence
 log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_NS: Final = 60_000_000_000
+REPLICA_CHECK_NS: Final = 1_000_000_000  # the check of the replica's domain costs only a hypercall
 # ns; a check that takes longer is reported as hung. This exceeds the sum of its timeouts: 30 s for the fence check,
 # 30 s in the queue for it, and 20 s for xl.
 CHECK_HUNG_NS: Final = 90_000_000_000
@@ -51,7 +52,14 @@ class SwitchoverChecked:
     problem: Problem | None
 
 
-MonitorEvent = FenceChecked | HostChecked | SwitchoverChecked
+@dataclass(frozen=True, slots=True)
+class ReplicaChecked:
+    """The result of ReplicaWorker.prepare()."""
+
+    damage: Problem | None
+
+
+MonitorEvent = FenceChecked | ReplicaChecked | HostChecked | SwitchoverChecked
 
 
 class FailoverMonitor:
@@ -71,6 +79,8 @@ class FailoverMonitor:
         self._fencer = fencer
         self._worker = worker
         self._fencer_jobs = jobs.fencer
+        self._replica_jobs = jobs.replica
+        self._replica_due_ns: int | None = 0  # None: a check of the replica is queued
         self._events = jobs.events
         self._host_check = BackgroundCall(f"monitor-{uuid[:8]}")
         self._host_check_started_ns = 0
@@ -83,16 +93,24 @@ class FailoverMonitor:
             lambda: FenceChecked(self._fencer.start_session(info, address, needs_fence=needs_fence), new_session=True)
         )
 
-    def check_if_due(self, info: DomainInfo, now_ns: int) -> bool:
-        """Start a check if one is due. Return whether it was."""
+    def check_if_due(self, info: DomainInfo, now_ns: int) -> None:
+        """Start a check of the fence and the host if one is due."""
         if self.due_ns is None or now_ns < self.due_ns:
-            return False
+            return
         self.due_ns = None
         self._fencer_jobs.submit(lambda: FenceChecked(self._fencer.check_ready()))
         if not self._host_check.running:
             self._host_check_started_ns = now_ns
             self._host_check.start(lambda: self._events.put(self._check_host(info)))
-        return True
+
+    def check_replica(self, *, at_once: bool = False) -> None:
+        """Have the restorer verify and repair what it has prepared, if that is due."""
+        if self._replica_due_ns is not None and (at_once or self._clock() >= self._replica_due_ns):
+            self._replica_due_ns = None
+            self._replica_jobs.submit(lambda: ReplicaChecked(self._worker.prepare()))
+
+    def on_replica_checked(self) -> None:
+        self._replica_due_ns = self._clock() + REPLICA_CHECK_NS
 
     def check_soon(self) -> None:
         """Make the next check due now, unless one is running. A fence may have aborted the last one."""

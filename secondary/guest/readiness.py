@@ -18,10 +18,8 @@ from typing import Final
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.devices.block.journal_superblock import journal_of
-from checkpointd.hypervisor.base import PAGE_SIZE, Capacity, Hypervisor
-from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, total_memory
-from checkpointd.secondary.replica.image import DISK_RESERVE, ImageFiles
-from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity, Hypervisor
+from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, available_memory, total_memory
 from checkpointd.util.check_result import MIB, CheckResult, first_refusal, mib, ok, refused, unknown, warning
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
@@ -33,8 +31,6 @@ from checkpointd.util.proc import is_this_boot
 PER_VCPU: Final = MIB
 PAGING_SHARE: Final = 128
 PER_DOMAIN: Final = 4 * MIB
-# The multiple of the guest's memory that xl may buffer: MAX_EPOCH_GROWTH of hypervisor/xen/restore/feed.py.
-XL_ROUNDS: Final = 2
 # Bytes of host memory per pfn of the largest p2m. Six bitmaps then take at most a sixteenth of the memory.
 MEMORY_PER_PFN: Final = 12
 
@@ -52,8 +48,6 @@ class HostFacts:
     replicas: Mapping[str, ReplicaStatus] = field(default_factory=dict)  # of the admitted guests, by UUID
     # Gathering the following may block.
     emulator: str | None = None  # the version of QEMU; "": unknown
-    replica_dir_free: int | None = None
-    image_size: int = 0  # what the guest's image occupies there
     journal_dir_free: int | None = None  # None also if no journal has to be created
 
 
@@ -96,30 +90,39 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     """
     options, ram, own = host.options, guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
     others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
-    needed, reserved = 0 if own else PER_PFN * guest.nr_pfns, 0
-    if options.replica_dir is None:  # the kernel can evict the pages of a file
-        needed += max(0, ram - (own.replica_bytes if own else 0))
-        reserved = sum(max(0, each.reserved_bytes - each.replica_bytes) for each in others)
+    # Xen has the pages of a replica, and dom0 only their mappings.
+    page_cost = capacity.mapping_cost if capacity.xen else PAGE_SIZE
+    needed = max(0, ram - (own.replica_bytes if own else 0)) // PAGE_SIZE * page_cost
+    needed += 0 if own else PER_PFN * guest.nr_pfns
+    reserved = sum(max(0, each.reserved_bytes - each.replica_bytes) for each in others) // PAGE_SIZE * page_cost
     free = max(0, capacity.memory_free - reserved)
-    message = f"The replica needs another {mib(needed)} on the secondary, where {mib(free)} are available."
+    place = "in the secondary's dom0" if capacity.xen else "on the secondary"
+    message = f"The replica needs another {mib(needed)} {place}, where {mib(free)} are available."
     if reserved:
         message += f" Other replicas have reserved {mib(reserved)}."
-    # A Xen guest is started from a complete replica as it is. An embedded guest runs in it, and makes it grow.
-    is_startable = capacity.xen and own and own.committed_epoch is not None
+    # A Xen guest is started in a complete replica as it is. An embedded guest makes it grow.
+    is_startable = bool(capacity.xen and own and own.committed_epoch is not None)
     if needed > free and not is_startable:
-        hint = "Add memory to that host (with Xen, to dom0), or set its --replica-dir."
+        return _refused("memory", Problem("insufficient-memory", message, "Add memory there."))
+
+    if capacity.xen:
+        domain = _domain_growth(ram, guest.vcpus, capacity.domains.get(guest.uuid))
+        if is_startable and own and own.replica_domid is not None:
+            domain = 0  # the guest may have ballooned down since its HELLO
+        promised = sum(_domain_growth(each.reserved_bytes, 1, capacity.domains.get(each.uuid)) for each in others)
+        unassigned = max(0, capacity.guest_memory_free - promised)
+        message += f" Its domain needs another {mib(domain)} from Xen, which has {mib(unassigned)} available."
+        if domain > unassigned:
+            hint = "Stop a guest on that host, reduce its dom0_mem, or add memory to it."
+            return _refused("memory", Problem("insufficient-memory", message, hint))
+    mapped = ram + sum(each.reserved_bytes for each in others)
+    if capacity.mappable is not None and mapped > capacity.mappable and not is_startable:
+        message = f"The secondary can map {mib(capacity.mappable)}, and its replicas would have {mib(mapped)}."
+        count = 1 << (2 * mapped // (EXTENT_PAGES * PAGE_SIZE)).bit_length()  # see capacity.mappable()
+        hint = f"Run `sysctl vm.max_map_count={count}` there, and add the setting to /etc/sysctl.d."
         return _refused("memory", Problem("insufficient-memory", message, hint))
 
     buffers = options.receive_buffer
-    if capacity.xen:
-        domain = _domain_growth(ram, guest.vcpus, capacity.domains.get(guest.uuid))
-        promised = sum(_domain_growth(each.reserved_bytes, 1, capacity.domains.get(each.uuid)) for each in others)
-        unassigned = max(0, capacity.guest_memory_free - promised)
-        message += f" The domain needs another {mib(domain)} from Xen, which has {mib(unassigned)} available."
-        if domain > unassigned:
-            return _refused("memory", Problem("insufficient-memory", message, "Add memory there, or stop a guest."))
-        buffers += max(options.receive_buffer, XL_ROUNDS * ram)  # xl buffers each epoch too, and more while it lags
-
     vm = _secondary_vm_memory(guest, options) if colo else 0
     if needed + buffers + vm <= free:
         return ok("peer memory", message)
@@ -141,9 +144,8 @@ def _domain_growth(ram: int, vcpus: int, allocated: int | None) -> int:
 
 
 def _secondary_vm_memory(guest: DomainInfo, options: SecondaryOptions) -> int:
-    """Return the most bytes that COLO adds: the comparator, the disk overlay, and the RAM of a VM that is a process."""
-    ram = 0 if guest.host.is_machine else guest.ram_pages * PAGE_SIZE
-    return COMPARATOR_MEMORY + (options.disk_journal if guest.disks else 0) + ram
+    """Return the most bytes that COLO adds: the comparator, the disk overlay, and a second copy of the guest."""
+    return COMPARATOR_MEMORY + (options.disk_journal if guest.disks else 0) + guest.ram_pages * PAGE_SIZE
 
 
 def _version(program: str, guests: str, hosts: str) -> CheckResult:
@@ -194,13 +196,6 @@ def _cpu(guest: CpuPolicy, host: CpuPolicy) -> CheckResult:
 
 def _disk_shortages(guest: DomainInfo, host: HostFacts) -> Iterator[Problem]:
     options = host.options
-    if (free := host.replica_dir_free) is not None:
-        image = guest.nr_pfns * PAGE_SIZE - host.image_size  # the entire p2m, holes included
-        # Without space for the manifest, a crash of the secondary during a failover would lose the replica.
-        needed = image + DISK_RESERVE if image > 0 else ImageManifest.max_bytes(guest.nr_pfns)
-        if needed > free:
-            message = f"{options.replica_dir} is full. The replica needs {mib(needed)}, and {free >> 20} MiB are free."
-            yield Problem("replica-dir-full", message, "Free some space there.")
     if (free := host.journal_dir_free) is not None and (needed := 2 * options.disk_journal) > free:
         message = f"The guest's disk journal needs {mib(needed)} in {options.state_dir}, and {free >> 20} MiB are free."
         yield Problem("no-journal-space", message, "Free some space there, or reduce --disk-journal.")
@@ -220,6 +215,7 @@ class ReadinessCheck:
         self._hypervisor = hypervisor
         self._replicas = replicas
         self._memory_total = total_memory()
+        self._memory_at_start = available_memory()
 
     def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
         """Apply all rules. Takes about a second, and blocks while a file system does."""
@@ -251,15 +247,16 @@ class ReadinessCheck:
         """Return why the secondary VMs of `guests` do not fit beside replicas of `replica_bytes`; None: they do.
 
         Free memory is no measure for running VMs, whose use varies between two rollbacks. So this compares their
-        maximum with the host's total.
+        maximum with the host's total. On Xen no admission has covered the checkpoints that COLO moves to dom0, so
+        only what dom0 had available at the start counts.
         """
         needed = sum(_secondary_vm_memory(guest, self._options) for guest in guests)
-        left = self._memory_total - (0 if self._options.replica_dir else replica_bytes)
+        left = self._memory_at_start if self._hypervisor.name == "xen" else self._memory_total - replica_bytes
         if needed <= left:
             return None
         return (
             f"The secondary's host has {max(left, 0) >> 20} MiB of memory beside its replicas, and its guests in COLO "
-            f"mode need {needed >> 20} MiB. Add memory to that host, or reduce its --disk-journal."
+            f"mode need {needed >> 20} MiB. Add memory to that host (with Xen, to dom0), or reduce its --disk-journal."
         )
 
     def _configured(self, guest: DomainInfo) -> HostFacts:
@@ -294,17 +291,6 @@ class ReadinessCheck:
             elif own.committed_epoch is not None and not os.access(f"{journal.parent}/", os.W_OK):
                 message = f"{journal.parent} is not a writable directory, so a failover could not record its progress."
                 obstacle = obstacle or Problem("record-unwritable", message, "Check its file system.")
-        if directory := options.replica_dir:
-            try:
-                facts = replace(facts, replica_dir_free=shutil.disk_usage(directory).free)
-                with suppress(FileNotFoundError):
-                    facts = replace(facts, image_size=ImageFiles(directory, guest.uuid).image.stat().st_blocks * 512)
-            except OSError as error:
-                obstacle = obstacle or Problem(
-                    "replica-dir-unusable",
-                    f"Cannot access the replica directory {directory}: {error.strerror}.",
-                    "Check that it exists, is mounted, and is accessible to the secondary.",
-                )
         return replace(facts, obstacle=obstacle)
 
     def _check_volumes(self, guest: DomainInfo) -> Problem | None:

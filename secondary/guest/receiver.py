@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
+from checkpointd.hypervisor.base import NoSpaceError
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
 from checkpointd.secondary.guest.engine_connections import Connections
@@ -15,7 +16,7 @@ from checkpointd.secondary.machine.problems import context_rejected, delta_misma
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
-from checkpointd.secondary.replica import NoSpaceError
+from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
@@ -32,7 +33,15 @@ if TYPE_CHECKING:
 # Without a limit, frames of a discarded part would stay in memory while the replica thread is busy (invariant 6).
 PREFETCH_DEPTH = 4
 # The errors of ReplicaWorker.admit().
-_NOT_ADMITTED = (NoSpaceError, DeltaBaseError, JournalFullError, TooLargeError, DiskError, UnsupportedGuestError)
+_NOT_ADMITTED = (
+    NoSpaceError,
+    BufferFullError,
+    DeltaBaseError,
+    JournalFullError,
+    TooLargeError,
+    DiskError,
+    UnsupportedGuestError,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +136,6 @@ class EpochReceiver:
         self._connections = connections
         self._prefetch: Prefetcher | None = None  # of the session
         self._discarded = 0  # the last value of assembler.discarded that the state machine has received
-        self._prepared = False  # the restorer was asked to prepare a failover
         self._final: dict[int, Part] = {}  # admitted final parts by epoch, until commit()
         # Waits for a disk sync if the journal is full. Otherwise it waits for the primary's next message, because the
         # replica may be dropped only while the primary is alive.
@@ -178,14 +186,15 @@ class EpochReceiver:
             return ev.OutOfSpace(session, f"{used} bytes of --receive-buffer have been in use for seconds")
         return None
 
-    def request_space(self) -> ev.OutOfSpace | None:
-        """Return the event that drops the replica in favour of a blocked part. Call this only after a message of the
-        primary, which is then alive to complete its sync. Then call retry_blocked().
+    def request_space(self) -> ev.OutOfSpace | ev.MemoryUnavailable | None:
+        """Return the event that drops the replica because of a blocked part. Call this only after a message of the
+        primary, whose guest is then alive. Then call retry_blocked().
         """
         if self._blocked is None or self.waits_for_sync:
             return None
         session, part, error = self._blocked
-        return ev.OutOfSpace(session, str(error)) if self._awaits(session, part) else None
+        event = ev.MemoryUnavailable if isinstance(error, NoSpaceError) else ev.OutOfSpace
+        return event(session, str(error)) if self._awaits(session, part) else None
 
     def retry_blocked(self) -> PartRejected | None:
         """Admit a blocked part if the replica has been dropped for it, and otherwise reject it."""
@@ -249,13 +258,12 @@ class EpochReceiver:
         """Drop the replica. For the arguments, see ev.DropReplica."""
         if not keep_pages:
             self.reset()
-        self._prepared = False
         self._jobs.submit(self._worker.drop, keep_pages=keep_pages, ended=ended)
 
     def reset(self) -> None:
         """Discard everything received, because the replica was promoted or dropped, or the driver is closing."""
         self._discard()
-        self.has_pages = self._prepared = False
+        self.has_pages = False
 
     # ------------------------------------------------------------ complete parts
 
@@ -293,7 +301,7 @@ class EpochReceiver:
         self, session: int, part: Part, error: CheckpointdError
     ) -> ev.ReplicaDamaged | PartRejected | None:
         awaited = self._awaits(session, part)
-        if awaited and self._may_wait(part, error):
+        if awaited and self._may_wait(error):
             self._blocked = BlockedPart(session, part, error)
             return None
         if awaited and isinstance(error, DiskError):
@@ -309,11 +317,11 @@ class EpochReceiver:
             return ev.ReplicaDamaged(context_rejected(str(error)))
         return self._reject(session, part, error)
 
-    def _may_wait(self, part: Part, error: CheckpointdError) -> bool:
-        """Return whether this part will fit after a disk sync, or once the replica is dropped."""
-        # The memory of a final part is reserved already. Only its writes to disks may be too large.
-        too_large = isinstance(error, TooLargeError) or (isinstance(error, NoSpaceError) and not part.final)
-        return isinstance(error, JournalFullError) or (too_large and self._machine.state is SecondaryState.STANDBY)
+    def _may_wait(self, error: CheckpointdError) -> bool:
+        """Return whether a disk sync or request_space() resolves this error."""
+        if isinstance(error, TooLargeError | BufferFullError):
+            return self._machine.state is SecondaryState.STANDBY
+        return isinstance(error, JournalFullError | NoSpaceError)
 
     def _awaits(self, session: int, part: Part) -> bool:
         """Return whether this part is still the current one, and the session's frames are accepted."""
@@ -343,11 +351,8 @@ class EpochReceiver:
         return result
 
     def after_commit(self) -> None:
-        """Call this once the state machine has the result of a commit. The first one prepares a failover."""
+        """Call this once the state machine has the result of a commit."""
         self._metrics.lag(len(self._machine.pending))
-        if not self._prepared and self._machine.state is SecondaryState.STANDBY:
-            self._prepared = True
-            self._jobs.submit(self._worker.prepare)
 
     def _reply(self, message: messages.Missing | messages.Ack | None) -> None:
         if message is not None:

@@ -11,16 +11,13 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
-from pathlib import Path
 
-from checkpointd.daemon.status import WarmDomainStatus
-from checkpointd.devices.block.journal_superblock import EpochId
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, NoCompleteCheckpointError, Restorer
-from checkpointd.native import DIGEST_SIZE, DigestKey
+from checkpointd.hypervisor.base import DomainInfo, EndReason, NoCompleteCheckpointError, NoSpaceError, Restorer
+from checkpointd.native import DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -30,6 +27,7 @@ from checkpointd.secondary.machine.events import (
     ContextRejected,
     DisksUnusable,
     GuestStarted,
+    MemoryUnavailable,
     SecondaryVmEnded,
     StartFailed,
 )
@@ -37,8 +35,6 @@ from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, CompressedPages, Part
 from checkpointd.secondary.replica.export import ImageExporter
-from checkpointd.secondary.replica.image import ImageFiles, NoSpaceError
-from checkpointd.secondary.replica.manifest import ImageManifest
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
@@ -54,6 +50,8 @@ from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.messages import ContentRequest, Hello
 
 log = logging.getLogger(__name__)
+
+OpenResult = DisksUnusable | ContextRejected | MemoryUnavailable | ContentRequest | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +74,6 @@ class ReplicaWorker:
         disks: GuestDisks,
         overwrite_check: OverwriteCheck,
         *,
-        replica_dir: Path | None,
         exporter: ImageExporter | None,
         clock: Callable[[], int] = MONOTONIC,
     ) -> None:
@@ -86,34 +83,30 @@ class ReplicaWorker:
         self._restorer = restorer
         self._failover_log = failover_log
         self._uuid = uuid
-        self._replica_dir = replica_dir
         self._exporter = exporter
         self._clock = clock
         self._described: GuestDescription | None = None  # of the current session
         self._session = 0
         self._key: DigestKey | None = None  # the session's
         self._committed: GuestDescription | None = None  # of the replica's epoch
-        self._replica: Replica | None = None  # created for the first part
+        self._replica: Replica | None = None  # from the start of a session
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
         self._intact = True  # no commit or audit of the replica has failed
+        self._damage: Problem | None = None  # why the restorer no longer trusts the pages
         self.nbytes = 0  # size of the image; readable from any thread
 
     # ------------------------------------------------------------ thread-safe
 
-    def warm(self) -> WarmDomainStatus | None:
-        """Return the status of the prepared domain."""
-        return self._restorer.status()
+    @property
+    def domid(self) -> int | None:
+        """See Restorer."""
+        return self._restorer.domid
 
     @property
-    def in_memory(self) -> bool:
-        """Whether replicas are kept in memory, not on disk."""
-        return self._replica_dir is None
-
-    @property
-    def has_image_file(self) -> bool:
-        """Whether this process or an earlier one has created an image file."""
-        return self._replica_dir is not None and ImageFiles(self._replica_dir, self._uuid).image.exists()
+    def is_preparing(self) -> bool:
+        """See Restorer."""
+        return self._restorer.is_preparing
 
     def unverified(self, info: DomainInfo) -> list[str]:
         """List the requirements of a failover that cannot be tested in advance."""
@@ -121,33 +114,28 @@ class ReplicaWorker:
 
     def problem(self) -> Problem | None:
         """Return why a promotion of the complete replica is likely to fail."""
-        return self._restorer.problem() or self.disks.problem
+        return self._damage or self._restorer.problem() or self.disks.problem
 
     # ------------------------------------------------------------ on the replica thread
 
-    def start_session(self, hello: Hello, address: str) -> DisksUnusable | ContextRejected | ContentRequest | None:
+    def start_session(self, hello: Hello, address: str) -> OpenResult:
         """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
-        its description from its first commit.
+        its description once the replica has no epoch of an earlier session.
         """
         self._session, self._memory_lost = hello.session, None
         self._described = GuestDescription(hello.info, hello.static_records)
-        if self._committed not in (None, self._described):
-            self._restorer.discard()  # now, because this is slow and must not delay the first commit
         # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
         if self._replica is not None:
             self._replica.discard_precopy()
             self._replica.max_pages = hello.info.max_pages
             if self._replica.nr_pfns != hello.info.nr_pfns:
-                self._restorer.discard()
-                self._close_replica(remove=True)
+                self._close_replica()
         return self.open_disks(hello, address, {})
 
-    def open_disks(
-        self, hello: Hello, address: str, content: Mapping[str, ContentReport]
-    ) -> DisksUnusable | ContextRejected | ContentRequest | None:
-        """Open the disks for the session, if its primary may overwrite them. If this returns a request, call it again
-        with the `content` of the primary's reply.
+    def open_disks(self, hello: Hello, address: str, content: Mapping[str, ContentReport]) -> OpenResult:
+        """Open the disks for the session, if its primary may overwrite them, and then the replica. If this returns a
+        request, call it again with the `content` of the primary's reply.
         """
         self.disks.refuse()
         try:
@@ -158,28 +146,40 @@ class ReplicaWorker:
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         try:
             self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy
+            # An unknown session that resumes sends no epoch, and its primary's output is blocked until the reply.
+            if not hello.resume:
+                self._open_replica(GuestDescription(hello.info, hello.static_records))
         except UnsupportedGuestError as error:
             return ContextRejected(hello.session, str(error))
+        except (CheckpointdError, OSError) as error:
+            return MemoryUnavailable(hello.session, str(error))
         return None
 
-    def sync(self) -> Problem | None:
-        """See Image.sync()."""
-        return self._replica.sync() if self._replica is not None else None
+    def _open_replica(self, description: GuestDescription) -> None:
+        """Create the replica unless there is one. That may take seconds, but no epoch or failover can be waiting."""
+        info = description.info
+        if self._replica is None:
+            memory = self._restorer.open_memory(info, description.static_records)
+            self._replica, self._committed = Replica(self._uuid, info.nr_pfns, self.budget, memory), description
+            self._replica.max_pages = info.max_pages
+        elif self._replica.epoch is None:
+            self._describe(description)
 
     def prefetch(self, session: int, epoch: int, content: BytesLike | CompressedPages) -> None:
-        """Prepare one frame for its commit. Does not create the replica, because the part may never complete."""
+        """Prepare one frame for its commit."""
         if self._replica is not None and self._key is not None and session == self._session:
             self._replica.prefetch(epoch, content, self._key)
 
     def admit(self, part: Part) -> None:
         """Decompress a complete part, and admit it to the disks and the replica. Raises DeltaBaseError, and
-        UnsupportedGuestError if this host could never start the guest. After NoSpaceError or an error of
-        GuestDisks.admit(), the same part may be admitted again.
+        UnsupportedGuestError if this host could never start the guest. After NoSpaceError, BufferFullError or an
+        error of GuestDisks.admit(), the same part may be admitted again.
         """
         assert self._key is not None, "a session has started"
         if part.final:
             self._restorer.check_context(part[CONTEXT])
-        replica = self._ensure_replica()
+        if (replica := self._replica) is None:
+            raise NoSpaceError("The session has no replica. The primary starts a new one automatically.")
         self.disks.admit(
             part.epoch,
             part[WRITES],
@@ -207,7 +207,6 @@ class ReplicaWorker:
             if not mismatches:
                 self._intact = intact
                 self._describe(self._described)
-                self._restorer.committed(replica)
             failpoints.point("secondary.after-commit")
         except (CheckpointdError, OSError) as error:
             return CommitFailed(part.epoch, str(error))
@@ -226,23 +225,16 @@ class ReplicaWorker:
             self._committed = description
             self._restorer.set_guest(description.info, description.static_records)
 
-    def prepare(self) -> None:
-        """Have the restorer prepare a domain, which shortens a failover. An error is only logged."""
-        if self._replica is None or self._committed is None:
-            return
-        try:
-            self._restorer.prepare(self._committed.info, self._replica)
-        except (CheckpointdError, OSError) as error:
-            log.warning(
-                "%s: Cannot prepare a domain in advance, so a failover will be slower: %s. Protection continues. Run "
-                "`checkpointd check` on the primary to test whether a failover would work.",
-                self._uuid,
-                str(error).rstrip("."),
-            )
+    def prepare(self) -> Problem | None:
+        """See Restorer.prepare(). A problem lasts until the replica is dropped."""
+        if self._replica is not None and self._damage is None:
+            self._damage = self._restorer.prepare(self._replica)
+            self._intact &= self._damage is None
+        return self._damage
 
     def open_vm(self) -> VmInstance:
-        """Create a secondary VM in place of the warm domain. Its first rollback builds it. The previous VM must be
-        closed. Raises CheckpointdError and OSError.
+        """Create a secondary VM. Its first rollback builds it. The previous VM must be closed. Raises
+        CheckpointdError and OSError.
         """
         if self._replica is None or self._committed is None:
             raise StateError("the replica is gone")
@@ -268,22 +260,13 @@ class ReplicaWorker:
     def digests(self, first: int, count: int) -> bytes:
         """See Image.digests()."""
         assert self._key is not None, "a session has started"
-        try:
-            return self._ensure_replica().digests(self._key, first, count)
-        except NoSpaceError as error:
-            log.warning(
-                "%s: Cannot compare the replica's pages, so the primary sends every page. %s", self._uuid, error
-            )
-            # No page has this digest (each half of a digest is below 2^61 - 1), so the engine sends every page and
-            # every hole. Zeros would mean that the image is empty, but an earlier process may have left one.
-            return b"\xff" * (DIGEST_SIZE * count)
+        return self._replica.digests(self._key, first, count) if self._replica else b""
 
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see events.DropReplica."""
         self._close_vm()
         if keep_pages:
             if self._replica is not None:
-                self._restorer.discard()
                 self._replica.invalidate_epoch()
             return
         problem = self.close_disks(ended)  # first, because the engine may be waiting for this
@@ -295,8 +278,8 @@ class ReplicaWorker:
             )
         self._restorer.cancel_context_check()
         self._export()
+        self._close_replica()
         self._restorer.purge(self._uuid)
-        self._close_replica(remove=True)
 
     def close_disks(self, ended: EndReason | None = None) -> Problem | None:
         """Flush and close the disks of a dropped replica. After a problem, this may be called again."""
@@ -344,7 +327,7 @@ class ReplicaWorker:
             info = self._committed.info.in_term(term)
             if self._failover_log.records.load(self._uuid).has_booted_since(term):
                 self._close_vm()
-                self._close_replica(remove=True)
+                self._close_replica()
                 self._memory_lost = booted_meanwhile(info.name)
                 return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
             started = self._promote_vm(info) if secondary_vm else self._start_checkpoint(info, self._replica)
@@ -360,13 +343,12 @@ class ReplicaWorker:
                 self._uuid,
             )
             return StartFailed(repr(error), self._clock())
-        self._close_replica(remove=True)  # the guest has a separate reference to the memory
+        self._close_replica()  # the guest keeps the memory
         return GuestStarted(started.domid)
 
     def _start_checkpoint(self, info: DomainInfo, replica: Replica) -> DomainInfo:
         self._close_vm()
-        disks = self.disks.sync_for_failover(replica.epoch)
-        self._write_manifest(disks)  # before the export, which may take minutes
+        self.disks.sync_for_failover(replica.epoch)
         self._export()
         self.disks.hand_over()
         failpoints.point("secondary.before-start")
@@ -375,7 +357,6 @@ class ReplicaWorker:
         return started
 
     def _promote_vm(self, info: DomainInfo) -> DomainInfo:
-        """Write no manifest: a later process would start the image, which is older than released output."""
         self.disks.hand_over()
         failpoints.point("secondary.before-start")
         started = self._require_vm().promote(info)
@@ -388,9 +369,8 @@ class ReplicaWorker:
         because an operator or the agent may boot the guest after a failure.
         """
         try:
-            self._close_vm()
-            self._restorer.purge(self._uuid)  # the warm domain has replaced the VM
-            self._close_replica(remove=True)  # its epoch is older than the volumes
+            self._close_replica()  # its epoch is older than the volumes
+            self._restorer.purge(self._uuid)
             if permitted:
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
                 # The start gate refuses a guest that can still be relinquished.
@@ -411,21 +391,9 @@ class ReplicaWorker:
             if record is None:
                 text = "the failover record has been removed. Restart the secondary."
                 return StartFailed(text, self._clock())
-            try:
-                domid = self._restorer.resume(record)
-            except NoCompleteCheckpointError as error:
-                if self._memory_lost:
-                    return StartFailed(str(self._memory_lost), self._clock(), memory_lost=self._memory_lost)
-                if record.phase is FailoverPhase.FINISHED or not self._load_image(record):
-                    raise
-                log.error(
-                    "%s: Rebuilding the guest from its image on disk: %s. The failover continues automatically.",
-                    self._uuid,
-                    str(error).rstrip("."),
-                )
-            else:
-                self._remove_image()
-                return GuestStarted(domid)
+            domid = self._restorer.resume(record)
+        except NoCompleteCheckpointError as error:
+            return StartFailed(str(self._memory_lost or error), self._clock(), memory_lost=self._memory_lost)
         except (CheckpointdError, OSError) as error:
             return StartFailed(str(error), self._clock())
         except Exception as error:  # a bug must not end the protection of the other guests
@@ -435,68 +403,21 @@ class ReplicaWorker:
                 self._uuid,
             )
             return StartFailed(repr(error), self._clock())
-        return self.start(record.term)
+        return GuestStarted(domid)
 
     def destroy_unfinished_domain(self) -> None:
         """Destroy what a failed start has left. Call this only if the guest has never run here."""
         self._restorer.purge(self._uuid)
 
-    def _remove_image(self) -> None:
-        """Remove the image, because the guest runs and must never be built from an older epoch."""
-        self._close_replica(remove=True)
-        if self._replica_dir is not None:
-            ImageFiles(self._replica_dir, self._uuid).remove()
-
-    def _write_manifest(self, disks: EpochId | None) -> None:
-        """Write the manifest of an image file, in case this process dies during the promotion."""
-        replica, description = self._replica, self._committed
-        if replica is None or replica.files is None or description is None or replica.epoch is None:
-            return
-        manifest = ImageManifest(
-            description.info,
-            description.static_records,
-            replica.epoch,
-            replica.context,
-            replica.devices,
-            bytes(replica.populated),
-            disks,
-        )
-        try:
-            manifest.write(replica.files.manifest)
-        except OSError as error:
-            log.error(
-                "%s: Cannot write the image's manifest, so a crash now would lose it: %s. Do not stop the secondary "
-                "during the failover. Check the free space of its replica directory.",
-                self._uuid,
-                error,
-            )
-
-    def _load_image(self, record: FailoverRecord) -> bool:
-        """Load an earlier process's image file as the replica. Return whether there is one of the failover's epoch."""
-        if self._replica is None and self._replica_dir is not None:
-            files = ImageFiles(self._replica_dir, record.uuid)
-            manifest = ImageManifest.read(files.manifest)
-            if manifest is None or manifest.epoch != record.epoch or manifest.info.uuid != record.uuid:
-                return False
-            if not files.image.exists() or files.image.stat().st_size != manifest.info.nr_pfns * PAGE_SIZE:
-                return False
-            self._described = GuestDescription(manifest.info, manifest.static_records)
-            self.disks.reopen_for_failover(manifest.info, manifest.epoch, manifest.disks)
-            self._describe(self._described)
-            self._ensure_replica().adopt(manifest.epoch, manifest.context, manifest.devices, manifest.populated)
-        return self._replica is not None
-
     def close(self) -> None:
         """Close the replica and the disks at the exit of the process, or after an internal error."""
-        with ExitStack() as stack:  # the volumes are opened exclusively, so they are closed after any error
+        with ExitStack() as stack:  # after any error, the next driver needs the volumes and the memory
             stack.callback(self.disks.close)
             stack.callback(self._flush_before_close)
+            stack.callback(self._close_replica)
             self._close_vm()
             self._restorer.cancel_context_check()
-            if self._replica is not None:
-                self._export()
-            self._restorer.discard()
-            self._close_replica(remove=False)
+            self._export()
 
     def _flush_before_close(self) -> None:
         if problem := self.close_disks():
@@ -505,13 +426,6 @@ class ReplicaWorker:
                 self._uuid,
                 problem,
             )
-
-    def _ensure_replica(self) -> Replica:
-        if self._replica is None:
-            assert self._described is not None, "a session has started"
-            self._replica = Replica(self._uuid, self._described.info.nr_pfns, self.budget, directory=self._replica_dir)
-            self._replica.max_pages = self._described.info.max_pages
-        return self._replica
 
     def _export(self) -> None:
         """Export the replica for --keep-images. An error is only logged."""
@@ -527,13 +441,12 @@ class ReplicaWorker:
                 str(error).rstrip("."),
             )
 
-    def _close_replica(self, *, remove: bool) -> None:
-        """Close the replica. `remove`: also delete its image file."""
+    def _close_replica(self) -> None:
         self._close_vm()
         replica, self._replica = self._replica, None  # first: after an error, it must not be started again
-        self._intact = True
+        self._intact, self._damage = True, None
         try:
             if replica is not None:
-                replica.close(remove=remove)
+                replica.close()
         finally:
             self.nbytes = 0  # last, or a resync would be refused for the memory that is being freed

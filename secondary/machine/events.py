@@ -67,7 +67,7 @@ class HelloReceived(ReplicaEvent):
     other_machine: bool = False  # the engine's key differs from that of the last session's primary
     split_brain: Problem | None = None  # the engine's data neither descends from this host's nor was superseded by it
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
-    has_disks: bool = False  # the reply has to wait for SessionOpened
+    needs_setup: bool = False  # of disks or a domain, so the reply has to wait for SessionOpened
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
     shortage: Problem | None = None  # this host has no memory for a new replica at present
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
@@ -78,7 +78,7 @@ class HelloReceived(ReplicaEvent):
 
 @dataclass(frozen=True, slots=True)
 class SessionOpened(SessionEvent):
-    """BeginSession has succeeded: the guest's disks are open."""
+    """BeginSession has succeeded: the guest's disks and the replica's memory are open."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +147,15 @@ class DisksUnusable(SessionEvent):
 @dataclass(frozen=True, slots=True)
 class ContextRejected(SessionEvent):
     """The hypervisor of this host has rejected the guest's state in an earlier session, so a failover would fail."""
+
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryUnavailable(SessionEvent):
+    """The replica's memory cannot be created, or cannot grow. The latter is reported only after a message from the
+    primary, because it invalidates the replica.
+    """
 
     text: str
 

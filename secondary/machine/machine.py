@@ -177,6 +177,8 @@ class SecondaryMachine(MachineState):
                 self._on_disks_unusable(event)
             case ev.ContextRejected():
                 self._on_context_rejected(event)
+            case ev.MemoryUnavailable(session, text):  # otherwise the guest's output would wait for free memory
+                self._end_session(session, problems.memory_unavailable(text), "replica-unavailable", ack_hello=False)
             case ev.StorageStalled():
                 self._on_storage_stalled(event)
             case ev.OutOfSpace(_, error):
@@ -226,7 +228,7 @@ class SecondaryMachine(MachineState):
         self._out += [each for each in instructions if not (isinstance(each, ev.Reply) and self.muted)]
 
     def _reply(self, reply: ev.SendHelloAck | ev.SendResyncRequest) -> None:
-        """Send a reply, or delay it until the session's disks are open."""
+        """Send a reply, or delay it until SessionOpened."""
         if self.session.delayed_replies is None:
             self._emit(reply)
         else:
@@ -318,7 +320,7 @@ class SecondaryMachine(MachineState):
         if self.state is not SecondaryState.STANDBY:
             self._enter(SecondaryState.SYNCING, problems.FULL_SYNC)
         self._emit(ev.BeginSession(hello.session, hello.request))
-        session.delayed_replies = {} if hello.has_disks else None
+        session.delayed_replies = {} if hello.needs_setup else None
         self._reply(ev.SendHelloAck(hello.session, session.acked, session.replica_epoch))
 
     def _on_term_adopted(self, term: int) -> None:
@@ -434,7 +436,7 @@ class SecondaryMachine(MachineState):
         self._end_session(event.session, problems.disks_unusable(event.text), code, ack_hello=not event.temporary)
 
     def _on_context_rejected(self, event: ev.ContextRejected) -> None:
-        unanswered = self.session.delayed_replies is not None  # the HELLO of a guest without disks has its reply
+        unanswered = self.session.delayed_replies is not None  # a HELLO that needs no setup has its reply
         self._end_session(event.session, problems.context_rejected(event.text), "hypervisor", ack_hello=unanswered)
 
     def _end_session(self, session: int, reason: Problem, code: ProblemCode, *, ack_hello: bool) -> None:

@@ -89,6 +89,10 @@ def context_rejected(error: str) -> Problem:
     return Problem("context-rejected", error)
 
 
+def memory_unavailable(error: str) -> Problem:
+    return Problem("replica-unavailable", f"The secondary cannot keep a replica of the guest. {sentence(error)}")
+
+
 def out_of_space(error: str) -> Problem:
     return Problem("out-of-space", f"{sentence(error)} There is no replica until the current sync completes.")
 

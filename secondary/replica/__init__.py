@@ -2,8 +2,5 @@
 
 from __future__ import annotations
 
-from checkpointd.secondary.replica.image import DISK_RESERVE as DISK_RESERVE
-from checkpointd.secondary.replica.image import ImageFiles as ImageFiles
-from checkpointd.secondary.replica.image import NoSpaceError as NoSpaceError
 from checkpointd.secondary.replica.replica import ImageState as ImageState
 from checkpointd.secondary.replica.replica import Replica as Replica

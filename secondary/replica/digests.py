@@ -12,8 +12,7 @@ from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Header, Kind, seal
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.server import Peer, ReplicationServer, SendResult
 
-# 64 MiB of pages, a multiple of 64. A primary waits 30 s for each frame, and after a restart of the secondary all
-# primaries request digests at the same time, of images that must first be read from disk.
+# 64 MiB of pages, a multiple of 64. A primary waits 30 s for each frame, and all primaries may request digests at once.
 PAGES_PER_FRAME = 16384
 
 

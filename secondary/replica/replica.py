@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from enum import StrEnum
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd import native
+from checkpointd.hypervisor.base import NoSpaceError, ReplicaMemory
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import (
     AUDIT,
@@ -24,7 +23,8 @@ from checkpointd.secondary.receive.content import (
 )
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.secondary.replica.digests import audit
-from checkpointd.secondary.replica.image import Image, NoSpaceError, PrecopyBuffer, apply_part, words_with_memory
+from checkpointd.secondary.replica.image import Image, apply_part, words_with_memory
+from checkpointd.secondary.replica.precopy import PrecopyBuffer
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.wire.frames import BytesLike, Digester
@@ -50,29 +50,21 @@ class Replica(Image):
     Invariant 1: admit() reserves every byte that commit() writes, so that the commit cannot fail.
 
     A second thread may follow the committed epochs. It sets `changed` to an empty bitmap, to which each commit adds its
-    pages, and may read pages at any time. No commit runs while it holds `lock`. If `changed` is then empty, it has read
-    exactly the committed epoch.
+    pages. No commit runs while it holds `lock`. If `changed` is then empty, it has read exactly the committed epoch.
     """
 
-    def __init__(self, uuid: str, nr_pfns: int, budget: Budget, *, directory: Path | None = None) -> None:
-        """`budget` is charged for the pre-copy buffer. Raises NoSpaceError."""
-        super().__init__(uuid, nr_pfns, directory)
+    def __init__(self, uuid: str, nr_pfns: int, budget: Budget, memory: ReplicaMemory) -> None:
+        """`budget` is charged for the pre-copy buffer. Takes ownership of `memory`."""
+        super().__init__(uuid, nr_pfns, memory)
         self.state = ImageState.SYNCING
         self.epoch: int | None = None  # the committed epoch, if any
         self.context = b""  # its tail records: registers and platform devices
         self.devices = b""  # its device model state; empty if the guest has no device model
-        self.lock = threading.Lock()
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: not tracked
         self._budget = budget
         self._decompressor = Decompressor()
         self._precopy: PrecopyBuffer | None = None
         self._current_epoch = 0  # the epoch whose parts were admitted last
-
-    def adopt(self, epoch: int, context: bytes, devices: bytes, populated: bytes) -> None:
-        """Declare an earlier process's image file to be this epoch, which that process was promoting when it died."""
-        self.populated = native.Bitmap.from_bytes(self.nr_pfns, populated)
-        self.epoch, self.context, self.devices = epoch, context, devices
-        self.state = ImageState.COMPLETE
 
     @property
     def is_complete(self) -> bool:
@@ -102,7 +94,8 @@ class Replica(Image):
             frames.pop()
 
     def admit(self, part: Part) -> None:
-        """Prepare a decompressed part for its ack, so that its commit cannot fail. Raises NoSpaceError.
+        """Prepare a decompressed part for its ack, so that its commit cannot fail. Raises NoSpaceError and
+        BufferFullError.
 
         A pre-copy part is copied, and may then be freed. A final part must be kept for commit().
         """
@@ -110,19 +103,15 @@ class Replica(Image):
         with_data = [words_of(record) for record in part[PAGES]]
         self.reserve([*with_data, *part[ZERO]])
         self.prefault(with_data)
-        self._remove_manifest()
+        self._may_have_unused |= bool(part[UNPOPULATED])
         if part.final:
             return
         if self.state is ImageState.SYNCING:
-            apply_part(part, self.address, self.nr_pfns, self.populated)
+            with self.lock:
+                apply_part(part, self.address, self.nr_pfns, self.populated)
             return
         if self._precopy is None:
-            try:
-                self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._budget)
-            except (OSError, MemoryError) as error:
-                raise NoSpaceError(
-                    f"There is no space for pre-copy parts beside the replica: {error}. Free memory on the secondary."
-                ) from error
+            self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._budget)
         self._precopy.take(part)
 
     def commit(
@@ -151,16 +140,19 @@ class Replica(Image):
             self.state = ImageState.COMPLETE
             commit_disks()
         self.discard_precopy()
-        return audit(part[AUDIT], self.address, self.populated, key)
+        self._release_unused()
+        with self.lock:
+            return audit(part[AUDIT], self.address, self.populated, key)
 
     def invalidate_epoch(self) -> None:
         """Invalidate the committed epoch. Its pages and the pre-copy buffer become the base of the current sync."""
-        self.state = ImageState.SYNCING
-        self.epoch = None
-        self.context = self.devices = b""
-        if self._precopy:
-            self._precopy.merge(self.address, self.populated)
-            self.discard_precopy()
+        with self.lock:
+            self.state = ImageState.SYNCING
+            self.epoch = None
+            self.context = self.devices = b""
+            if self._precopy:
+                self._precopy.merge(self.address, self.populated)
+        self.discard_precopy()
 
     def discard_precopy(self) -> None:
         """Discard the pre-copy parts of the current epoch."""
@@ -168,9 +160,9 @@ class Replica(Image):
             self._precopy.close()
             self._precopy = None
 
-    def close(self, *, remove: bool = False) -> None:
+    def close(self) -> None:
         self.discard_precopy()
-        super().close(remove=remove)
+        super().close()
 
     def _begin_epoch(self, epoch: int) -> None:
         """Discard the pre-copy parts of an aborted epoch, if this one is new."""
@@ -180,7 +172,8 @@ class Replica(Image):
 
     def _decompress(self, pages: CompressedPages, key: Digester) -> BytesLike:
         precopy = self._precopy.pages if self._precopy else None
-        return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
+        with self.lock:
+            return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
 
     def _mark_changed(self, part: Part) -> None:
         if self.changed is None:
@@ -189,13 +182,3 @@ class Replica(Image):
             self._precopy.add_to(self.changed)
         for words in (*words_with_memory(part), *part[UNPOPULATED]):
             native.mark(self.changed, words)
-
-    def _remove_manifest(self) -> None:
-        """Remove the manifest of an image file before the image changes."""
-        if self.files:
-            try:
-                self.files.manifest.unlink(missing_ok=True)
-            except OSError as error:
-                raise NoSpaceError(
-                    f"{self.files.manifest} cannot be removed: {error.strerror}. Check its file system."
-                ) from error

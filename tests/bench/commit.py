@@ -16,6 +16,7 @@ from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
 from tests.bench.null_domain import NullDomain
+from tests.support.fakes.page_parts import local_replica
 
 TEXT = "the secondary's commit of an epoch, compared with a memcpy of its pages"
 
@@ -32,7 +33,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     evictor = Evictor(host.eviction)
     with (
         NullDomain(nr_pfns, arena_pages=max(counts)) as domain,
-        closing(Replica("bench", nr_pfns, Budget(1 << 40))) as replica,
+        closing(local_replica("bench", nr_pfns, Budget(1 << 40))) as replica,
     ):
         _commit(domain, replica, range(nr_pfns), max(counts))
         for followed in (False, True):

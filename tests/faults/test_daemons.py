@@ -466,11 +466,10 @@ def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> No
         assert KvClient(transport, "writer", timeout=TIMEOUT).set("key", "value").version == 1
 
 
-def test_replica_on_disk_fails_over_and_kept_image_verifies(site: Site, tmp_path: Path) -> None:
-    keep, images = tmp_path / "keep", tmp_path / "images"
+def test_replica_fails_over_and_kept_image_verifies(site: Site, tmp_path: Path) -> None:
+    keep = tmp_path / "keep"
     site.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(keep)
-    _, secondary = site.protect(secondary=(*QUICK, "--replica-dir", str(images)))
-    assert (images / f"{site.info.uuid}.image").stat().st_size == 4 << 20
+    _, secondary = site.protect(secondary=QUICK)
     assert site.client("writer").set("key", "value").version == 1
     site.guest.kill()
     expire(secondary, "active")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Iterator
@@ -42,6 +43,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, ok
 from checkpointd.util.domain_info import CRASHES
@@ -53,9 +55,32 @@ from checkpointd.wire.sockets import is_loopback
 if TYPE_CHECKING:
     from checkpointd.devices.block.overlay import DiskOverlay
 
+log = logging.getLogger(__name__)
+
+RESPAWN = 30.0  # s between two attempts to start a waiting host process, each of which loads an interpreter
 QUERY_TIMEOUT = 0.5  # s for all hosts to report their guests' states; one normally takes a millisecond
 DESTROY_GRACE = 2.0  # s for a host to accept a destroy request, and again to close its disk, before it is killed
 KILL_TIMEOUT = 30.0  # s; a killed host has exited by then, unless its disk hangs
+
+
+class EmbeddedMemory(LocalMemory):
+    """The memory of a replica, with the host process that waits to run the guest in it."""
+
+    def __init__(self, info: DomainInfo) -> None:
+        super().__init__(info.uuid, info.nr_pfns)
+        self.info = info
+        self.incoming: EmbeddedIncoming | None = None
+        self.respawn_at = 0.0  # monotonic, s
+
+    def discard_incoming(self) -> None:
+        """End the waiting process, which takes a few milliseconds."""
+        if self.incoming is not None:
+            self.incoming.discard()
+        self.incoming, self.respawn_at = None, 0.0
+
+    def close(self) -> None:
+        self.discard_incoming()
+        super().close()
 
 
 class EmbeddedRestorer:
@@ -63,10 +88,13 @@ class EmbeddedRestorer:
     in advance, while epochs still arrive, so that start() is fast.
     """
 
+    domid = None
+    is_preparing = False
+
     def __init__(self, hypervisor: EmbeddedHypervisor, failover_log: FailoverLog) -> None:
         self._failover_log = failover_log
         self._hypervisor = hypervisor
-        self._incoming: EmbeddedIncoming | None = None
+        self._opened: EmbeddedMemory | None = None
         self._vm: EmbeddedSecondaryVm | None = None
 
     def start_context_check(self, info: DomainInfo, static_records: bytes) -> None:
@@ -78,19 +106,40 @@ class EmbeddedRestorer:
     def cancel_context_check(self) -> None:
         """Do nothing: see check_context()."""
 
+    def open_memory(self, info: DomainInfo, static_records: bytes) -> EmbeddedMemory:
+        self._opened = EmbeddedMemory(info)
+        return self._opened
+
+    @property
+    def _memory(self) -> EmbeddedMemory:
+        assert self._opened is not None, "open_memory() was called"
+        return self._opened
+
     def set_guest(self, info: DomainInfo, static_records: bytes) -> None:
-        """Do nothing: start() also receives the description."""
+        self._memory.discard_incoming()
+        self._memory.info = info
 
-    def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
-        if self._vm is not None and not self._vm.closed:
+    def prepare(self, replica: ReplicaView) -> None:
+        has_vm = self._vm is not None and not self._vm.closed
+        if has_vm or not replica.is_complete or time.monotonic() < self._memory.respawn_at:
             return
-        if self._incoming is not None and not self._incoming.is_waiting:
-            self.discard()
-        if self._incoming is None:
-            self._incoming = self._hypervisor.prepare(info, replica.fd, self._failover_log.records.state_dir)
+        try:
+            self._waiting_process()
+        except (HypervisorError, OSError) as error:
+            log.warning(
+                "%s: Cannot prepare a domain in advance, so a failover will be slower: %s. Protection continues. Run "
+                "`checkpointd check` on the primary to test whether a failover would work.",
+                self._memory.info.uuid,
+                str(error).rstrip("."),
+            )
 
-    def committed(self, replica: ReplicaView) -> None:
-        """Do nothing, because the guest will run on the image itself."""
+    def _waiting_process(self) -> EmbeddedIncoming:
+        memory = self._memory
+        if memory.incoming is None or not memory.incoming.is_waiting:
+            memory.discard_incoming()
+            memory.respawn_at = time.monotonic() + RESPAWN
+            memory.incoming = self._hypervisor.prepare(memory.info, memory.fd, self._failover_log.records.state_dir)
+        return memory.incoming
 
     def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         if not replica.is_complete:
@@ -98,15 +147,14 @@ class EmbeddedRestorer:
                 "Cannot start the guest: the replica is not a complete epoch. This is an internal error. Report this "
                 "as a bug, with the archive from `checkpointd diagnose`."
             )
-        self.prepare(info, replica)
-        assert self._incoming is not None
+        waiting = self._waiting_process()
         with incoming.finishing(self._failover_log, info.uuid):
-            waiting, self._incoming = self._incoming, None  # a retry starts with a new process
+            self._memory.incoming = None  # a retry starts with a new process
             return waiting.start(replica.context, replica.devices, bytes(replica.populated), term=info.promoted_term)
 
     def secondary_vm(self, info: DomainInfo, overlay: DiskOverlay | None) -> EmbeddedSecondaryVm:
-        self.discard()  # takes a few milliseconds
-        self._vm = EmbeddedSecondaryVm(info, overlay, self._hypervisor.namespace, self._failover_log)
+        self._memory.discard_incoming()
+        self._vm = EmbeddedSecondaryVm(info, self._memory.fd, overlay, self._hypervisor.namespace, self._failover_log)
         return self._vm
 
     def boot(self, info: DomainInfo) -> int:
@@ -122,23 +170,14 @@ class EmbeddedRestorer:
                 return info.domid
         raise NoCompleteCheckpointError(lost(left))
 
-    def status(self) -> None:
-        return None
-
     def unverified(self, info: DomainInfo) -> list[str]:
         return []
 
     def problem(self) -> None:
         return None
 
-    def discard(self) -> None:
-        if self._incoming is not None:
-            self._incoming.discard()
-            self._incoming = None
-
     def purge(self, uuid: str) -> None:
-        """Undo prepare(). What an earlier process had prepared has ended with that process."""
-        self.discard()
+        """Do nothing: a failed start ends its process, and a waiting one exits with its secondary."""
 
 
 class EmbeddedHypervisor:

@@ -44,8 +44,10 @@ class EmbeddedSecondaryVm:
     """See SecondaryVm. The first rollback starts the VM's process."""
 
     def __init__(
-        self, info: DomainInfo, overlay: DiskOverlay | None, namespace: Path, failover_log: FailoverLog
+        self, info: DomainInfo, image: int, overlay: DiskOverlay | None, namespace: Path, failover_log: FailoverLog
     ) -> None:
+        """`image`: the descriptor of the replica's memory. Unlike a mapping, it is read without filling holes."""
+        self._image = image
         self._info, self._overlay, self._namespace, self._failover_log = info, overlay, namespace, failover_log
         self._resources = ExitStack()
         self._process: subprocess.Popen[bytes] | None = None
@@ -143,13 +145,13 @@ class EmbeddedSecondaryVm:
         for first in range(0, replica.nr_pfns, COPY_PAGES):
             self._check_interrupt()
             _checked(
-                lib.rollback_copy(replica.fd, self._memory, words, first, min(first + COPY_PAGES, replica.nr_pfns))
+                lib.rollback_copy(self._image, self._memory, words, first, min(first + COPY_PAGES, replica.nr_pfns))
             )
 
     def _audit(self, replica: ReplicaView, populated: bytes) -> None:
         first, end = self._audit_from, min(self._audit_from + AUDIT_PAGES, replica.nr_pfns)
         words = ffi.from_buffer("uint64_t[]", populated)
-        if (pfn := _checked(lib.rollback_compare(replica.fd, self._memory, words, first, end))) != end:
+        if (pfn := _checked(lib.rollback_compare(self._image, self._memory, words, first, end))) != end:
             raise HypervisorError(
                 f"Page {pfn} of the secondary VM differs from epoch {replica.epoch} after its rollback. The VM was "
                 "not started. Report this as a bug, with the archive from `checkpointd diagnose`."

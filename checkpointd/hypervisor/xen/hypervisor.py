@@ -273,7 +273,7 @@ class XenHypervisor:
         lifecycle.create(with_name(str(info.config["xl"]), info.name.removesuffix(migration_detect.INCOMING)))
 
     def free_memory(self) -> int:
-        return min(available_memory(), inspection.free_memory())
+        return min(available_memory() // inspection.mapping_cost() * PAGE_SIZE, inspection.free_memory())
 
     def require_secondary_host(self) -> None:
         requirements.require_fixed_dom0()
@@ -296,7 +296,7 @@ class XenHypervisor:
         for each in each_domain(self._libs):
             domains[str(uuids.UUID(bytes=bytes(ffi.buffer(each.handle))))] += int(each.tot_pages) * PAGE_SIZE
         memory = available_memory()
-        return Capacity(memory, host.guest_memory_free, host.xen, host.cpu, host.ballooned, mappable(), domains)
+        return Capacity(memory, host.guest_memory_free, host.xen, host.cpu, host.mapping_cost, mappable(), domains)
 
     def emulator_version(self) -> str:
         return requirements.device_model_version()

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
-from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, mappable
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, PAGE_TABLE_ENTRY
+from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, mappable, pvh_mapping_cost
 from checkpointd.hypervisor.xen.core import migration_detect, versions
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
@@ -119,7 +119,7 @@ class XenHostFacts:
     guest_memory_free: int  # bytes
     xen: str  # version of the running Xen
     cpu: CpuPolicy  # the maximum CPU policy for guests
-    ballooned: bool  # each mapped guest page consumes a page of dom0's memory
+    mapping_cost: int  # see Capacity
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,7 +175,7 @@ def inspect_host() -> XenHostFacts:
     with _opened() as xen:
         free = _free_memory(xen)
         cpu = _policy(xen, xen.guest.xc_cpu_policy_get_system, _HVM_MAX)
-    return XenHostFacts(free, str(versions.running()), cpu, ballooned=not is_pv_dom0())
+    return XenHostFacts(free, str(versions.running()), cpu, mapping_cost())
 
 
 def free_memory() -> int:
@@ -199,6 +199,11 @@ def mapping_limit(nr_pfns: int, wanted: int | None) -> int:
     if wanted is None:
         wanted = max(nr_pfns, EXTENT_PAGES) * PAGE_SIZE if is_pv_dom0() else MAPPED_WITH_MEMORY
     return min(wanted, mappable())
+
+
+def mapping_cost() -> int:
+    """Return the bytes of dom0's memory that each mapped page of a guest takes."""
+    return PAGE_TABLE_ENTRY if is_pv_dom0() else pvh_mapping_cost(Path(f"/boot/config-{os.uname().release}"))
 
 
 def is_pv_dom0() -> bool:

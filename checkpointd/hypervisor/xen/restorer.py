@@ -13,12 +13,12 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from checkpointd.daemon.status import WarmDomainStatus
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaView
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore import garp, receiver
@@ -70,6 +70,24 @@ def max_start_time(limits: XlTimeouts, memory: int) -> float:
     undo = limits.kill + 2 * receiver.STDERR_TIMEOUT + limits.destroy + AFTER_DESTROY
     one = max_setup_time(limits) + limits.exit + undo
     return 2 * one + max_feed_time(limits, memory, MAX_EPOCH_GROWTH) + max_feed_time(limits, memory, 1)
+
+
+class WarmDomainStatus(NamedTuple):
+    sent_epoch: int | None = None
+    applied_epoch: int | None = None
+    sent_bytes: int = 0
+    alarm: Problem | None = None
+    problem: Problem | None = None
+
+
+class _FedMemory(LocalMemory):
+    def __init__(self, info: DomainInfo, stop_feed: Callable[[], None]) -> None:
+        super().__init__(info.uuid, info.nr_pfns)
+        self._stop_feed = stop_feed
+
+    def close(self) -> None:
+        self._stop_feed()
+        super().close()
 
 
 class XlRestorer:
@@ -135,8 +153,24 @@ class XlRestorer:
             self._failed_feeds = 0  # xl may accept the new description although it rejected the previous one
         self._info, self._static = info, static_records
 
-    def prepare(self, info: DomainInfo, replica: ReplicaView) -> None:
-        self.committed(replica)
+    def open_memory(self, info: DomainInfo, static_records: bytes) -> LocalMemory:
+        self.set_guest(info, static_records)
+        return _FedMemory(info, self.discard)
+
+    def prepare(self, replica: ReplicaView) -> None:
+        if replica.is_complete:
+            self.committed(replica)
+        else:
+            self.discard()
+
+    @property
+    def domid(self) -> int | None:
+        feed = self._feed
+        return feed.receiver.domid if feed is not None and feed.applied is not None else None
+
+    @property
+    def is_preparing(self) -> bool:
+        return self.domid is None and self.alarm is None
 
     def committed(self, replica: ReplicaView) -> None:
         """Wake the feed thread, or start one if RESTART has passed since the last failure. Never raises: the epoch is

@@ -133,9 +133,8 @@ def test_second_error_during_cleanup_still_frees_the_volumes(guest: Guest, path:
     guest.plant("tick")
     guest.engine.wait(m.Refused)
     guest.end_quarantine()
+    assert guest.driver.worker.nbytes == 0
     guest.protect(9, 3)
-    guest.driver.worker._restorer.discard()
-    guest.driver.worker._close_replica(remove=True)
 
 
 @pytest.mark.parametrize("text", ["\0\x1b\x7f", "\udc80" * 100_000], ids=["control characters", "long"])
@@ -298,7 +297,7 @@ def test_error_in_switchover_leaves_the_guest_on_one_host(
         ("add_measurements", bug),
         ("_not_ready", bug),
         ("_colo.status", bug),
-        ("_worker.warm", object),
+        ("_worker.disks.status", object),
     ],
 )
 def test_error_in_status_or_metrics_keeps_the_replica(guest: Guest, path: str, replacement: object) -> None:

@@ -192,34 +192,12 @@ def test_crash_with_uncertain_epoch_is_reported_and_guest_does_not_run(scene: Sc
         assert scene.fences() == 1
 
 
-@pytest.mark.slow
-def test_crash_with_image_on_disk_rebuilds_guest(scene: Scene) -> None:
-    """The prepared domain is destroyed, because only the image is certain to have the last acked epoch."""
-    (scene.folder / "images").mkdir()
-    scene.protect_and_die("secondary.before-start")
-    before = scene.xen.get(UUID)
-    with scene.restarted() as secondary:
-        wait_alarm(secondary, SecondaryState.ACTIVE)
-        after = scene.xen.the(UUID)
-        assert before is None or after["xl"] != before["xl"]
-        assert scene.pauses == 0
-        pages = scene.xen.pages(UUID)
-        assert {pfn: page[0] for pfn, page in pages.items()} == {1: 3, 2: 3}
-        refused_as(scene, "term")
-        assert scene.fences() == 1
-        until(lambda: not list((scene.folder / "images").iterdir()), "the image is removed")
-        until(lambda: OwnershipStore(scene.folder).load(UUID).failover is None, "forgotten")
-
-
 DISK = bytes(1 << 20)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("point", ["disk.before-open", "disk.after-open", "xl.sealed"])
-@pytest.mark.parametrize("image", [True, False])
-def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: str, image: bool) -> None:
-    if image:
-        (scene.folder / "images").mkdir()
+def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: str) -> None:
     (scene.folder / "xvda").write_bytes(DISK)
     with scene.process(point) as secondary:
         engine = scene.engine(7, info=replace(INFO, disks={"xvda": len(DISK)}))
@@ -232,7 +210,7 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
         finally:
             engine.close()
         scene.fail_over_and_die(secondary)
-    runs = image or point == "xl.sealed"
+    runs = point == "xl.sealed"
     with scene.restarted() as restarted:
         domain = wait_alarm(restarted, SecondaryState.ACTIVE if runs else SecondaryState.FAILED)
         assert (scene.folder / "xvda").read_bytes()[:512] == b"x" * 512
@@ -245,8 +223,7 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
 @pytest.mark.slow
 @pytest.mark.parametrize("point", ["xl.incoming-removed", "xl.after-unpause", "secondary.after-start"])
 def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -> None:
-    """The guest has run here, and has since ended or migrated. Rebuilding it from the image might duplicate it."""
-    (scene.folder / "images").mkdir()
+    """The guest has run here, and has since ended or migrated."""
     scene.protect_and_die(point)
     gone = scene.xen.find(UUID)
     assert gone is not None
@@ -256,16 +233,6 @@ def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -
         assert "has since terminated or migrated" in problem_text(domain["reason"])
         assert scene.xen.get(UUID) is None
         assert secondary.service.not_ready()
-
-
-@pytest.mark.slow
-def test_crash_after_start_guest_found_removes_image(scene: Scene) -> None:
-    (scene.folder / "images").mkdir()
-    scene.protect_and_die("xl.after-unpause")
-    assert list((scene.folder / "images").iterdir())
-    with scene.restarted() as secondary:
-        wait_alarm(secondary, SecondaryState.ACTIVE)
-        until(lambda: not list((scene.folder / "images").iterdir()), "the image is removed")
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.ha.fencing.base import HostProbe
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
@@ -18,15 +17,12 @@ from checkpointd.secondary import guests
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
-from checkpointd.util.clock import Clock
-from checkpointd.util.errors import UnsupportedGuestError, UsageError
+from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
 from tests.support.clock import NEVER_NS
-from tests.support.fakes.scripts import script
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, SecondaryLab
 from tests.support.status import problem_text
@@ -117,30 +113,6 @@ def test_hello_ack_part_being_admitted_reports_image(lab: SecondaryLab) -> None:
     again = lab.engine(session=8)
     assert again.wait(m.HelloAck).has_image
     proceed.set()
-
-
-def test_replica_dir_on_copy_on_write_file_system_is_refused(
-    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    programs = lab.directory / "bin"
-    programs.mkdir()
-    script(programs / "stat", "echo btrfs")
-    monkeypatch.setenv("PATH", str(programs), prepend=":")
-    with pytest.raises(UsageError, match=r"images is on btrfs.*ext4"):
-        SecondaryService(
-            SecondaryOptions(
-                state_dir=lab.directory,
-                run_dir=lab.directory,
-                control_port=0,
-                bulk_port=0,
-                replica_dir=lab.directory / "images",
-            ),
-            lab.secondary.service._hypervisor,
-            context=lab.context,
-            keys=lab.secondary_keys,
-            clock=Clock(),
-            metrics=lab.secondary.metrics,
-        )
 
 
 def test_digests_are_sent_only_on_requesting_connection(lab: SecondaryLab) -> None:
@@ -269,11 +241,9 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
     until(lambda: lab.secondary.domain()["committed_epoch"] == 3, "commit of 3")
 
 
-@pytest.mark.parametrize("disk", [False, True])
-def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: SecondaryLab, disk: bool) -> None:
+def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: SecondaryLab) -> None:
     """300 pages of pre-copy parts, where --receive-buffer holds 256."""
-    on_disk = {"replica_dir": lab.directory / "images"} if disk else {}
-    lab.restart_secondary(receive_buffer=1 << 20, **on_disk)
+    lab.restart_secondary(receive_buffer=1 << 20)
     engine = lab.engine().protect()
     for part in range(3):
         pages = dict.fromkeys(range(part * 100, part * 100 + 100), 5 + part)
@@ -292,29 +262,6 @@ def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: Seco
     assert [memory[pfn * 4096] for pfn in (0, 99, 100, 299, 300, 900)] == [5, 5, 6, 7, 0, 9]
 
 
-def test_precopy_part_without_memory_is_not_retried_endlessly(
-    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    engine = lab.engine().protect()
-    tries: list[int] = []
-
-    def full(_: object, offset: int, length: int) -> None:
-        tries.append(offset)
-        raise OSError(errno.ENOMEM, "Cannot allocate memory")
-
-    monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
-    engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
-    until(lambda: lab.secondary.domain()["state"] == SecondaryState.SYNCING, "the replica is dropped")
-    until(lambda: "was rejected" in problem_text(lab.secondary.domain()["alarm"]), "the rejection of the part")
-    echoes = sum(isinstance(got, m.HeartbeatAck) for got in engine.got)
-    engine.wait(m.HeartbeatAck, echoes + 20)  # long enough for thousands
-    # Once each for the prefetch, the pre-copy buffer and the image. The primary resends the part after a QUERY.
-    assert len(tries) <= 3
-    monkeypatch.undo()
-    engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
-    engine.wait(m.Ack, 2)
-
-
 def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
     """That sync would never complete, and its last part does not fit beside the replica."""
     engine = lab.engine().protect()
@@ -325,7 +272,7 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
         assert proceed.wait(LIMIT_S)
         raise OSError(errno.ENOMEM, "Cannot allocate memory")
 
-    monkeypatch.setattr("checkpointd.secondary.replica.image.SparseMemory.reserve", full)
+    monkeypatch.setattr("checkpointd.hypervisor.local_memory.LocalMemory.allocate", full)
     engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=False))
     assert trying.wait(LIMIT_S)
     engine.close()

@@ -96,7 +96,6 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Each resource in `fitness` and `peer_fitness`": (Evidence,),
     "Guest on its secondary": (status.ReplicaStatus,),
     "`disks` on the secondary": (status.ReplicaDiskStatus,),
-    "`warm`": (status.WarmDomainStatus,),
     "`secondary_vm`": (status.SecondaryVmStatus,),
 }
 

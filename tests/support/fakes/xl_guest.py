@@ -28,6 +28,7 @@ from checkpointd.wire.stream.bodies import TscInfo
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.writer import headers, record
+from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains
 from tests.support.processes import until
@@ -163,7 +164,7 @@ def run_secondary(folder: Path) -> None:
 
 def dying_guest() -> Guest:
     """Return the initial guest of run_secondary(). It is deterministic, so tests can recompute its memory."""
-    return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24)), seed=2)
+    return Guest(local_replica(UUID, NR_PFNS, Budget(1 << 24)), seed=2)
 
 
 def main() -> None:

@@ -215,10 +215,10 @@ class Rig(Closing):
         return document
 
     def warm(self) -> None:
-        """Wait until xl on host b has applied an epoch, after which the paused domain always exists."""
+        """Wait until the replica on host b is in a paused domain."""
         deadline = time.monotonic() + PROTECT_LIMIT
-        while (self.domain(self.b, "secondary")["warm"] or {}).get("applied_epoch") is None:
-            assert time.monotonic() < deadline, "xl has applied no epoch"
+        while self.domain(self.b, "secondary")["replica_domid"] is None:
+            assert time.monotonic() < deadline, "the replica has no domain"
             time.sleep(STATUS_EVERY)
 
     def kill_during_pause(self, running: RunningGuest, engine: Daemon) -> float:

@@ -28,6 +28,7 @@ from checkpointd.native import CaptureResult
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED, ZERO
 from checkpointd.secondary.replica import Replica
+from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import DISK, ECHO_PORT, MAC, MEMORY, TSC, ticks
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine
@@ -173,7 +174,7 @@ class ReplicatingEngine(Engine):
 
     def __init__(self, domid: int) -> None:
         super().__init__(domid)
-        self.replica = Replica(f"rollback-{domid}", self.nr_pfns, Budget(2 * MEMORY * MIB))
+        self.replica = local_replica(f"rollback-{domid}", self.nr_pfns, Budget(2 * MEMORY * MIB))
 
     def static_records(self) -> bytes:
         version, buffer = versions.running(), ffi.new("uint8_t[]", 1 << 16)

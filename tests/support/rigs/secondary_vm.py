@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import select
 import signal
-import threading
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -16,6 +15,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import Bitmap
 from deploy.demos.proof import ProofResult, prove_domain
 from tests.support.rigs.backends import Table
@@ -29,16 +29,15 @@ if TYPE_CHECKING:
 class ImageReplica:
     """A ReplicaView whose epochs are complete images of the guest."""
 
-    def __init__(self, nr_pfns: int) -> None:
+    def __init__(self, nr_pfns: int, memory: LocalMemory) -> None:
         self.nr_pfns = nr_pfns
         self.epoch: int | None = None
         self.context = self.devices = b""
         self.populated = Bitmap(nr_pfns)
-        self.lock = threading.Lock()
+        self.lock = memory.lock
         self.changed: Bitmap | None = None
         self.is_complete = True
-        self.fd = os.memfd_create("test-replica", os.MFD_CLOEXEC)
-        os.truncate(self.fd, nr_pfns * PAGE_SIZE)
+        self.fd, self.address = memory.fd, memory.address
 
     def commit(self, image: Image) -> None:
         populated = Bitmap.from_bytes(self.nr_pfns, image.populated)
@@ -56,9 +55,6 @@ class ImageReplica:
     def page_data(self, pfns: Sequence[int]) -> bytes:
         raise AssertionError("the embedded backend reads the image's file")
 
-    def close(self) -> None:
-        os.close(self.fd)
-
 
 class BothVms:
     """Attaches to the running guest `info`, and starts its secondary VM from a first checkpoint."""
@@ -72,10 +68,10 @@ class BothVms:
             self.domain = stack.enter_context(closing(self._primary.hypervisor.attach(info.domid)))
             self._mirror = stack.enter_context(self.domain.output.open_mirror())
             self.client = stack.enter_context(closing(UdpTransport(str(info.config["address"]))))
-            self.replica = stack.enter_context(closing(ImageReplica(info.nr_pfns)))
             hypervisor = self._secondary.hypervisor
             self.restorer = hypervisor.restorer(FailoverLog(hypervisor.records(state_dir)))
-            stack.callback(self.restorer.discard)
+            self.memory = stack.enter_context(closing(self.restorer.open_memory(info, b"")))
+            self.replica = ImageReplica(info.nr_pfns, self.memory)
             self.vm = stack.enter_context(closing(self.restorer.secondary_vm(info, overlay)))
             self.checkpoint()
             self.vm.rollback(self.replica)

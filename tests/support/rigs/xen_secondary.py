@@ -1,7 +1,6 @@
 """A complete secondary for Xen guests on a fake host in a directory, which tests can kill and restart.
 
 As a program: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are kept on disk if
-FOLDER/images exists. FOLDER also has its SkippingClock.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import json
 import os
 import sys
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
@@ -109,10 +108,6 @@ class XenSecondary:
 
     def __init__(self, folder: Path, control_port: int, bulk_port: int, clock: Clock = MONOTONIC) -> None:
         self.context = new_context()
-        images = folder / "images"
-        on_disk: dict[str, Any] = {}
-        if images.exists():
-            on_disk = {"replica_dir": images}
         options = SecondaryOptions(
             state_dir=folder,
             run_dir=folder,
@@ -120,7 +115,6 @@ class XenSecondary:
             bulk_port=bulk_port,
             peer_timeout=ON_REQUEST_NS,
             engine_restart_timeout=0,
-            **on_disk,
         )
         self.service = SecondaryService(
             options,

@@ -57,7 +57,6 @@ def moments(config: pytest.Config) -> random.Random:
         pytest.param("500ms", LOAD, (), (), id="500ms"),
         pytest.param("100ms", LOAD, (), (), id="100ms"),
         pytest.param("500ms", TWO, (), (), id="two-vcpus"),
-        pytest.param("500ms", LOAD, ("--replica-dir", "/var/tmp"), (), id="image-on-disk"),
         pytest.param("500ms", EMULATED_TSC, (), (), id="default-tsc-mode"),
         pytest.param("500ms", PV, ("--receive-buffer", "128MiB"), (), id="pv-in-the-shim"),
     ],

@@ -71,7 +71,6 @@ def test_secondary_defaults() -> None:
     assert (parsed.control_port, parsed.bulk_port) == (10946, 10947)
     assert parsed.metrics == ListenAddress("127.0.0.1", 10949)
     assert parsed.peer_timeout == 1000 * MS
-    assert parsed.replica_dir is None
     assert parsed == SecondaryOptions()
 
 
@@ -268,14 +267,13 @@ def test_every_choice_is_accepted() -> None:
     for cls, load, needed in ((PrimaryOptions, primary, ("--domid", "4")), (SecondaryOptions, secondary, ())):
         for name, row in options.rows(cls).items():
             for choice in row.kind.metavar.split("|") if row.kind.metavar.islower() else ():
-                more = {"disk": ("--replica-dir", "/x"), "fence": ("--fence-command", "off")}.get(choice, ())
+                more = {"fence": ("--fence-command", "off")}.get(choice, ())
                 load(*needed, f"--{options.name_of(name)}={choice}", *more)
 
 
 def test_secondary_conflicting_options_are_rejected() -> None:
     with pytest.raises(UsageError, match="the two ports must differ"):
         secondary("--control-port", "1", "--bulk-port", "1")
-    assert secondary("--replica-dir", "/x").replica_dir == Path("/x")
 
 
 def test_switch_flag_can_override_environment_with_no() -> None:

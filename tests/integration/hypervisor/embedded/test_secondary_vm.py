@@ -57,8 +57,8 @@ def test_secondary_vm_matches_across_rollbacks_and_is_promoted_with_a_replayable
         both.request("random")
         drawn = both.output().split()[-1].decode()
 
-        both.restorer.prepare(info, both.replica)
-        assert both.restorer._incoming is None
+        both.restorer.prepare(both.replica)
+        assert both.memory.incoming is None
         assert secondary.hypervisor.domains() == []
         both.vm.pause()
         both.kill_primary()

@@ -34,7 +34,7 @@ OWNER = replace(STANDBY, name="alpha", key="a")
         pytest.param({"memory_free": 2 * GUEST.ram_pages * PAGE_SIZE}, None, id="no memory for buffers"),
         pytest.param({"xen": "", "memory_free": 1 << 20}, "insufficient-memory", id="no memory for the replica"),
         pytest.param({"guest_memory_free": 64 << 20}, "insufficient-memory", id="no memory for 64 vCPUs"),
-        pytest.param({"guest_memory_free": 0, "domains": {GUEST.uuid: 1 << 30}}, None, id="warm domain"),
+        pytest.param({"guest_memory_free": 0, "domains": {GUEST.uuid: 1 << 30}}, None, id="existing domain"),
         pytest.param({"xen": "4.16"}, "peer-version-older", id="older Xen"),
         pytest.param({"cpu": replace(CPU, features=(0b01,))}, "cpu-features-missing", id="older CPU"),
     ],

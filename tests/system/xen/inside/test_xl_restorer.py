@@ -25,7 +25,6 @@ from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
-from checkpointd.secondary.replica import Replica
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.libxl import XlHeader
@@ -33,6 +32,7 @@ from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
 from checkpointd.wire.stream.writer import encode
 from tests.support import recorder
+from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks
 
@@ -99,7 +99,7 @@ class Recorded:
         host = HostIdentity("lab", 0, 0)
         self.info = DomainInfo(uuid, 1, NAME, NR_PFNS, 24576, "xen", host, {"xl": self.config})
         self.domains = LocalXenDomains(open_libs())
-        self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY))
+        self.replica = local_replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY))
         self.activations = FailoverLog(OwnershipStore(notes.parent))
         self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits)
         self.restorer.set_guest(self.info, self.static)

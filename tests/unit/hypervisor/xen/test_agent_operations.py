@@ -332,13 +332,14 @@ def test_boot_creates_domain_from_description_unless_one_exists(
     assert state(XenHypervisor(tmp_path, NOTHING)) is DomainState.UNKNOWN, "the next agent must not boot it again"
 
 
-@pytest.mark.parametrize(("dom0_free", "xen_free"), [(1, 2), (2, 1)])
-def test_free_memory_is_the_smaller_one(
+@pytest.mark.parametrize(("dom0_free", "xen_free"), [(8, 8192), (16, 4096)])
+def test_free_memory_is_what_xen_has_and_dom0_can_map(
     hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch, dom0_free: int, xen_free: int
 ) -> None:
     monkeypatch.setattr(hypervisors, "available_memory", lambda: dom0_free)
     monkeypatch.setattr(inspection, "free_memory", lambda: xen_free)
-    assert hypervisor.free_memory() == 1
+    monkeypatch.setattr(inspection, "is_pv_dom0", lambda: True)
+    assert hypervisor.free_memory() == 4096
 
 
 # -------------------------------------------------------------------- through LocalHost
@@ -466,7 +467,7 @@ def test_guest_cannot_make_its_hosts_report_invalid(
 def test_capacity_has_the_memory_of_each_guests_domains(
     hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy(), ballooned=False)
+    host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy(), mapping_cost=8)
     monkeypatch.setattr(inspection, "inspect_host", lambda: host)
     (info,) = hypervisor.domains()
     assert info.ram_pages
@@ -492,7 +493,7 @@ def test_prepare_standby_creates_volume_only_if_all_checks_pass(
 
     assert refusal() == "guest-on-peer"
     dom0.guest.gone = True
-    host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy((0b01,), (13, 0, 8)), ballooned=False)
+    host = inspection.XenHostFacts(1 << 30, "4.17", CpuPolicy((0b01,), (13, 0, 8)), mapping_cost=8)
     monkeypatch.setattr(inspection, "inspect_host", lambda: host)
     monkeypatch.setattr(requirements, "device_model_version", lambda: "7.2.22")
     config |= {"cpu_features": "00000001", "cpu_leaves": "0000000d:00000000:00000008", "emulator": "7.2.22"}

@@ -172,7 +172,7 @@ def test_refusal_for_internal_error_while_stopping_opens_output_and_exits() -> N
     assert {e.UnplugOutput, e.Exit} <= set(kinds(machine.handle(e.RefusedReceived("internal-error", "A bug.", 1), 0)))
 
 
-@pytest.mark.parametrize("code", ["storage", "peer-memory-tight", "internal-error"])
+@pytest.mark.parametrize("code", ["storage", "peer-memory-tight", "replica-unavailable", "internal-error"])
 def test_temporary_refusal_opens_output_and_retries_with_backoff(code: str) -> None:
     machine = p.PrimaryMachine(replace(BASE, disks=True), PairOwnerArbiter(), 1, 0, buffering=True, replicated=True)
     refusal = e.RefusedReceived(code, "/dev/vg/web is too small", 1)

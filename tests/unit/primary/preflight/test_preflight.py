@@ -360,7 +360,7 @@ def test_guest_beyond_the_map_count_is_a_warning() -> None:
     for enough in (
         replace(large, capacity=replace(capacity, mappable=65 * GIB)),
         replace(large, config=replace(CONFIG, mapping_budget=GIB)),
-        replace(large, capacity=replace(capacity, ballooned=True)),
+        replace(large, capacity=replace(capacity, mapping_cost=4096)),
         GOOD,
     ):
         assert "mappings" not in [result.name for result in run_checks(enough)]
@@ -369,7 +369,7 @@ def test_guest_beyond_the_map_count_is_a_warning() -> None:
 def test_memory_counts_every_allocation_of_the_primary() -> None:
     # 64 MiB of checkpoint buffers, 160 MiB of mappings, and as much for the delta cache.
     need = 64 * MIB + 160 * MIB + 160 * MIB + DIGESTS + BITMAPS
-    ballooned = replace(CAPACITY, ballooned=True)
+    ballooned = replace(CAPACITY, mapping_cost=4096)
     assert exit_code(run_checks(replace(GOOD, capacity=replace(ballooned, memory_free=need)))) == 0
     is_refused(replace(GOOD, capacity=replace(ballooned, memory_free=need - 1)), "memory")
     with_disk = with_guest(devices=(disk(ours=True),))

@@ -23,7 +23,6 @@ from checkpointd.primary.send import ReplicaDigests, Sender, SendSession, create
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import Part
-from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
@@ -35,6 +34,7 @@ from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
 from tests.support.fakes.arenas import arena_of, pages_of
 from tests.support.fakes.disk_writes import written
+from tests.support.fakes.page_parts import local_replica
 from tests.support.oracles.resources import resource_usage
 
 TIMEOUT = 30.0  # s
@@ -457,7 +457,7 @@ def test_replica_equals_guest_despite_losses_aborts_and_ballooning(bench: Bench,
     assembler = EpochAssembler(INFO, key, budget, first_epoch=1)
     guest: dict[int, bytes | None] = {}
     pending: set[int] = set()
-    with closing(Replica(INFO.uuid, NR_PFNS, budget)) as replica:
+    with closing(local_replica(INFO.uuid, NR_PFNS, budget)) as replica:
         for epoch in range(1, 40):
             aborted, parts, unacked = chance.random() < 0.2, chance.randint(1, 3), set[int]()
             for number in range(parts):

@@ -210,15 +210,11 @@ def test_merge_with_full_state_directory_succeeds_and_leaves_no_baseline(
 
 def test_checkpoint_cannot_be_promoted_after_merge(host: Host) -> None:
     host.disks.merge(host.overlay)
-    synced = host.disks.sync_for_failover(2, merged=True)
+    host.disks.sync_for_failover(2, merged=True)
     with pytest.raises(StateError, match="writes of the secondary VM"):
         host.disks.sync_for_failover(2)
     with pytest.raises(DiskError):
         host.disks.overlay()
-    host.restart()
-    host.disks.reopen_for_failover(INFO, 2, synced)
-    with pytest.raises(StateError, match="writes of the secondary VM"):
-        host.disks.sync_for_failover(2)
 
 
 def test_merge_of_empty_overlay_leaves_plain_epoch(host: Host) -> None:

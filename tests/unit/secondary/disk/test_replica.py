@@ -334,22 +334,6 @@ def test_hand_over_yields_disks_at_epoch_of_memory(host: Host) -> None:
     assert host.disks.synced is None, "the guest has had them since"
 
 
-def test_reopen_for_failover_requires_matching_epoch(host: Host) -> None:
-    host.full_sync()
-    disks = host.disks.sync_for_failover(1)
-    host.disks.close()  # as the process dies: before the volumes are handed over, or after that
-    for after in (False, True):
-        host.disks = host.process()
-        host.disks.reopen_for_failover(INFO, 1, disks)
-        assert host.disks.sync_for_failover(1) == disks
-        if after:
-            host.disks.hand_over()
-        host.disks.close()
-    host.disks = host.process()
-    with pytest.raises(CheckpointdError, match="do not belong to epoch 1"):
-        host.disks.reopen_for_failover(INFO, 1, EpochId(1, 9))
-
-
 @pytest.mark.parametrize("disk", INFO.disks)
 @pytest.mark.parametrize("written_to", [True, False])
 def test_volume_replaced_while_stopped_needs_full_sync(

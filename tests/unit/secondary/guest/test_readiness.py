@@ -13,10 +13,8 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
-from checkpointd.hypervisor.xen.restore import feed
-from checkpointd.secondary.guest.readiness import XL_ROUNDS, HostFacts, ReadinessCheck, assess
-from checkpointd.secondary.replica.image import DISK_RESERVE
-from checkpointd.secondary.replica.manifest import ImageManifest
+from checkpointd.hypervisor.capacity import pvh_mapping_cost
+from checkpointd.secondary.guest.readiness import HostFacts, ReadinessCheck, assess
 from checkpointd.util.check_result import MIB, Verdict, first_refusal
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
@@ -31,7 +29,6 @@ BITMAPS = 2 * GUEST.nr_pfns
 DOMAIN = RAM + RAM // 128 + MIB + 4 * MIB
 CAPACITY = Capacity(2 * GIB, GIB, "4.17", CPU)
 HOST = HostFacts(SecondaryOptions(receive_buffer=256 * MIB, disk_journal=64 * MIB), "xen", 4 * GIB, capacity=CAPACITY)
-ON_DISK = replace(HOST, options=replace(HOST.options, replica_dir=Path("/images")))
 
 
 def codes(guest: DomainInfo = GUEST, host: HostFacts = HOST, *, colo: bool = False, **capacity: Any) -> list[str]:
@@ -48,23 +45,21 @@ def with_replica(uuid: str, size: int, epoch: int | None = None, host: HostFacts
     ("host", "needed"),
     [
         pytest.param(HOST, RAM + BITMAPS, id="new"),
-        pytest.param(ON_DISK, BITMAPS, id="file"),
         pytest.param(with_replica(UUID, 60 * MIB), 100 * MIB, id="own sync"),
         pytest.param(with_replica("other", 60 * MIB), RAM + BITMAPS + 100 * MIB, id="other sync"),
         pytest.param(with_replica("other", RAM), RAM + BITMAPS, id="other complete"),
-        pytest.param(with_replica("other", 0, host=ON_DISK), BITMAPS, id="other file"),
     ],
 )
 def test_replica_needs_what_is_yet_to_be_allocated(host: HostFacts, needed: int) -> None:
-    assert codes(host=host, memory_free=needed) == ["peer-memory-tight"]
-    assert codes(host=host, memory_free=needed - 1) == ["insufficient-memory"]
+    assert codes(host=host, xen="", memory_free=needed) == ["peer-memory-tight"]
+    assert codes(host=host, xen="", memory_free=needed - 1) == ["insufficient-memory"]
 
 
 @pytest.mark.parametrize(
     ("vcpus", "host", "domains", "needed"),
     [
         (1, HOST, {}, DOMAIN),
-        (8, ON_DISK, {}, DOMAIN + 7 * MIB),
+        (8, HOST, {}, DOMAIN + 7 * MIB),
         (1, HOST, {UUID: 60 * MIB}, 100 * MIB),
         (1, with_replica("other", RAM), {}, 2 * DOMAIN),
         (1, with_replica("other", RAM), {"other": RAM}, DOMAIN),
@@ -88,30 +83,48 @@ def test_complete_replica_needs_more_memory_only_if_the_guest_runs_in_it() -> No
 @pytest.mark.parametrize(
     ("buffer", "colo", "disks", "more"),
     [
-        (256, False, {}, 256 + 320),
-        (512, False, {}, 512 + 512),
-        (256, True, {}, 256 + 320 + 128),
-        (256, True, {"xvda": GIB}, 256 + 320 + 128 + 64),
+        (256, False, {}, 256),
+        (512, False, {}, 512),
+        (256, True, {}, 256 + 160 + 128),
+        (256, True, {"xvda": GIB}, 256 + 160 + 128 + 64),
     ],
 )
 def test_buffers_and_colo_only_cause_a_warning(buffer: int, colo: bool, disks: dict[str, int], more: int) -> None:
-    guest, enough = replace(GUEST, disks=disks), RAM + BITMAPS + more * MIB
+    guest, enough = replace(GUEST, disks=disks), RAM // 512 + BITMAPS + more * MIB
     host = replace(HOST, options=replace(HOST.options, receive_buffer=buffer * MIB))
     assert codes(guest, host, colo=colo, memory_free=enough) == []
     assert codes(guest, host, colo=colo, memory_free=enough - 1) == ["peer-memory-tight"]
-    assert XL_ROUNDS == feed.MAX_EPOCH_GROWTH
 
 
 def test_address_space_is_bounded_by_the_guest_and_by_the_host() -> None:
     assert codes(replace(GUEST, nr_pfns=1 << 24)) == ["address-space-too-large"]
-    assert codes(host=replace(ON_DISK, memory_total=12 * GUEST.nr_pfns - 1)) == ["insufficient-memory"]
+    assert codes(host=replace(HOST, memory_total=12 * GUEST.nr_pfns - 1)) == ["insufficient-memory"]
 
 
-def test_replica_dir_needs_space_for_the_image_and_then_for_its_manifest() -> None:
-    image = GUEST.nr_pfns * PAGE_SIZE
-    for size, needed in ((0, image + DISK_RESERVE), (image, ImageManifest.max_bytes(GUEST.nr_pfns))):
-        assert codes(host=replace(ON_DISK, image_size=size, replica_dir_free=needed)) == []
-        assert codes(host=replace(ON_DISK, image_size=size, replica_dir_free=needed - 1)) == ["replica-dir-full"]
+@pytest.mark.parametrize(("kernel", "verdict"), [("=y", []), (" is not set", ["insufficient-memory"])])
+def test_dom0_needs_only_the_mappings_of_a_large_guest(tmp_path: Path, kernel: str, verdict: list[str]) -> None:
+    guest = replace(GUEST, nr_pfns=4500 * MIB // PAGE_SIZE, ram_pages=4200 * MIB // PAGE_SIZE)
+    host = replace(HOST, options=SecondaryOptions(), memory_total=1280 * MIB)
+    free: dict[str, Any] = {"memory_free": 700 * MIB, "guest_memory_free": 4250 * MIB}
+    assert codes(guest, host, **free) == []
+    assert codes(guest, host, colo=True, **free) == ["peer-memory-tight"]
+    (tmp_path / "config").write_text(f"CONFIG_XEN=y\nCONFIG_XEN_UNPOPULATED_ALLOC{kernel}\n")
+    assert codes(guest, host, mapping_cost=pvh_mapping_cost(tmp_path / "config"), **free) == verdict
+    assert pvh_mapping_cost(tmp_path / "missing") == PAGE_SIZE
+
+
+def test_all_replicas_together_must_be_mappable() -> None:
+    host = with_replica("other", RAM)
+    assert codes(host=host, mappable=2 * RAM) == []
+    short = replace(host, capacity=replace(CAPACITY, mappable=2 * RAM - 1))
+    assert "vm.max_map_count=512" in str(first_refusal(assess(GUEST, short)))
+
+
+def test_colo_on_xen_needs_dom0_memory_only_for_its_own_checkpoint(xen: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.secondary.guest.readiness.available_memory", lambda: RAM + 128 * MIB)
+    check = ReadinessCheck(HOST.options, xen, list)
+    assert check.secondary_vm_shortage([GUEST], 1 << 50) is None
+    assert check.secondary_vm_shortage([replace(GUEST, ram_pages=GUEST.ram_pages + 1)], 0)
 
 
 def test_xen_and_qemu_must_not_be_older() -> None:
@@ -157,15 +170,14 @@ def test_check_probes_volumes_and_directories(xen: Mock, tmp_path: Path) -> None
         problem = ReadinessCheck(options, xen, list).problem(replace(GUEST, nr_pfns=16, disks={"xvda": GIB}))
         return problem.code if problem else None
 
-    assert code(replica_dir=tmp_path) is None
-    assert code(replica_dir=tmp_path / "missing") == "replica-dir-unusable"
+    assert code() is None
     assert code(disk_journal=1 << 60) == "no-journal-space"
     xen.volumes.side_effect = HypervisorError("There is no /dev/vg/web.")
     assert code() == "disks-unusable"
 
 
 def test_check_without_blocking_runs_no_probe(xen: Mock, tmp_path: Path) -> None:
-    check = ReadinessCheck(SecondaryOptions(replica_dir=tmp_path / "missing"), xen, list)
+    check = ReadinessCheck(SecondaryOptions(state_dir=tmp_path / "missing"), xen, list)
     assert check.problem_without_blocking(replace(GUEST.requiring(CPU, "7.2"), disks={"xvda": GIB})) is None
     assert {call[0] for call in xen.mock_calls} == {"require_allowed", "capacity"}
 

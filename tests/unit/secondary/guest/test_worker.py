@@ -14,12 +14,16 @@ import pytest
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
 from checkpointd.secondary.guest.worker import ReplicaWorker
+from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
-from checkpointd.secondary.replica import NoSpaceError
+from checkpointd.secondary.replica.precopy import BufferFullError
+from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.stream.records import RecordType
@@ -56,21 +60,24 @@ class Bench:
         self.budget = Budget(limit)
         self.started: list[tuple[DomainInfo, DomainInfo]] = []  # the last arguments of set_guest() and start()
         self.described: Any = None
-        restorer: Any = SimpleNamespace(
+        self.restorer: Any = SimpleNamespace(
             **dict.fromkeys(("start_context_check", "check_context", "cancel_context_check"), lambda *_: None),
             set_guest=self.describe,
-            committed=lambda *_: None,
+            open_memory=self.open_memory,
             start=self.start,
-            discard=lambda: None,
             purge=lambda _: None,
         )
         failover_log: Any = SimpleNamespace(records=SimpleNamespace(load=Ownership))
         self.worker = ReplicaWorker(
-            self.budget, restorer, failover_log, UUID, no_disks(), no_record(), replica_dir=None, exporter=None
+            self.budget, self.restorer, failover_log, UUID, no_disks(), no_record(), exporter=None
         )
         self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
         self.worker.start_session(self.hello, "192.0.2.1")
         self.parts: list[Part] = []
+
+    def open_memory(self, info: DomainInfo, static_records: bytes) -> LocalMemory:
+        self.describe(info, static_records)
+        return LocalMemory(UUID, info.nr_pfns)
 
     def describe(self, info: DomainInfo, static_records: bytes) -> None:
         self.described = info
@@ -143,7 +150,7 @@ def test_admit_after_no_space_can_be_repeated(bench: Bench) -> None:
     others = Reservation(bench.budget)
     assert others.resize(other)
     precopy = bench.part(2, 0, 0, 500, final=False, compressed=True)
-    with pytest.raises(NoSpaceError):
+    with pytest.raises(BufferFullError):
         bench.worker.admit(precopy)
     assert (len(precopy[COMPRESSED]), len(precopy[PAGES])) == (0, 500 // FRAME)
     others.release()
@@ -177,12 +184,30 @@ def test_prefetched_frame_is_decompressed_once(bench: Bench) -> None:
     bench.worker.commit(part)
 
 
-def test_digests_of_inaccessible_image_match_no_page(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An earlier process may have left the image, so the primary must not assume that it is empty."""
-    monkeypatch.setattr(
-        "checkpointd.secondary.guest.worker.Replica", Mock(side_effect=NoSpaceError("too many open files"))
-    )
-    assert bench.worker.digests(0, 3) == b"\xff" * 48
+def test_failed_start_keeps_the_replica(bench: Bench) -> None:
+    committed(bench)
+    before = bench.worker.digests(0, 64)
+    bench.restorer.start = Mock(side_effect=[HypervisorError("xl has failed."), INFO])
+    assert isinstance(bench.worker.start(2), StartFailed)
+    bench.worker.destroy_unfinished_domain()  # for a cancellation that then cannot be stored
+    assert (bench.worker.intact_epoch, bench.worker.digests(0, 64)) == (1, before)
+    assert (bench.worker.start(2), bench.worker.nbytes) == (GuestStarted(INFO.domid), 0)
+
+
+def test_retained_pages_get_the_new_description_at_once(bench: Bench) -> None:
+    committed(bench)
+    before, changed = bench.worker.digests(0, 64), replace(INFO, config={"vcpus": 2})
+    bench.worker.drop(keep_pages=True)
+    bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1")
+    assert (bench.described, bench.worker.digests(0, 64)) == (changed, before)
+
+
+def test_damage_lasts_and_a_quarantine_does_not_keep_the_replica(bench: Bench) -> None:
+    committed(bench)
+    damage = Problem("audit-failed", "The domain has run.")
+    bench.restorer.prepare = Mock(side_effect=[damage, None])
+    assert bench.worker.prepare() == bench.worker.prepare() == bench.worker.problem() == damage
+    assert bench.worker.intact_epoch is None
 
 
 def test_prefetch_error_is_raised_by_admit(bench: Bench) -> None:

@@ -67,6 +67,7 @@ def requests(session: int = 1, term: int = 1) -> list[ev.SecondaryEvent]:
         ev.DisksUnusable(session, "gone", temporary=True),
         ev.ContextRejected(session, "too long"),
         ev.DisksFlushed(session, None),
+        ev.MemoryUnavailable(session, "full"),
         ev.OutOfSpace(session, "full"),
         ev.ExitRequested(0, may_request=True),
     ]

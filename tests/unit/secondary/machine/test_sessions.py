@@ -217,7 +217,7 @@ def test_failed_audit_invalidates_and_requests_resync() -> None:
 
 
 def test_damaged_replica_is_invalidated_unless_only_copy() -> None:
-    damage = Problem("image-write-failed", "I/O error")
+    damage = Problem("disk-write-failed", "I/O error")
     out = feed(in_standby(), ev.ReplicaDamaged(damage))
     assert [type(step) for step in out] == [ev.DropReplica, ev.Alarm, ev.SendResyncRequest]
     assert feed(fencing(), ev.ReplicaDamaged(damage)) == [ev.Alarm(damage)]
@@ -307,11 +307,11 @@ def test_clone_on_other_machine_does_not_replace_only_copy() -> None:
 
 def test_hello_ack_with_disks_waits_until_they_are_open() -> None:
     secondary = machine()
-    assert not of_kind(ev.SendHelloAck, feed(secondary, hello(has_disks=True)))
-    assert feed(secondary, hello(has_disks=True, repeated=True)) == []
+    assert not of_kind(ev.SendHelloAck, feed(secondary, hello(needs_setup=True)))
+    assert feed(secondary, hello(needs_setup=True, repeated=True)) == []
     assert feed(secondary, ev.SessionOpened(9)) == []
     assert feed(secondary, ev.SessionOpened(1)) == [ev.SendHelloAck(1, 0, None)]
-    assert feed(secondary, hello(resume=True, has_disks=True)) == [ev.SendHelloAck(1, 0, None)]
+    assert feed(secondary, hello(resume=True, needs_setup=True)) == [ev.SendHelloAck(1, 0, None)]
 
 
 def test_storage_stall_ends_session_only_if_it_blocks_and_refuses_next_hello() -> None:

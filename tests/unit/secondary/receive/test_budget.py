@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
 from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, FramePrefetched, PartCommitted
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -63,12 +64,11 @@ class Secondary:
         nothing = lambda *_, **__: None  # noqa: E731
         restorer: Any = SimpleNamespace(
             **dict.fromkeys(("start_context_check", "check_context", "cancel_context_check"), nothing),
-            **dict.fromkeys(("set_guest", "prepare", "committed", "discard", "purge"), nothing),
+            **dict.fromkeys(("set_guest", "purge"), nothing),
+            open_memory=lambda info, _: LocalMemory(info.uuid, info.nr_pfns),
         )
         machine: Any = self
-        self.worker = ReplicaWorker(
-            self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), replica_dir=None, exporter=None
-        )
+        self.worker = ReplicaWorker(self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), exporter=None)
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap

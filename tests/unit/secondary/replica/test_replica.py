@@ -1,7 +1,8 @@
-"""The replica against a dict of pages, in memory and on disk."""
+"""The replica against a dict of pages."""
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import mmap
 import os
@@ -16,62 +17,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.base import DomainInfo, HostIdentity, NoSpaceError
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
-from checkpointd.native import DigestKey
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
-from checkpointd.secondary.replica import ImageState, NoSpaceError, Replica
+from checkpointd.secondary.replica import ImageState, Replica
 from checkpointd.secondary.replica.export import ImageExporter
+from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
-from checkpointd.util.problem import Problem
 from checkpointd.wire.stream.image import read_image
-from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import headers, record
-from tests.support.fakes.parts import part
+from tests.support.fakes.page_parts import KEY, MODEL, TAIL, Pages, commit, entries, load, local_replica, page
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 NR_PFNS = 700  # more than one extent, and not a multiple of 64
-KEY = DigestKey(bytes(range(32)))
-XTAB = 0xF << 60
-TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 8)
-MODEL = record(LibxlType.EMULATOR_CONTEXT, b"a device model's state")
 STATIC = headers(DomainType.HVM) + record(RecordType.STATIC_DATA_END)
-
-Pages = dict[int, bytes]  # the oracle: contents of each populated pfn
-
-
-def words(pfns: list[int]) -> bytes:
-    return struct.pack(f"<{len(pfns)}Q", *pfns)
-
-
-def page(seed: int) -> bytes:
-    return random.Random(seed).randbytes(4096)
-
-
-def load(
-    epoch: int,
-    number: int = 0,
-    *,
-    final: bool = True,
-    data: Pages | None = None,
-    zero: list[int] | None = None,
-    gone: list[int] | None = None,
-    audit: bytes = b"",
-) -> Part:
-    ending = {CONTEXT: TAIL, DEVICES: MODEL, AUDIT: audit} if final else {}
-    made = part(epoch, number, ending, final=final)
-    if data:
-        body = struct.pack("<II", len(data), 0) + words(list(data)) + b"".join(data.values())
-        made[PAGES].append(record(RecordType.PAGE_DATA, body))
-    if zero:
-        made[ZERO].append(words(zero))
-    if gone:
-        made[UNPOPULATED].append(words([XTAB | pfn for pfn in gone]))
-    return made
 
 
 def apply(pages: Pages, data: Pages, zero: list[int], gone: list[int]) -> None:
@@ -87,7 +50,7 @@ def contents(replica: Replica) -> Pages:
         for i, pfn in enumerate(pfns):
             found[pfn] = bytes(data[i * 4096 : (i + 1) * 4096])
     # What is not populated is zero in the image itself, which the hypervisor gets.
-    raw = os.pread(replica.fd, NR_PFNS * 4096, 0)
+    raw = ctypes.string_at(replica.address, NR_PFNS * 4096)
     for pfn in range(NR_PFNS):
         assert raw[pfn * 4096 : (pfn + 1) * 4096] == found.get(pfn, bytes(4096))
     return found
@@ -100,20 +63,14 @@ def budget() -> Iterator[Budget]:
     assert budget.used == 0
 
 
-@pytest.fixture(params=["memory", "disk"])
-def replica(request: pytest.FixtureRequest, tmp_path: Path, budget: Budget) -> Iterator[Replica]:
-    directory = tmp_path if request.param == "disk" else None
+@pytest.fixture
+def replica(budget: Budget) -> Iterator[Replica]:
     descriptors = len(os.listdir("/proc/self/fd"))
-    replica = Replica(UUID, NR_PFNS, budget, directory=directory)
+    replica = local_replica(UUID, NR_PFNS, budget)
     yield replica
     replica.close()
     replica.close()
     assert len(os.listdir("/proc/self/fd")) <= descriptors
-
-
-def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
-    replica.admit(part)
-    return replica.commit(part, KEY)
 
 
 def test_first_sync_writes_directly_to_image(replica: Replica, budget: Budget) -> None:
@@ -164,7 +121,7 @@ def test_commit_after_part_of_other_epoch_raises(replica: Replica) -> None:
 def test_random_epochs_match_dict_model(seed: int) -> None:
     dice = random.Random(seed)
     budget = Budget(64 << 20)
-    replica = Replica(UUID, NR_PFNS, budget)
+    replica = local_replica(UUID, NR_PFNS, budget)
     committed: Pages = {}
     last = 0
     for epoch in range(1, 8):
@@ -188,10 +145,6 @@ def test_random_epochs_match_dict_model(seed: int) -> None:
         assert contents(replica) == committed
     replica.close()
     assert budget.used == 0
-
-
-def entries(pages: Pages) -> bytes:
-    return b"".join(struct.pack("<Q", pfn) + KEY.digest(data) for pfn, data in pages.items())
 
 
 def test_audit_finds_exactly_missed_writes(replica: Replica) -> None:
@@ -218,12 +171,12 @@ def test_digests_cover_populated_pages(replica: Replica) -> None:
 
 def test_precopy_buffer_over_budget_raises_and_changes_nothing() -> None:
     budget = Budget(10 * 4096)
-    replica = Replica(UUID, NR_PFNS, budget)
+    replica = local_replica(UUID, NR_PFNS, budget)
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, 0, final=False, data={2: page(2)}))
     used = budget.used
     big = load(2, 1, final=False, data={pfn: page(pfn) for pfn in range(20)})
-    with pytest.raises(NoSpaceError, match="--receive-buffer"):
+    with pytest.raises(BufferFullError, match="--receive-buffer"):
         replica.admit(big)
     assert budget.used == used
     assert contents(replica) == {1: page(1)}
@@ -240,23 +193,24 @@ def test_precopy_buffer_without_descriptor_raises_no_space(replica: Replica, mon
     commit(replica, load(1, data={1: page(1)}))
 
     monkeypatch.setattr(os, "memfd_create", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
-    with pytest.raises(NoSpaceError, match="Too many open files"):
+    with pytest.raises(BufferFullError, match="Too many open files"):
         replica.admit(load(2, data={1: page(2)}, final=False))
 
 
-def test_precopy_buffer_allocates_all_pages_of_part(
+def test_precopy_buffer_allocates_only_pages_with_data(
     replica: Replica, budget: Budget, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Including zero pages: the commit reads them, which would allocate memory and could fail."""
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, data={1: page(2), 600: page(3)}, zero=[5, 6, 300], final=False))
     assert replica._precopy is not None
-    assert os.fstat(replica._precopy._memory.fd).st_blocks * 512 == 5 * 4096
+    replica.admit(load(2, zero=[5, 6, 300], final=False))
+    replica._precopy.merge(replica.address, replica.populated)
+    assert os.fstat(replica._precopy._memory.fd).st_blocks * 512 == budget.used == 2 * 4096
     used = budget.used
 
     monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    with pytest.raises(NoSpaceError, match="No space left"):
-        replica.admit(load(2, data={1: page(4)}, final=False))
+    with pytest.raises(BufferFullError, match="No space left"):
+        replica.admit(load(2, data={2: page(4)}, final=False))
     assert budget.used == used
 
 
@@ -265,87 +219,25 @@ def test_precopy_buffer_mmap_failure_leaks_no_descriptor(replica: Replica, monke
     before = len(os.listdir("/proc/self/fd"))
 
     monkeypatch.setattr(mmap, "mmap", Mock(side_effect=OSError(errno.ENOMEM, "Cannot allocate memory")))
-    with pytest.raises(NoSpaceError, match="Cannot allocate memory"):
+    with pytest.raises(BufferFullError, match="Cannot allocate memory"):
         replica.admit(load(2, data={1: page(2)}, final=False))
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
-def test_admit_reserves_all_that_commit_writes(replica: Replica) -> None:
-    """After admit() a commit takes no more memory or disk: it overwrites what is there."""
-    part = load(1, data={1: page(1), 600: page(2)}, zero=[690])
-    replica.admit(part)
-    taken = replica.size
-    assert taken >= 690 // 512 * 4096
-    replica.commit(part, KEY)
-    assert replica.size == taken
+def test_local_memory_is_allocated_by_admit_and_freed_by_ballooning(budget: Budget) -> None:
+    memory = LocalMemory(UUID, NR_PFNS)
+    with closing(Replica(UUID, NR_PFNS, budget, memory)) as replica:
+        part = load(1, data={1: page(1)}, zero=[690])
+        replica.admit(part)
+        assert os.fstat(memory.fd).st_blocks * 512 == replica.size == NR_PFNS * 4096
+        replica.commit(part, KEY)
+        commit(replica, load(2, gone=[690]))
+        assert os.fstat(memory.fd).st_blocks * 512 == replica.size == 512 * 4096
 
 
-def test_image_creation_failure_raises_no_space(tmp_path: Path) -> None:
-    with pytest.raises(NoSpaceError, match="no space for a replica"):
-        Replica(UUID, 1 << 40, Budget(1))
-    with pytest.raises(NoSpaceError, match="no space for a replica"):
-        Replica(UUID, NR_PFNS, Budget(1), directory=tmp_path / "missing")
-
-
-def test_image_of_earlier_process_serves_digests(tmp_path: Path, budget: Budget) -> None:
-    first = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    commit(first, load(5, data={1: page(1), 2: page(2)}))
-    first.close()
-
-    second = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    assert (second.state, second.epoch) == (ImageState.SYNCING, None)  # good for its digests only
-    assert second.digests(KEY, 0, 64)[16:48] == KEY.digest(page(1)) + KEY.digest(page(2))
-    part = load(9, data={2: page(3)}, gone=[pfn for pfn in range(NR_PFNS) if pfn not in (1, 2)])
-    second.admit(part)
-    second.commit(part, KEY)
-    assert contents(second) == {1: page(1), 2: page(3)}  # page 1 was known, and not shipped
-    second.close(remove=True)
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_image_of_other_size_is_recreated(tmp_path: Path, budget: Budget) -> None:
-    first = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    commit(first, load(5, data={1: page(1)}))
-    first.close()
-    second = Replica(UUID, NR_PFNS + 1, budget, directory=tmp_path)
-    assert not second.populated
-    second.close()
-
-
-@pytest.mark.parametrize("late", [False, True], ids=["by statvfs", "by the call"])
-def test_image_too_large_for_disk_is_removed(
-    tmp_path: Path, budget: Budget, monkeypatch: pytest.MonkeyPatch, late: bool
-) -> None:
-    """Failover records need that space, and a failed fallocate keeps what it has allocated."""
-
-    def fills_it(fd: int, offset: int, size: int) -> None:
-        os.pwrite(fd, b"x" * 4096, 0)
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    if late:
-        monkeypatch.setattr(os, "posix_fallocate", fills_it)
-    else:
-        monkeypatch.setattr("checkpointd.secondary.replica.image.DISK_RESERVE", 1 << 62)
-    with pytest.raises(NoSpaceError, match="No space left"):
-        Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    assert list(tmp_path.iterdir()) == []
-
-
-@pytest.mark.parametrize("remove", [False, True])
-def test_close_on_read_only_disk_closes_descriptor(
-    tmp_path: Path, budget: Budget, monkeypatch: pytest.MonkeyPatch, remove: bool
-) -> None:
-    replica = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    commit(replica, load(5, data={1: page(1)}))
-
-    def read_only(*_: object, **__: object) -> None:
-        raise OSError(errno.EROFS, "Read-only file system")
-
-    monkeypatch.setattr(Path, "unlink", read_only)
-    monkeypatch.setattr(Path, "replace", read_only)
-    replica.close(remove=remove)
-    with pytest.raises(OSError, match="Bad file descriptor"):
-        os.fstat(replica.fd)
+def test_memory_creation_failure_raises_no_space() -> None:
+    with pytest.raises(NoSpaceError, match="Cannot map"):
+        LocalMemory(UUID, 1 << 40)
 
 
 class Built:
@@ -373,10 +265,11 @@ class Built:
         self.discarded += 1
 
 
-def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
+def test_restorer_starts_only_complete_replica(budget: Budget) -> None:
     hypervisor = Built()
     restorer = EmbeddedRestorer(hypervisor, Mock())  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
+    replica = Replica(UUID, NR_PFNS, budget, restorer.open_memory(info, STATIC))
     with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica)
     part = load(1, data={0: page(1), 65: page(2)})
@@ -389,8 +282,9 @@ def test_restorer_starts_only_complete_replica(replica: Replica) -> None:
     with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica)
     replica.commit(part, KEY)
-    restorer.prepare(info, replica)
+    restorer.prepare(replica)
     restorer.start(info, replica)
+    replica.close()
     populated = struct.pack("<2Q", 1, 2) + bytes((NR_PFNS + 63) // 64 * 8 - 16)
     assert hypervisor.started == [(TAIL, MODEL, populated)]
     assert (hypervisor.made, hypervisor.discarded) == (1, 0)
@@ -413,38 +307,13 @@ def test_export_writes_valid_stream_of_guest(replica: Replica, tmp_path: Path) -
     assert found == pages
 
 
-def test_image_writeback_error_is_reported_and_image_removed(
-    tmp_path: Path, budget: Budget, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    replica = Replica(UUID, NR_PFNS, budget, directory=tmp_path)
-    commit(replica, load(5, data={1: page(1)}))
-
-    def sync() -> Problem | None:
-        lost = replica.sync()
-        replica._syncing.wait()
-        return lost
-
-    assert sync() is None
-
-    monkeypatch.setattr(os, "fdatasync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
-    assert sync() is None
-    monkeypatch.undo()  # the kernel reports it once
-    for _ in range(2):
-        assert str(sync()) == (
-            "The replica's image could not be written to disk: No space left on device. "
-            "Check the free space of its file system, and the kernel log."
-        )
-    replica.close()
-    assert list(tmp_path.iterdir()) == [], "the next process must not reuse it"
-
-
 def test_replica_with_scattered_pages_is_bounded_by_guest_memory(
     budget: Budget, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A guest of 4 MiB moves one page after the other into a separate extent."""
     reserve = Mock()
     monkeypatch.setattr(os, "posix_fallocate", reserve)
-    with closing(Replica(UUID, 1 << 21, budget)) as replica:
+    with closing(local_replica(UUID, 1 << 21, budget)) as replica:
         replica.max_pages = 1024
         for extent in range(68):
             replica.admit(load(extent + 1, zero=[extent * 512]))

@@ -27,13 +27,13 @@ from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED
-from checkpointd.secondary.replica import Replica
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.wire.stream.bodies import HvmParams, TscInfo, page_data_head
 from checkpointd.wire.stream.records import HEADERS_SIZE, TYPE_SHIFT, PageType, RecordType
 from checkpointd.wire.stream.writer import record_header
 from tests.support.fakes.dom0 import RAM, Dom0
 from tests.support.fakes.libxen import DOMID
+from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
 
 NR_PFNS = 800  # of the image; the shell has memory beyond it
@@ -135,7 +135,7 @@ class Shell:
         self.in_flight = 0  # the disk completes its request at this many more closes
         self.quiet_calls = 0
         self._intercept(monkeypatch)
-        self.replica = Replica("guest", NR_PFNS, Budget(1 << 20))
+        self.replica = local_replica("guest", NR_PFNS, Budget(1 << 20))
         self.expected: dict[int, int] = {}
         self.domain = DomainRollback(dom0.libs, DOMID, STATIC)
 

@@ -11,7 +11,7 @@ import pytest
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.replica import Replica
+from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, Guest, failover_log_in
 
@@ -19,7 +19,7 @@ from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, G
 @pytest.fixture
 def guest(xen: FakeDomains) -> Iterator[Guest]:
     budget = Budget(1 << 24)
-    replica = Replica(UUID, NR_PFNS, budget)
+    replica = local_replica(UUID, NR_PFNS, budget)
     yield Guest(replica)
     replica.close()
     assert budget.used == 0

@@ -1,0 +1,50 @@
+"""Guest memory in a file of this host's kernel; on Xen, in dom0."""
+
+from __future__ import annotations
+
+import mmap
+import os
+import threading
+
+from checkpointd import native
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError
+
+
+class LocalMemory:
+    """A ReplicaMemory that is a sparse memfd: pfn p is at byte p * PAGE_SIZE of the file `fd`. A process that has
+    inherited the descriptor keeps the pages after close().
+    """
+
+    def __init__(self, name: str, nr_pfns: int) -> None:
+        """`name` appears in /proc/PID/maps. Raises NoSpaceError."""
+        self.lock = threading.Lock()
+        self._nr_pfns = nr_pfns
+        self.fd = -1
+        try:
+            self.fd = os.memfd_create(f"checkpointd-{name}", os.MFD_CLOEXEC)
+            os.ftruncate(self.fd, nr_pfns * PAGE_SIZE)
+            self._map = mmap.mmap(self.fd, nr_pfns * PAGE_SIZE)
+        except (OSError, OverflowError) as error:
+            if self.fd >= 0:
+                os.close(self.fd)
+            raise NoSpaceError(
+                f"Cannot map {nr_pfns * PAGE_SIZE} bytes for the guest's pages: {error}. Free memory on the secondary."
+            ) from error
+        self.address = native.address_of(self._map)
+
+    def allocate(self, first: int, count: int) -> None:
+        """Allocate `count` pages from pfn `first`, so that a write to them cannot fail. Raises OSError."""
+        os.posix_fallocate(self.fd, first * PAGE_SIZE, count * PAGE_SIZE)
+
+    def reserve(self, extent: int) -> None:
+        first = extent * EXTENT_PAGES
+        self.allocate(first, min(EXTENT_PAGES, self._nr_pfns - first))
+
+    def release(self, extent: int) -> None:
+        self._map.madvise(mmap.MADV_REMOVE, extent * EXTENT_PAGES * PAGE_SIZE, EXTENT_PAGES * PAGE_SIZE)
+
+    def close(self) -> None:
+        if not self._map.closed:
+            native.unmap_in_steps(self.address, len(self._map))
+            self._map.close()
+            os.close(self.fd)
