@@ -136,7 +136,7 @@ class PrimaryMachine:
         self._alarmed: set[type[e.PrimaryEvent]] = set()
         self._hello_ns = now  # when the last HELLO was sent to resume the session
         self._retry_ns: int | None = None  # when to retry after a refusal with the code `storage`
-        self._retry_after_ns = FIRST_RETRY_NS  # doubles with each such refusal; reset when a session starts
+        self._retry_after_ns = FIRST_RETRY_NS  # doubles with each such refusal; reset by an acked epoch
         # The time of the current event, and the instructions that result from it. Set by handle().
         self._now = now
         self._out: list[e.Instruction] = []
@@ -443,7 +443,6 @@ class PrimaryMachine:
         self._next.back_off(self._now, backoff_ns)
 
     def _start_session(self, event: e.HelloAcked) -> None:
-        self._retry_after_ns = FIRST_RETRY_NS
         if not event.has_replica:
             self._peer_has_no_replica()
         self._next.stall.progressed(self._now)
@@ -589,7 +588,7 @@ class PrimaryMachine:
         if head.closed is not None:
             self._emit(e.ReleaseOutput(head.closed))  # first, because clients are waiting
         self._emit(e.ClearDirty(head.arena, head.epoch))
-        self.acked_epoch = head.epoch
+        self.acked_epoch, self._retry_after_ns = head.epoch, FIRST_RETRY_NS
         self._delay_limit.acked(self._now)
         self.scheduler.acked(self._now - head.staged_ns, self._now)
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):

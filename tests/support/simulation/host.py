@@ -103,6 +103,7 @@ class Host(ABC):
         # Faults.
         self.frozen: set[str] = set()  # names of processes, and "guest", which includes the toolstack
         self.start_fails = False
+        self.memory_full = False  # a replica can neither be created nor grow
         self.probe_interval = 0.0  # s
         self._probed = 0, Fitness()  # when, and with which result
         self.uplink = True  # to the clients

@@ -39,6 +39,7 @@ SHARED = (
     Fault(2, "kill {running} engine"),
     Fault(4, "kill {host} secondary"),
     Fault(3, "toolstack {host} fails", "toolstack {host} works"),
+    Fault(1, "memory {host} full", "memory {host} free"),
     Fault(1, "state-dir {host} full", "state-dir {host} works"),
     Fault(1, "state-dir {host} dead", "state-dir {host} works"),
     Fault(2, "uplink {running} down; wait 2", "uplink {running} up"),

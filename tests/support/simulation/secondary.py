@@ -121,7 +121,7 @@ class Secondary(Process):
             pass
         elif not isinstance(message, Epoch):
             self._on_control(peer, session, message)
-        elif self._is_missing(message.number):
+        elif self._is_missing(message.number) and not self.host.memory_full:
             self._received[message.number] = message.memory
             self.handle(ev.PartComplete(session, message.number, 0, final=True))
 
@@ -152,6 +152,8 @@ class Secondary(Process):
             self.handle(ev.EngineLostReceived(session, running=True, detail=message.detail, now_ns=self.loop.now))
             return
         self.handle(ev.MessageReceived(session))
+        if self.host.memory_full and machine.accepts_epochs:
+            self.handle(ev.MemoryUnavailable(session, "There is no memory."))
         match message:
             case m.Heartbeat() if not (machine.has_claimed or machine.state in PROMOTED):
                 self._heartbeat, self._heartbeat_ns = message, self.loop.now

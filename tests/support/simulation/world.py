@@ -119,6 +119,8 @@ class World(EventLoop, ABC):
                 host(name).storage, host(name).storage_since_ns = condition, self.now
             case ["toolstack", name, "works" | "fails" as condition]:
                 host(name).start_fails = condition == "fails"
+            case ["memory", name, "free" | "full" as condition]:
+                host(name).memory_full = condition == "full"
             case ["guest", name, "reboot" | "poweroff" | "crash" as reason]:
                 host(name).end_guest(EndReason(reason))
             case ["guest", name, "fsfreeze" | "sync" as work, seconds, "timeout", freeze_timeout]:
@@ -146,7 +148,7 @@ class World(EventLoop, ABC):
         self.network.repair()
         for host in self.hosts:
             host.frozen.clear()
-            host.start_fails, host.store.condition = False, "works"
+            host.start_fails, host.memory_full, host.store.condition = False, False, "works"
             host.uplink, host.storage = True, "works"
             if host.domain:
                 host.domain.damaged = False  # in place of the operator's check of its file systems

@@ -184,3 +184,5 @@ def test_temporary_refusal_opens_output_and_retries_with_backoff(code: str) -> N
         assert e.Exit not in kinds(machine.handle(refusal, now))
     assert only(machine.handle(e.HelloAcked(same_process=False, has_image=False), 4 * SECOND)).start_resync
     assert e.NewSession not in kinds(machine.handle(e.Tick(8 * SECOND), 8 * SECOND))
+    machine.handle(refusal, 8 * SECOND)  # in the middle of the full sync, which must not be repeated every second
+    assert e.NewSession not in kinds(machine.handle(e.Tick(9 * SECOND), 9 * SECOND))

@@ -264,6 +264,8 @@ class Model(RuleBasedStateMachine):
                 self.feed(ev.EndReceived(session, reason))
             case "fault":
                 self.feed(ev.ProtocolFault(session, "garbage"))
+            case "memory" if flag and self.process.lost_since is None:
+                self.feed(ev.MemoryUnavailable(session, "full"))
             case "memory":
                 self.feed(ev.OutOfSpace(session, "full"))
             case "disks" if self.process.lost_since is None:
