@@ -611,11 +611,6 @@ class ReplicaView(Protocol):
         ...
 
     @property
-    def fd(self) -> int:
-        """Descriptor of the file with the guest's memory, if that is a LocalMemory."""
-        ...
-
-    @property
     def is_complete(self) -> bool:
         """Whether the image is exactly one committed epoch: no commit is in progress, and none was interrupted."""
         ...

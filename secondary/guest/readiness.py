@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -243,7 +243,7 @@ class ReadinessCheck:
                 facts = self._measured(facts)
         return first_refusal(assess(guest, facts))
 
-    def secondary_vm_shortage(self, guests: Iterable[DomainInfo], replica_bytes: int) -> str | None:
+    def secondary_vm_shortage(self, guests: Sequence[DomainInfo], replica_bytes: int) -> str | None:
         """Return why the secondary VMs of `guests` do not fit beside replicas of `replica_bytes`; None: they do.
 
         Free memory is no measure for running VMs, whose use varies between two rollbacks. So this compares their
@@ -251,7 +251,8 @@ class ReadinessCheck:
         only what dom0 had available at the start counts.
         """
         needed = sum(_secondary_vm_memory(guest, self._options) for guest in guests)
-        left = self._memory_at_start if self._hypervisor.name == "xen" else self._memory_total - replica_bytes
+        in_dom0 = any(guest.host.is_machine for guest in guests)
+        left = self._memory_at_start if in_dom0 else self._memory_total - replica_bytes
         if needed <= left:
             return None
         return (

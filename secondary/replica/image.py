@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError, ReplicaMemory
-from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import BytesLike
@@ -48,12 +47,6 @@ class Image:
         self._reserved = native.Bitmap(self._nr_extents)  # allocated extents
         self._mapped = native.Bitmap(self._nr_extents)  # prefaulted extents
         self._may_have_unused = False  # a reserved extent may be without a populated page after the next commit
-
-    @property
-    def fd(self) -> int:
-        """See ReplicaView."""
-        assert isinstance(self._memory, LocalMemory)
-        return self._memory.fd
 
     @property
     def size(self) -> int:

@@ -429,7 +429,8 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     guest, secondary, engine = pair.protected("dirty:64@200")
     worker = secondary.driver(guest)._worker
     commit = worker.commit
-    first = worker._ensure_replica().devices
+    assert worker._replica is not None
+    first = worker._replica.devices
 
     def forgetful(part: Part) -> Any:
         part.content[DEVICES] = first
