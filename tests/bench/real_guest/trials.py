@@ -63,7 +63,8 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place.path)))
         stack.callback(machine.down, place)
-        a, b = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, virtual_time=True)
+        configs = dict.fromkeys(HOSTS, machine.HostConfig(virtual_time=True))
+        a, b = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, configs=configs)
         if not emulator.patched(place):
             log("this build of QEMU cannot be patched, and may crash the guest (docs/design/lab.md)")
         provision.provision((a, b), log)

@@ -40,7 +40,10 @@ def boot(place: Place, arguments: argparse.Namespace) -> None:
         if suite not in SUITES:
             raise LabError(f"unknown suite {suite!r}. Choose one of: {', '.join(SUITES)}")
         chosen[name] = SUITES[suite]
-    hosts = machine.boot(place, chosen, log, cpus=arguments.cpus, virtual_time=arguments.virtual_time)
+    config = machine.HostConfig(
+        cpus=arguments.cpus, memory=arguments.memory, pvh_dom0=arguments.pvh_dom0, virtual_time=arguments.virtual_time
+    )
+    hosts = machine.boot(place, chosen, log, configs=dict.fromkeys(chosen, config))
     provision.provision(hosts, log)
 
 
@@ -133,7 +136,9 @@ def parser() -> argparse.ArgumentParser:
     suites.add_argument("--suite", action="append", choices=SUITES, help="Debian release (default: bookworm)")
     hosts = add("boot", boot, "power hosts on, and install this checkout on them")
     hosts.add_argument("host", nargs="*", metavar="HOST[:SUITE]", help="a, b, b:trixie (default: a b)")
-    hosts.add_argument("--cpus", type=int, help=f"processors per newly booted host (default: {machine.CPUS})")
+    hosts.add_argument("--cpus", type=int, default=machine.CPUS, help="processors per host (default: %(default)s)")
+    hosts.add_argument("--memory", type=int, metavar="MIB", help="memory per host, of which dom0 takes 1024 MiB")
+    hosts.add_argument("--pvh-dom0", action="store_true", help="run dom0 in PVH mode, with an emulated IOMMU")
     hosts.add_argument(
         "--virtual-time", action="store_true", help="count instructions, so that each host is a steady 1 GHz computer"
     )

@@ -10,7 +10,7 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import IO
 
@@ -40,10 +40,35 @@ EXTRA_CPU_VARIABLE = "CHECKPOINTD_LAB_CPU"  # environment variable with addition
 IDLE_RATE = 0.1
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 
-XEN_LINE = "dom0_mem=1024M,max:1024M console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
+XEN_LINE = "console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
 # Without cx16, the slab allocator's fast path relies on `cli`, which does not mask a PV kernel's interrupts. Any debug
 # option disables that path; red zones are the cheapest.
 KERNEL_LINE = "root=/dev/sda rw console=hvc0 mitigations=off quiet slub_debug=Z"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HostConfig:
+    """The settings of a host that only a reboot can change."""
+
+    cpus: int = CPUS
+    memory: int | None = None  # MiB; None: Suite.memory
+    dom0_memory: int = 1024  # MiB
+    pvh_dom0: bool = False
+    virtual_time: bool = False  # each instruction takes 1 ns of the host's clock (docs/design/lab.md)
+
+    @property
+    def xen_line(self) -> str:
+        """Xen's command line."""
+        line = f"dom0_mem={self.dom0_memory}M,max:{self.dom0_memory}M {XEN_LINE}"
+        return f"dom0=pvh {line}" if self.pvh_dom0 else line
+
+    @property
+    def chipset(self) -> list[str]:
+        """QEMU's arguments for the chipset. A PVH dom0 needs an IOMMU."""
+        return ["-machine", "q35", "-device", "intel-iommu,intremap=on,aw-bits=48"] if self.pvh_dom0 else []
+
+
+DEFAULT_HOST = HostConfig()
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,15 +110,14 @@ class Machine:
         self,
         suite: Suite,
         made: Path,
+        config: HostConfig = DEFAULT_HOST,
         *,
-        cpus: int = CPUS,
-        virtual_time: bool = False,
         from_snapshot: bool = False,
         devices: Sequence[str] = (),
     ) -> None:
         """Start QEMU, without waiting for the boot. `made`: the suite's image directory. The host's disk persists
         until delete_disk(). `from_snapshot`: restore the disk and memory of take_snapshot(). `devices`: further
-        arguments of QEMU. `virtual_time`: each instruction takes 1 ns of the host's clock (docs/design/lab.md).
+        arguments of QEMU.
         """
         if self.record:
             raise LabError(f"host {self.name} is already on")
@@ -101,8 +125,7 @@ class Machine:
         if last and last.facts["image"] != str(made):
             self.delete_disk()  # its backing image no longer exists
             last = None
-        hardware = {"cpus": cpus, "virtual_time": virtual_time}
-        from_snapshot = from_snapshot and last is not None and hardware.items() <= last.facts.items()
+        from_snapshot = from_snapshot and last is not None and asdict(config).items() <= last.facts.items()
         fence_port = fence.ensure(self.place)
         disk = self._file("qcow2")
         if not disk.exists():
@@ -110,8 +133,8 @@ class Machine:
         for suffix in ("serial", "monitor", "pid"):
             self._file(suffix).unlink(missing_ok=True)
         run(
-            *_emulator(self.place, virtual_time=virtual_time),
-            *self._qemu_arguments(suite, made, disk, fence_port, cpus),
+            *_emulator(self.place, virtual_time=config.virtual_time),
+            *self._qemu_arguments(suite, made, disk, fence_port, config),
             *devices,
             *(["-loadvm", SNAPSHOT] if from_snapshot else []),
         )
@@ -121,11 +144,11 @@ class Machine:
             "image": str(made),
             "ssh_port": self._forwarded_port(),
             "kept": from_snapshot,
-            **hardware,
+            **asdict(config),
         }
         Record(self.name, process, facts).write(self.place.run)
 
-    def _qemu_arguments(self, suite: Suite, made: Path, disk: Path, fence_port: int, cpus: int) -> list[str]:
+    def _qemu_arguments(self, suite: Suite, made: Path, disk: Path, fence_port: int, config: HostConfig) -> list[str]:
         number = HOSTS[self.name]
         (peer,) = (name for name in HOSTS if name != self.name)
         line = f"{KERNEL_LINE} lab_name={self.name} lab_address={self.address} lab_fence={fence_port}"
@@ -136,12 +159,13 @@ class Machine:
             "-daemonize",
             "-pidfile",
             str(self._file("pid")),
+            *config.chipset,
             "-cpu",
             ",".join(filter(None, (CPU, os.environ.get(EXTRA_CPU_VARIABLE)))),
             "-smp",
-            str(cpus),
+            str(config.cpus),
             "-m",
-            str(suite.memory),
+            str(config.memory or suite.memory),
             "-nodefaults",
             "-display",
             "none",
@@ -149,7 +173,7 @@ class Machine:
             "-kernel",
             str(made / "xen.elf"),
             "-append",
-            XEN_LINE,
+            config.xen_line,
             "-initrd",
             f"{made / 'vmlinuz'} {line},{made / 'initrd.img'}",
             # AHCI and e1000, because virtio does not work under a PV dom0. With writeback, synced data survives a power
@@ -372,29 +396,26 @@ def boot(
     log: Callable[[str], None],
     limit: float = BOOT_LIMIT,
     *,
-    cpus: int | None = None,
-    virtual_time: bool = False,
+    configs: Mapping[str, HostConfig] | None = None,
     from_snapshot: bool = False,
 ) -> list[Machine]:
     """Boot all hosts that are off in parallel, and wait until all are up. A running host keeps its image, even if it is
-    outdated. `cpus`: per host; None accepts any running host and uses CPUS for others. `from_snapshot`: restore the
-    hosts that have a snapshot. `virtual_time`: see Machine.power_on().
+    outdated. `configs`: by host. The default one also accepts any running host. `from_snapshot`: restore the hosts that
+    have a snapshot.
     """
     requirements.install()
     machines = [Machine(place, name) for name in suites]
     for machine in machines:
-        suite = suites[machine.name]
+        suite, config = suites[machine.name], (configs or {}).get(machine.name, DEFAULT_HOST)
         if not (record := machine.record):
             path = image.ensure(place, suite, log)
             log(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
             restore = from_snapshot and machine.has_snapshot
-            machine.power_on(suite, path, cpus=cpus or CPUS, virtual_time=virtual_time, from_snapshot=restore)
+            machine.power_on(suite, path, config, from_snapshot=restore)
         elif record.facts["suite"] != suite.name:
             raise LabError(f"host {machine.name} runs {record.facts['suite']}. Run `deploy/lab down`.")
-        elif cpus not in (None, record.facts["cpus"]):
-            raise LabError(f"host {machine.name} does not have {cpus} processors. Run `deploy/lab down`.")
-        elif virtual_time and not record.facts["virtual_time"]:
-            raise LabError(f"host {machine.name} does not run in virtual time. Run `deploy/lab down`.")
+        elif config != DEFAULT_HOST and not asdict(config).items() <= record.facts.items():
+            raise LabError(f"host {machine.name} was not booted with {config}. Run `deploy/lab down`.")
     deadline = time.monotonic() + limit
     for machine in machines:
         machine.wait_up(deadline - time.monotonic())

@@ -19,7 +19,7 @@ import pytest
 
 from tests.support.docs.report import commit, merge_rows, processor, read_section, write_section
 from tests.support.lab import daemons, database, machine, provision, requirements
-from tests.support.lab.machine import Machine
+from tests.support.lab.machine import HostConfig, Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, LabError, Place
 from tests.support.lab.rig import Rig
 from tests.support.lab.switch import Wire
@@ -50,7 +50,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="a:bookworm,b:bookworm",
         help="Debian release of each host; test_inside.py needs only host a",
     )
-    group.addoption("--xen-cpus", type=int, help=f"processors per host (default: unchanged, or {machine.CPUS})")
+    group.addoption("--xen-cpus", type=int, default=machine.CPUS, help="processors per newly booted host")
     group.addoption("--keep-lab", action="store_true", help="leave the hosts on at the end")
     group.addoption(
         "--rounds", type=int, help="repetitions within a test (default: 1; with --record, the test's full count)"
@@ -106,15 +106,16 @@ def lab(pytestconfig: pytest.Config) -> Iterator[Place]:
         machine.down(place)
 
 
-def ready(lab: Place, config: pytest.Config, *, keep: bool) -> dict[str, Machine]:
+def ready(lab: Place, config: pytest.Config, *, keep: bool, **special: HostConfig) -> dict[str, Machine]:
     """Boot both hosts with this checkout installed, and without guests or daemons. A lost host is restored from its
-    snapshot, or gets a new disk. `keep`: take a snapshot of host a for the next restore.
+    snapshot, or gets a new disk. `keep`: take a snapshot of host a for the next restore. `special`: by host.
     """
     chosen = {name: SUITES[suite] for name, suite in suites(config).items()}
     for name in chosen:
         if not (host := machine.Machine(lab, name)).record and not host.has_snapshot:
             host.delete_disk()
-    booted = machine.boot(lab, chosen, log, cpus=config.getoption("--xen-cpus"), from_snapshot=True)
+    configs = dict.fromkeys(chosen, HostConfig(cpus=config.getoption("--xen-cpus"))) | special
+    booted = machine.boot(lab, chosen, log, configs=configs, from_snapshot=True)
     for host in booted:  # first, because a leftover guest would slow the installation down
         daemons.clear(host)
     provision.provision(booted, log)
@@ -127,7 +128,14 @@ def ready(lab: Place, config: pytest.Config, *, keep: bool) -> dict[str, Machine
 
 @pytest.fixture
 def hosts(lab: Place, pytestconfig: pytest.Config, request: pytest.FixtureRequest) -> Iterator[dict[str, Machine]]:
-    """See ready()."""
+    """See ready(). A test that is marked `host_configs` gets new hosts, which no later test uses."""
+    if marker := request.node.get_closest_marker("host_configs"):
+        machine.down(lab)
+        try:
+            yield ready(lab, pytestconfig, keep=False, **marker.kwargs)
+        finally:
+            machine.down(lab)
+        return
     loses = request.node.get_closest_marker("loses_host") is not None
     hosts = ready(lab, pytestconfig, keep=loses and request.node is not request.session.items[-1])
     yield hosts

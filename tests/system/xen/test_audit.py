@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import re
 import shlex
+import time
+from collections.abc import Callable
 
+import pytest
+
+from checkpointd.daemon.config import SECONDARY_METRICS_PORT
+from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import ADDRESS, ECHO_PORT, Guest
+from tests.support.lab.machine import HostConfig
 from tests.support.lab.rig import Rig
 
-BUSY = Guest("busy", pages=64, rate=0, network=True)
+BUSY = Guest("busy", vcpus=2, pages=64, rate=0, network=True, store=True, requests=20)
 AUDITED = 1024  # pages per second
-ALL = 2 * (BUSY.memory << 20) // 4096 // AUDITED  # epochs of a second in which each page is audited twice
-SECONDS = 120  # epochs take a second each in software emulation
+PAGES = (BUSY.memory << 20) // 4096
+SECONDS = 60  # of one flood
+FLOODS = 15  # at most; an idle machine needs two to audit each page twice
 FLOOD = f"""
 import random, socket, time
 guest = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -23,17 +32,39 @@ while time.monotonic() < end:
         pass
     time.sleep(0.03)
 """
+SCRAPE = f"""
+from urllib.request import urlopen
+print(urlopen("http://127.0.0.1:{SECONDARY_METRICS_PORT}/metrics").read().decode())
+"""
 
 
-def test_audit_with_packets_arriving_during_the_pause_finds_no_mismatch(rig: Rig) -> None:
-    """dom0 delivers packets into guest pages between the harvest and the audit's digests. Regression test: before the
-    digests were deferred to the next harvest, this caused a full resync within 15 s.
+def counter(rig: Rig, name: str) -> int:
+    """Return a counter of the secondary's only guest."""
+    metrics = rig.b.ssh(f"python3 -c {shlex.quote(SCRAPE)}").out
+    (value,) = re.findall(rf"^checkpointd_\w*{name}_total\S* (\S+)$", metrics, re.MULTILINE)
+    return int(float(value))
+
+
+@pytest.mark.host_configs(a=HostConfig(cpus=2))
+def test_audit_under_disk_and_network_load_finds_no_mismatch(
+    rig: Rig, record_property: Callable[[str, object], None]
+) -> None:
+    """With two processors, dom0's backends write to guest pages while the engine copies and digests them. Before the
+    digests were deferred to the next harvest, the packets alone caused a full resync within 15 s.
     """
+    rig.make_volumes()
     running = rig.create(BUSY)
-    secondary = rig.secondary()
-    primary = rig.primary(running, environment={"CHECKPOINTD_AUDIT_PAGES": str(AUDITED)})
-    first = rig.protected(running, primary)["acked_epoch"]
-    rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS + 120)
-    rig.protected(running, primary, epochs=first + ALL)
-    assert "differ" not in secondary.read_log()
+    rig.secondary()
+    rig.protected(running, rig.primary(running, "--audit-pages", str(AUDITED)))
+    first = counter(rig, "audit_pages")
+    for _ in range(FLOODS):
+        started, echoed = time.monotonic(), running.console.ticks[-1][1].echo
+        rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS + 120)
+        wait_disk_io(running.console, started, SECONDS)
+        assert running.console.ticks[-1][1].echo > echoed
+        if (audited := counter(rig, "audit_pages") - first) >= 2 * PAGES:
+            break
+    assert counter(rig, "audit_mismatches") == 0
+    assert audited >= 2 * PAGES
     assert rig.domain(rig.b, "secondary")["state"] == "standby"
+    record_property("audited_pages", audited)

@@ -326,6 +326,18 @@ static void start(void *(*body)(void *), void *argument) {
     }
 }
 
+/* Count the worker's pages whose guest-physical address is 4 GiB or more. Each entry of the page map has the pfn in its
+ * low 55 bits (Documentation/admin-guide/mm/pagemap.rst). */
+static size_t pages_above_4gib(const struct worker *w) {
+    size_t count = 0, first = (uintptr_t)w->memory / (WORDS * 8);
+    int fd = open("/proc/self/pagemap", O_RDONLY | O_CLOEXEC);
+    uint64_t entry;
+    for (size_t p = 0; p < w->pages && pread(fd, &entry, 8, (off_t)(first + p) * 8) == 8; p++)
+        count += (entry & ((1ull << 55) - 1)) >= (4ull << 30) / (WORDS * 8);
+    close(fd);
+    return count;
+}
+
 static void start_workers(size_t pages, double rate) {
     long online = sysconf(_SC_NPROCESSORS_ONLN);
     nr_workers = online > MAX_WORKERS ? MAX_WORKERS : (unsigned)online;
@@ -339,6 +351,7 @@ static void start_workers(size_t pages, double rate) {
         w->counts = allocate(w->pages * 8);
         for (size_t p = 0; p < w->pages; p++)
             w->memory[p * WORDS] = name_of(w, p);
+        printf("work: worker %u has %zu pages above 4 GiB\n", i, pages_above_4gib(w));
         start(work, w);
     }
 }
