@@ -33,6 +33,7 @@ from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
 from checkpointd.util.problem import Problem
+from checkpointd.util.state_file import NewerStateError
 
 NOT_RUN_SINCE_HANDOVER = "that the other host has not run the guest since the switchover. Its writes there are lost"
 
@@ -108,7 +109,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
             try:
                 if selector.matches(guest, record := records.load(uuid)):
                     found.append(StoredGuest(records, record))
-            except DamagedRecordError as error:
+            except (DamagedRecordError, NewerStateError) as error:
                 damaged = error
     if damaged and not found:
         raise damaged
@@ -124,6 +125,7 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
             for each in found
         )
         raise UsageError(f"{guest} has {len(found)} records here, so nothing was changed. Specify one of: {choices}.")
+    found[0].records.check_versions(found[0].record.uuid)
     return found[0]
 
 

@@ -16,7 +16,7 @@ from typing import Final
 
 from checkpointd.ha.fingerprint import Fingerprint
 from checkpointd.ha.term import HostId
-from checkpointd.util import atomic, codec
+from checkpointd.util import atomic, codec, state_file
 from checkpointd.util.errors import StateError, UsageError
 from checkpointd.util.problem import Problem
 
@@ -61,7 +61,7 @@ class Membership:
         """Return the membership, or None if this host is in no cluster. Raises StateError."""
         path = state_dir / _DIRECTORY / _FILE
         try:
-            stored = codec.decode(dict[str, object], codec.parse(path.read_bytes()))
+            stored = state_file.loads(dict[str, object], path.read_bytes(), path)
             return codec.decode(cls, {**stored, "state_dir": str(state_dir)}, lenient=True)
         except (FileNotFoundError, NotADirectoryError):
             return None
@@ -100,7 +100,7 @@ class Membership:
         stored = codec.encode(self)
         del stored["state_dir"]
         atomic.make_directory(self.directory)
-        atomic.put(self.directory, _FILE, codec.dumps(stored) + b"\n")
+        atomic.put(self.directory, _FILE, state_file.dumps(stored) + b"\n")
 
     def delete(self) -> None:
         """Remove the membership, the certificates and the copy of etcd's content. Raises OSError."""

@@ -24,7 +24,7 @@ from checkpointd.cluster.etcd import Clause, EtcdClient, EtcdError, ForeignClust
 from checkpointd.cluster.membership import Membership
 from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host, Identity
 from checkpointd.ha.term import HostId, TermRecord
-from checkpointd.util import codec
+from checkpointd.util import codec, state_file
 from checkpointd.util.closing import Closing
 from checkpointd.util.problem import Problem
 
@@ -134,6 +134,13 @@ class Snapshot:
     cluster_id: str
     revision: int
     values: Mapping[str, bytes]
+
+    def __post_init__(self) -> None:
+        """Raises EtcdError for the content of a newer release, so that nothing is decided or written on its basis."""
+        try:
+            state_file.check(self.values.get(IDENTITY, b""), "The content of etcd")
+        except state_file.NewerStateError as error:
+            raise EtcdError(Problem("etcd-value-unreadable", str(error))) from error
 
     @property
     def identity(self) -> Identity | None:

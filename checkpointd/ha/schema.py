@@ -20,6 +20,7 @@ from enum import StrEnum
 
 from checkpointd.ha.fingerprint import Fingerprint
 from checkpointd.ha.term import HostId, TermRecord, host_id
+from checkpointd.util import state_file
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
@@ -110,6 +111,7 @@ class ClusterState:
 class Identity:
     """The etcd cluster to which the content belongs. In a restored etcd, it differs from the ID in the replies."""
 
+    state_version: int = field(default=state_file.VERSION, kw_only=True)  # of all values; first, as in a state file
     cluster_id: str
     # The IDs that `cluster rebuild` has replaced. A host that has pinned one of them pins `cluster_id` instead.
     predecessors: tuple[str, ...] = ()

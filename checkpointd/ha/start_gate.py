@@ -71,6 +71,7 @@ def admit(
 
     Raises OwnershipError, VolumeError or StateError, and then no valid record of this guest has changed.
     """
+    records.check_versions(uuid)
     record = records.load(uuid)
     if _is_lost(record, disks):
         record = records.update(uuid, lambda old: lost_record(old, name, probe_paths(disks)))

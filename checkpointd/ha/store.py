@@ -23,9 +23,10 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.daemon.background import BackgroundCall
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
 from checkpointd.ha.ownership import Copy, Ownership
-from checkpointd.util import codec
+from checkpointd.util import codec, state_file
 from checkpointd.util.atomic import REAL, FileSystem, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import ArbiterKind
@@ -43,6 +44,8 @@ MAX_U64: Final = (1 << 64) - 1  # terms and epochs are u64 on the wire
 RECORD_LIMIT: Final = 1 << 20  # bytes; a record has some KiB, so a longer file is damaged
 
 _SUFFIX: Final = ".json"
+# The disk files that begin with a version. The others are valid only with one of these, and may begin with guest data.
+_VERSIONED: Final = (".journal", ".sessions", ".stamps", ".changes")
 _EMBEDDED: Final = "embedded"  # folder of the state directory, with one host's state for each namespace
 
 
@@ -100,7 +103,7 @@ class OwnershipStore:
                 f"{path} cannot be read: {error.strerror}. Check its permissions and its file system."
             ) from error
         try:
-            stored = _decode(data, _canonical(uuid))
+            stored = _decode(data, path)
         except ValueError as error:
             raise DamagedRecordError(
                 f"{path} is damaged ({error}), so the owner of this guest is unknown. If this host has its current "
@@ -148,6 +151,13 @@ class OwnershipStore:
             ) from error
         return new
 
+    def check_versions(self, uuid: str) -> None:
+        """Raise NewerStateError if a newer release has written any of the guest's files. They depend on each other, so
+        call this before an operation changes the first of them.
+        """
+        disk_files = journal_of(self.host_dir, uuid).parent.glob(f"{uuid}.*")
+        state_file.check_files([self.path(uuid), *(path for path in disk_files if path.suffix in _VERSIONED)])
+
     def sync(self) -> None:
         """Make what load() has returned durable, without waiting for a lock. Raises StateError."""
         try:
@@ -162,6 +172,7 @@ class OwnershipStore:
             try:
                 self.load(uuid)
             except DamagedRecordError:
+                self.check_versions(uuid)
                 self._put(path, Ownership(_canonical(uuid), copy=Copy.UNKNOWN))
 
     def _put(self, path: Path, record: Ownership) -> None:
@@ -309,17 +320,18 @@ class _RecordFile:
 
 def _encode(record: Ownership, file: str, update: int) -> bytes:
     """Return the content of a record's file."""
-    body = codec.dumps(_RecordFile(record, file, update))
+    body = state_file.dumps(_RecordFile(record, file, update))
     return b"%s\n%s\n" % (body, hashlib.sha256(body).hexdigest().encode())
 
 
-def _decode(data: bytes, uuid: str) -> _RecordFile:
-    """The inverse of _encode(). Raises ValueError."""
+def _decode(data: bytes, path: Path) -> _RecordFile:
+    """The inverse of _encode(), for the content of `path`. Raises NewerStateError and ValueError."""
+    state_file.check(data, path)
     body, _, checksum = data.partition(b"\n")
     if checksum != hashlib.sha256(body).hexdigest().encode() + b"\n":
         raise ValueError("wrong checksum")
-    stored = codec.loads(_RecordFile, body)
-    if stored.record.uuid != uuid:
+    stored = state_file.loads(_RecordFile, body, path)
+    if stored.record.uuid != path.stem:
         raise ValueError(f"it is the record of {stored.record.uuid}")
     return stored
 

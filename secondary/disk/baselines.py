@@ -35,7 +35,7 @@ from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, 
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskFailedError, DiskStore, StoredDiskState
-from checkpointd.util import atomic, codec
+from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)
 
@@ -252,16 +252,16 @@ class Baselines:
         return ChangeLog(self._state_dir, self._uuid, disk)
 
     def _load(self, store: DiskStore | StoredDiskState) -> _SessionsFile:
-        """Return the sessions of a store's journal. Raises OSError."""
+        """Return the sessions of a store's journal. Raises NewerStateError and OSError."""
         with suppress(FileNotFoundError, codec.CodecError):
-            stored = codec.loads(_SessionsFile, self._path.read_bytes())
+            stored = state_file.loads(_SessionsFile, self._path.read_bytes(), self._path)
             if stored.store == store.name:
                 return stored
         return _SessionsFile(store.name, [])
 
     def _store(self, content: _SessionsFile) -> None:
         """Replace the file durably. Raises OSError."""
-        atomic.put(self._path.parent, self._path.name, codec.dumps(content))
+        atomic.put(self._path.parent, self._path.name, state_file.dumps(content))
         self._stored = content
 
     @contextmanager

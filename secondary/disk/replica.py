@@ -174,7 +174,7 @@ class GuestDisks:
     def poll_superblock(self) -> None:
         """Update status() once a forced failover, which runs in another process, has ended the interrupted resync."""
         stored = self._stored
-        with suppress(OSError):  # the next session reports it
+        with suppress(OSError, StateError):  # the next session reports it
             superblock = read_superblock(self._journal)
             if superblock is not None and superblock.state is not DiskState.INCONSISTENT and self._stored is stored:
                 self._stored = StoredDiskState(superblock.state, superblock.epoch, superblock.time, superblock.undo)

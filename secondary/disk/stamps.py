@@ -16,7 +16,7 @@ from checkpointd.devices.block.tracking.write_evidence import Stamp
 from checkpointd.devices.block.volume import identity
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.store import DiskFailedError
-from checkpointd.util import atomic, codec
+from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ class ReplicaStamps:
         try:
             opened = (volume.identify() for volume in volumes)
             stamps = {each.identity: write_evidence.stamp(each.source) for each in opened}
-            atomic.put(self._path.parent, self._path.name, codec.dumps(stamps))
+            atomic.put(self._path.parent, self._path.name, state_file.dumps(stamps))
         except OSError as error:
             log.warning(
                 "Cannot store %s: %s. Until the next session, the volumes are verified only by samples. Check the free "
@@ -42,9 +42,9 @@ class ReplicaStamps:
             )
 
     def is_modified(self, volume: Path) -> bool:
-        """Return whether the kernel shows a write to a volume since store()."""
+        """Return whether the kernel shows a write to a volume since store(). Raises NewerStateError."""
         with suppress(OSError, codec.CodecError):
-            if then := codec.loads(dict[str, Stamp], self._path.read_bytes()).get(identity(volume)):
+            if then := state_file.loads(dict[str, Stamp], self._path.read_bytes(), self._path).get(identity(volume)):
                 changed = write_evidence.written_since(volume, then, closed=True)
                 return changed and not write_evidence.only_metadata_changed(volume, then)
         return False

@@ -877,7 +877,7 @@ def _area_of(journal: File) -> int:
 def _superblocks(journal: File) -> list[Superblock | None]:
     """Return the superblock in each slot; None: that slot has no valid one."""
     with _errors_of(journal):
-        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK)) for slot in range(SLOTS)]
+        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK), journal.name) for slot in range(SLOTS)]
 
 
 def _last_batch(journal: File, superblock: Superblock) -> Batch | None:

@@ -48,6 +48,7 @@ class OverwriteCheck:
         """Raise SplitBrainError or VolumeError if begin() would, whatever the content of the source's volumes is.
         Changes nothing. `disks`: of the guest's driver, if it has one.
         """
+        self._records.check_versions(self._uuid)
         record = self._records.load(self._uuid)
         volumes = self._probe(record, self._hypervisor.volume_paths(info), disks)
         unsampled = [replace(each, evidence=each.evidence._replace(samples=())) for each in volumes]
@@ -57,6 +58,7 @@ class OverwriteCheck:
     def probe_for_boot(self, disks: GuestDisks | None) -> list[VolumeProbe]:
         """Return the volumes of this host's copy, which a boot on the other host must contain."""
         try:
+            self._records.check_versions(self._uuid)
             record = self._records.load(self._uuid)
         except StateError:
             return [_UNNAMED]
@@ -93,6 +95,7 @@ class OverwriteCheck:
             for volume in now.values():
                 set_label(volume.source, self._uuid)
 
+        self._records.check_versions(self._uuid)
         before = self._records.load(self._uuid)
         with disks.calls.timing("the guest's volumes"):
             volumes = self._probe(before, self._hypervisor.volume_paths(info), disks)

@@ -139,6 +139,7 @@ def purge(records: OwnershipStore, uuid: str) -> list[str]:
         return replace(record, volumes=kept, generations=record.generations if kept else ())
 
     if records.path(uuid).exists():
+        records.check_versions(uuid)
         records.update(uuid, purged)  # under the record's lock, so that no session or boot begins meanwhile
     return removed
 

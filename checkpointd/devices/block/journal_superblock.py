@@ -13,13 +13,12 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple, TypeAlias
 
-from checkpointd.util import codec
+from checkpointd.util import codec, state_file
 from checkpointd.util.high_water import HighWaterMark
 
 BLOCK: Final = 4096  # bytes; no disk has larger sectors, so block-aligned data can be written with direct I/O
 SLOTS: Final = 2
 AREAS: Final = SLOTS * BLOCK  # bytes; the offset of the journal's first area, after the slots
-_MAGIC: Final = b"checkpointd volumes 7"  # changes with the format; a slot with another magic is invalid
 
 # Stored in the order of the names, whichever order the guest's configuration has.
 _DiskSizes: TypeAlias = Annotated[
@@ -79,20 +78,20 @@ class Superblock:
 
     def render(self) -> bytes:
         """Return the block to write to a slot. Raises ValueError if there are too many disks."""
-        body = codec.dumps(self)
-        text = b"\n".join((_MAGIC, body, hashlib.sha256(body).hexdigest().encode(), b""))
+        body = state_file.dumps(self)
+        text = b"\n".join((body, hashlib.sha256(body).hexdigest().encode(), b""))
         if len(text) > BLOCK:
             raise ValueError(f"{len(self.disks)} disks are too many for one guest")
         return text.ljust(BLOCK, b"\0")
 
     @classmethod
-    def parse(cls, block: bytes) -> Superblock | None:
-        """Return the superblock in a slot; None: the slot is invalid."""
-        magic, _, text = block.partition(b"\n")
-        body, _, check = text.partition(b"\n")
-        if magic != _MAGIC or check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
+    def parse(cls, block: bytes, journal: Path | str) -> Superblock | None:
+        """Return the superblock in a slot of `journal`; None: the slot is invalid. Raises NewerStateError."""
+        state_file.check(block, journal)
+        body, _, check = block.partition(b"\n")
+        if check.rstrip(b"\0") != hashlib.sha256(body).hexdigest().encode() + b"\n":
             return None
-        return codec.loads(cls, body)
+        return state_file.loads(cls, body, journal)
 
 
 def journal_of(state_dir: Path, uuid: str) -> Path:
@@ -109,11 +108,11 @@ def mark_of(journal: Path) -> HighWaterMark:
 
 def read_superblock(journal: Path) -> Superblock | None:
     """Return the newest superblock of a journal, even while the secondary uses it. None: there is no journal, or
-    nothing was written to it. Raises OSError.
+    nothing was written to it. Raises NewerStateError and OSError.
     """
     try:
         with journal.open("rb") as file:
-            slots = [Superblock.parse(file.read(BLOCK)) for _ in range(SLOTS)]
+            slots = [Superblock.parse(file.read(BLOCK), journal) for _ in range(SLOTS)]
     except FileNotFoundError:
         return None
     return max(filter(None, slots), key=lambda superblock: superblock.number, default=None)

@@ -64,6 +64,18 @@ def test_read_returns_what_was_written_and_stores_a_copy(alpha: ClusterStore) ->
     assert store.read_copy(alpha.membership) == state
 
 
+def test_content_of_a_newer_release_is_not_used(alpha: ClusterStore) -> None:
+    alpha.read()
+    identity = store.read_snapshot(alpha.client, None).identity
+    assert identity is not None
+    execute(alpha, etcd.put(store.IDENTITY, codec.dumps(replace(identity, state_version=99))))
+    state, problem = alpha.probe()
+    assert state is None
+    assert "state version 99" in str(problem)
+    with pytest.raises(EtcdError, match="state version 99"):  # as in `cluster join` and `cluster rebuild`
+        store.read_snapshot(alpha.client, None)
+
+
 def test_read_transfers_only_changed_keys(alpha: ClusterStore, monkeypatch: pytest.MonkeyPatch) -> None:
     state = alpha.read()
     transferred: set[str] = set()

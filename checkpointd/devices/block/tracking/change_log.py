@@ -41,7 +41,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     VolumeEvidence,
 )
 from checkpointd.devices.block.volume import identity, loop_of
-from checkpointd.util import atomic, codec
+from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)
 
@@ -74,9 +74,16 @@ class ChangeRecord:
     fingerprint: tuple[ExtentSample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
 
 
+@codec.serializable
+@dataclass(frozen=True, slots=True)
+class _RecordFile:
+    record: ChangeRecord
+    file: str  # the file_id() of the file that the record was written to
+
+
 class ChangeLog:
     """The change log of one disk of one guest. Any process may call the methods; a file lock serializes them. Each
-    change is on stable storage when its method returns. All methods raise OSError.
+    change is on stable storage when its method returns. All methods raise NewerStateError and OSError.
     """
 
     def __init__(self, host_dir: Path, uuid: str, disk: str) -> None:
@@ -97,7 +104,7 @@ class ChangeLog:
         """Return whether a volume that is not being written has what its guest left on it, with the samples of its
         last sync. Reads up to FINGERPRINT_REGIONS MiB. Changes and raises nothing.
         """
-        with suppress(OSError, ValueError):
+        with suppress(OSError, ValueError, state_file.NewerStateError):
             if record := self.load():
                 # A guest that reboots under protection keeps its device, so the volume has not been released.
                 return write_evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
@@ -113,7 +120,7 @@ class ChangeLog:
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
             found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
         since, dirty = "", None
-        with suppress(OSError, ValueError):
+        with suppress(OSError, ValueError, state_file.NewerStateError):
             if record := self.load():
                 dirty = (
                     _merged(record, read()) if read else b"" if self._is_open(record) else self.dirty_regions(record)
@@ -294,14 +301,16 @@ class ChangeLog:
         """Return the record; None: there is none. Raises ValueError if it is damaged, or is a copy."""
         try:
             with self._path.open("rb") as file:
-                body, _, crc = file.read().rpartition(b"\n")
-                this_file = file_id(file.fileno())
+                data, this_file = file.read(), file_id(file.fileno())
         except FileNotFoundError:
             return None
+        state_file.check(data, self._path)
+        body, _, crc = data.rpartition(b"\n")
         if crc != b"%08x" % zlib.crc32(body):
             raise ValueError("the record has a wrong checksum")
-        stored_in, record = codec.loads(tuple[str, ChangeRecord], body)
-        if stored_in != this_file:
+        stored = state_file.loads(_RecordFile, body, self._path)
+        record = stored.record
+        if stored.file != this_file:
             raise ValueError("the record was copied, or restored from a backup")
         with suppress(FileNotFoundError):  # reported when the map is read
             if record.map_name and identity(self._directory / record.map_name) != record.map_id:
@@ -366,7 +375,7 @@ class ChangeLog:
         """
 
         def content(fd: int) -> bytes:
-            body = codec.dumps((file_id(fd), record))
+            body = state_file.dumps(_RecordFile(record, file_id(fd)))
             return b"%s\n%08x" % (body, zlib.crc32(body))
 
         atomic.put(self._directory, self._path.name, content)
@@ -387,6 +396,7 @@ class ChangeLog:
         lock = os.open(self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(lock, fcntl.LOCK_EX)
+            state_file.check_files([self._path])
             yield
         finally:
             os.close(lock)

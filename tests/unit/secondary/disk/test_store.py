@@ -347,7 +347,8 @@ def test_journal_of_other_format_needs_resync(
         store.admit(WriteSet([write()]))
         store.commit(EpochId(1, number))
         store.sync()
-    monkeypatch.setattr(journal_superblock, "_MAGIC", b"checkpointd volumes 0")
+    for offset in range(0, journal_superblock.AREAS, BLOCK):  # as before the first release
+        files["journal"].write(offset, (b"checkpointd volumes 7\n" + files["journal"].read(offset, BLOCK))[:BLOCK])
     monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
     store = reopened(files)
     assert store.state is DiskState.UNKNOWN
@@ -382,7 +383,7 @@ def test_superblock_fits_maximum_number_of_disks() -> None:
     most = (1 << 63) - 1
     block = Superblock(most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED, 2e9 / 1.1)
     block = replace(block, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
-    assert Superblock.parse(block.render()) == block
+    assert Superblock.parse(block.render(), "journal") == block
 
 
 def test_fingerprint_with_one_hot_sector_keeps_other_samples(files: dict[str, File]) -> None:

@@ -1,0 +1,65 @@
+"""The format version of the files in the state directory (docs/reference/compatibility.md).
+
+Each file begins with `{"state_version":N`. That prefix is the same in all releases, and is checked before anything
+else, even a checksum. Otherwise a newer file would appear damaged, and damaged files get replaced.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+from checkpointd import __version__
+from checkpointd.util import codec
+from checkpointd.util.errors import StateError
+
+T = TypeVar("T")
+
+VERSION: Final = 1  # increases when a release writes anything that the previous one would misread
+
+_MEMBER: Final = "state_version"
+_PREFIX: Final = re.compile(rb'\{\s*"state_version":\s*(\d{1,9})')
+_PREFIX_BYTES: Final = 64  # enough for _PREFIX, even after an editor has indented the file
+
+
+class NewerStateError(StateError):
+    """A newer release has written this state. It must be neither used nor changed."""
+
+    def __init__(self, source: Path | str, version: int) -> None:
+        super().__init__(
+            f"{source} has state version {version}, and checkpointd {__version__} supports only {VERSION}. It was left "
+            "unchanged. Install the newer release that wrote it, and restart the daemons."
+        )
+
+
+def dumps(value: object) -> bytes:
+    """Return a dataclass or mapping as one line of JSON that begins with the version."""
+    return codec.dumps({_MEMBER: VERSION, **codec.encode(value)})
+
+
+def loads(cls: type[T], data: bytes, source: Path | str, *, lenient: bool = False) -> T:
+    """The inverse of dumps(). `source` names the file in an error. Raises NewerStateError and codec.CodecError."""
+    check(data, source)
+    members = codec.decode(dict[str, object], codec.parse(data))
+    version = codec.decode(int, members.pop(_MEMBER, 0))
+    if version > VERSION:  # a tool has reordered the members
+        raise NewerStateError(source, version)
+    if version != VERSION:
+        raise codec.CodecError(f"is not {VERSION}", _MEMBER)
+    return codec.decode(cls, members, lenient=lenient)
+
+
+def check(data: bytes, source: Path | str) -> None:
+    """Raise NewerStateError if a file that begins with `data` has a newer version."""
+    if (found := _PREFIX.match(data)) and int(found[1]) > VERSION:
+        raise NewerStateError(source, int(found[1]))
+
+
+def check_files(paths: Iterable[Path]) -> None:
+    """check() files before they are replaced or removed. I/O errors are left to the caller's own access."""
+    for path in paths:
+        with suppress(OSError), path.open("rb", buffering=0) as file:
+            check(file.read(_PREFIX_BYTES), path)
