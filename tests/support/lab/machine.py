@@ -60,12 +60,12 @@ class HostConfig:
     def xen_line(self) -> str:
         """Xen's command line."""
         line = f"dom0_mem={self.dom0_memory}M,max:{self.dom0_memory}M {XEN_LINE}"
-        return f"dom0=pvh {line}" if self.pvh_dom0 else line
+        return f"dom0=pvh iommu=no-sharept {line}" if self.pvh_dom0 else line
 
     @property
     def chipset(self) -> list[str]:
         """QEMU's arguments for the chipset. A PVH dom0 needs an IOMMU."""
-        return ["-machine", "q35", "-device", "intel-iommu,intremap=on,aw-bits=48"] if self.pvh_dom0 else []
+        return ["-machine", "q35", "-device", "intel-iommu,intremap=off,aw-bits=48"] if self.pvh_dom0 else []
 
 
 DEFAULT_HOST = HostConfig()

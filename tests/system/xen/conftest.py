@@ -36,6 +36,7 @@ EVIDENCE = {
     "consoles.log": "cd /var/log/xen/console && head -n 300 *.log && tail -n 300 *.log",
     "xl.log": "xl list -v; xl dmesg | tail -n 200; tail -n 60 /var/log/xen/xl-*.log",
     "cluster.log": "journalctl -u 'checkpointd*' -o short-iso-precise --no-pager -n 20000",
+    "stacks.log": f"cat {daemons.STATE}/failure-*.txt",
     "status.log": "nice -n -18 checkpointd status",
     "system.log": "dmesg | tail -n 100; journalctl -n 200 --no-pager; ps axf; free -m",
 }

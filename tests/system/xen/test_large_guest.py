@@ -15,7 +15,7 @@ from tests.support.lab.rig import Rig
 
 LARGE = Guest("large", memory=4200, vcpus=2, pages=2048, rate=200)
 HOST = HostConfig(memory=6144, dom0_memory=1280)  # room for dom0 and one copy of the guest
-HIGH_PAGES = re.compile(r"has (\d+) pages above 4 GiB")  # printed by work.c
+HIGH_PAGES = re.compile(r"(\d+) pages above 4 GiB")  # printed by work.c
 
 
 def free_memory(host: Machine) -> tuple[int, int]:

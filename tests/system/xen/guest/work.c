@@ -351,7 +351,6 @@ static void start_workers(size_t pages, double rate) {
         w->counts = allocate(w->pages * 8);
         for (size_t p = 0; p < w->pages; p++)
             w->memory[p * WORDS] = name_of(w, p);
-        printf("work: worker %u has %zu pages above 4 GiB\n", i, pages_above_4gib(w));
         start(work, w);
     }
 }
@@ -443,9 +442,13 @@ int main(int argc, char **argv) {
         fprintf(file, "-1000"); /* the OOM killer must not stop the check */
         fclose(file);
     }
-    printf("work: %zu pages, %.0f changes a second, pressure %zu MiB\n", pages, rate, pressure);
-    fflush(stdout);
     start_workers(pages, rate);
+    size_t high = 0;
+    for (unsigned i = 0; i < nr_workers; i++)
+        high += pages_above_4gib(&workers[i]);
+    printf("work: %zu pages, %.0f changes a second, pressure %zu MiB; %zu pages above 4 GiB\n", pages, rate, pressure,
+           high);
+    fflush(stdout);
     if (spin)
         start(report_stalls, &workers[0]);
     if (pressure)
