@@ -186,3 +186,11 @@ def test_product_and_demo_do_not_import_tests() -> None:
 
     assert top_levels(MODULES.values()) & {"checkpointd", "deploy", "tests"} == {"checkpointd"}
     assert top_levels((ROOT / "deploy/demos").glob("*.py")) & {"deploy", "tests"} == {"deploy"}
+
+
+def test_timed_waits_in_c_use_the_monotonic_clock() -> None:
+    """A condition variable uses CLOCK_REALTIME by default, so a step of the host's clock would lengthen the wait."""
+    texts = {path: path.read_text("utf-8") for path in ROOT.glob("checkpointd/**/*.c")}
+    waiting = [name for name, text in texts.items() if "pthread_cond_timedwait" in text]
+    assert waiting
+    assert [name for name in waiting if not re.search(r"condattr_setclock\(.*CLOCK_MONOTONIC", texts[name])] == []

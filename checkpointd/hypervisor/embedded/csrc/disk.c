@@ -218,7 +218,7 @@ static void wait_briefly(struct disk *disk, int64_t ns)
 {
     struct timespec until;
 
-    clock_gettime(CLOCK_REALTIME, &until);
+    clock_gettime(CLOCK_MONOTONIC, &until);
     until.tv_nsec += ns;
     until.tv_sec += until.tv_nsec / NANOSECONDS;
     until.tv_nsec %= NANOSECONDS;
@@ -325,7 +325,11 @@ int disk_init(struct disk *disk, uint64_t bytes, int fd, int memory, int era_map
     disk->kick = kick;
     disk->faults = faults;
     pthread_mutex_init(&disk->lock, NULL);
-    pthread_cond_init(&disk->changed, NULL);
+    pthread_condattr_t monotonic;
+    pthread_condattr_init(&monotonic);
+    pthread_condattr_setclock(&monotonic, CLOCK_MONOTONIC);
+    pthread_cond_init(&disk->changed, &monotonic);
+    pthread_condattr_destroy(&monotonic);
     return 0;
 }
 
