@@ -265,12 +265,13 @@ class Agent(Closing):
             timeout = 2 * POLL_INTERVAL  # evidence must also expire if all pollers hang
             if deadline is not None:
                 timeout = min(timeout, self._clock.seconds_until(deadline * self._factor))
-            ready = dict(poll.poll(timeout * 1000))
-            if wakeups.fileno() in ready:
+            due_ns = self._clock() + round(timeout * 1e9)
+            while wakeups.fileno() in (ready := dict(poll.poll(timeout * 1000))):
                 wakeups.drain()
-                self._observer.wake()
-                if len(ready) == 1:
-                    continue
+                self._observer.wake()  # its result causes the step
+                timeout = (due_ns - self._clock()) / 1e9
+                if len(ready) > 1 or timeout <= 0:
+                    break
             self._signal.clear()
             for _ in range(self._inbox.qsize()):
                 self._inbox.get()()

@@ -178,3 +178,20 @@ def test_unreadable_membership_does_not_end_the_agent(owner: Owner, monkeypatch:
     monkeypatch.setattr(owner.agent._store, "probe", Mock(return_value=(None, FAULT)))
     monkeypatch.setattr(owner.agent, "_metrics", MagicMock())
     assert (owner.agent._read(), owner.agent._stopping) == (driver.ETCD_RETRY, False)
+
+
+def test_steady_wake_ups_do_not_postpone_the_step(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The observer hangs, so no observation follows them."""
+    agent, wakeups, step = owner.agent, Mock(), Mock()
+    for name in ("_trust", "_update_peers", "_etcd", "_lease", "_observer", "_certificates"):
+        monkeypatch.setattr(agent, name, Mock())
+    monkeypatch.setattr(agent, "_step", step)
+
+    def poll(_timeout: float) -> list[tuple[int, int]]:
+        owner.now += 10**9
+        agent._stopping = owner.now > 10**10
+        return [(wakeups.fileno(), 1)]
+
+    monkeypatch.setattr(driver, "select", Mock(poll=lambda: Mock(poll=poll)))
+    agent.run(wakeups)
+    assert step.call_count == 2
