@@ -325,18 +325,23 @@ class _Observer:
     stored: Ownership  # at the engine's start, or at the last update here
     history: HistoryWriter
     progress: Callable[[int, int], None] | None
+    has_bypassed: bool = False  # output may have left unbuffered during this engine
 
     def on_state(self, change: StateChange) -> None:
-        uuid, unsafe_output = self.stored.uuid, self.options.unsafe_output
-        with suppress(StateError):
-            if any(risk.code == "output-bypass" for risk in self.domain.unsafe):
-                self.records.update(uuid, lambda old: replace(old, unbuffered=True))
-            if change.state == PrimaryState.PROTECTED and (self.stored.conflict or self.stored.unbuffered):
+        self.has_bypassed |= self.options.unsafe_output or any(
+            risk.code == "output-bypass" for risk in self.domain.unsafe
+        )
+
+        def updated(old: Ownership) -> Ownership:
+            if change.state == PrimaryState.PROTECTED:
                 # A conflicting copy has been discarded, and the replica has all writes from before this engine.
-                # Only once, because the epoch loop must not depend on the state directory while it could yield.
-                self.stored = self.records.update(
-                    uuid, lambda old: replace(old, conflict=None, unbuffered=unsafe_output)
-                )
+                return replace(old, conflict=None, unbuffered=self.has_bypassed)
+            return replace(old, unbuffered=old.unbuffered or self.has_bypassed)
+
+        # Only for a change, because the epoch loop must not depend on the state directory while it could yield.
+        if updated(self.stored) != self.stored:
+            with suppress(StateError):
+                self.stored = self.records.update(self.stored.uuid, updated)
         self.history.add(change)
         systemd.notify(systemd.status(change.state))
 

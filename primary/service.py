@@ -88,6 +88,9 @@ READINGS_MIN = 10  # per --max-output-delay, because a packet's age is overestim
 # for a second if that fails.
 MAINTENANCE_INTERVAL = 0.05
 
+# An entry of the loop's queue. None: a tick is due.
+_Input = e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException | None
+
 
 def _to_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | messages.End:
     if isinstance(request, e.SendInvalidate):
@@ -165,9 +168,7 @@ class PrimaryService:
         self._handover_file = HandoverFile(record.store, options.run_dir, stored.uuid)
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
-        self._events: queue.Queue[
-            e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException
-        ] = queue.Queue()
+        self._events: queue.Queue[_Input] = queue.Queue()
         info, disks = domain.info, domain.disks
         self._attachments = attachments
         self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)
@@ -261,6 +262,7 @@ class PrimaryService:
         self._late_acks = LateAcks(options.peer_timeout, clock())
         self._send_started_ns = 0  # of the part on the wire
         self._ticked_ns = clock()
+        self._tick_queued_ns: int | None = None  # see _next_event()
         self._stats_read_at = 0.0
         self._maintained_at = 0.0
         self._trace = EventTrace()
@@ -522,21 +524,35 @@ class PrimaryService:
         extra = PAUSE_LIMIT if self._checkpointer.pausing else (options.stall_timeout + options.heartbeat) / 1e9
         return options.suspend_timeout / 1e9 + extra
 
-    def _run_once(self) -> None:
+    def _next_event(self) -> _Input:
+        """Wait for an event, or return None for a tick. A tick expires timeouts, so it must not overtake an ack: under
+        load it joins the queue, and joins it again if the events ahead of it have taken long.
+        """
         now = self._clock()
         tick_at = min(now + self._options.heartbeat, self._ticked_ns + TICK_NS)
         for deadline in (self._machine.deadline(), self._colo.deadline):
             if deadline is not None:
                 tick_at = min(tick_at, deadline)
         wait = self._clock.seconds_until(tick_at)
-        try:
-            event = self._events.get(timeout=wait) if wait else self._events.get_nowait()
-        except queue.Empty:
+        with suppress(queue.Empty):
+            while True:
+                if now - self._ticked_ns >= TICK_NS and self._tick_queued_ns is None:
+                    self._tick_queued_ns = now
+                    self._events.put(None)
+                if (event := self._events.get(timeout=wait)) is not None:
+                    return event
+                queued_ns, self._tick_queued_ns = self._tick_queued_ns or 0, None
+                if now - queued_ns < TICK_NS:
+                    break
+        return None
+
+    def _run_once(self) -> None:
+        if (event := self._next_event()) is None:
             if self._scheduling.read_output():
                 return
             self._ticked_ns = self._clock()
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
-            self._fencer.check_if_due(now)
+            self._fencer.check_if_due(self._ticked_ns)
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
             storage_waiting = self._storage is not None and self._storage.is_waiting
             event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)

@@ -316,3 +316,23 @@ def test_return_to_protected_does_not_use_the_state_directory_again(tmp_path: Pa
     for before in ("syncing", "disconnected"):
         observer.on_state(StateChange("primary", "web", uuid, before, "protected", ""))
     records.update.assert_called_once()
+
+
+@pytest.mark.parametrize("unbuffered", [False, True])
+def test_output_bypass_is_stored_once_and_not_cleared(tmp_path: Path, unbuffered: bool) -> None:
+    records, domain = Mock(wraps=OwnershipStore(tmp_path)), Mock()
+    stored = OwnershipStore(tmp_path).update(UUID, lambda _: Ownership(UUID, unbuffered=unbuffered))
+    observer = main._Observer(Mock(unsafe_output=False), domain, records, stored, Mock(), None)
+    bypass = [Problem("output-bypass", "A risk.")]
+    for state, domain.unsafe in (("syncing", bypass), ("protected", bypass), ("syncing", []), ("protected", [])):
+        observer.on_state(StateChange("primary", "web", UUID, "", state, ""))
+        assert records.load(UUID).unbuffered
+    assert records.update.call_count == (not unbuffered)
+
+
+def test_unsafe_output_does_not_use_the_state_directory_at_each_change() -> None:
+    records, domain = Mock(), Mock()
+    domain.unsafe = ()
+    observer = main._Observer(Mock(unsafe_output=True), domain, records, Ownership(UUID, unbuffered=True), Mock(), None)
+    observer.on_state(StateChange("primary", "web", UUID, "syncing", "protected", ""))
+    records.update.assert_not_called()

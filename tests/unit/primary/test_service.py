@@ -1,4 +1,4 @@
-"""The primary's wait for the secondary's last disk flush."""
+"""The primary's ticks, and its wait for the secondary's last disk flush."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import queue
 from unittest.mock import Mock
 
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.service import FLUSH_TIMEOUT, PrimaryService
+from checkpointd.primary.service import FLUSH_TIMEOUT, TICK_NS, PrimaryService
+from checkpointd.util.clock import Clock
 
 
 def test_change_logs_are_narrowed_if_the_flush_timeout_expires_between_two_events() -> None:
@@ -15,3 +16,33 @@ def test_change_logs_are_narrowed_if_the_flush_timeout_expires_between_two_event
     service._events.put(e.StopRequested())
     PrimaryService._narrow_change_logs(service)
     service._disk_capture.narrow_change_logs.assert_called_once_with()
+
+
+def handled_by_busy_loop(durations_ns: list[int]) -> list[type]:
+    """Run a loop in which each ack takes the next duration, and another ack arrives meanwhile."""
+    now, handled = [0], list[type]()
+    service = Mock(_clock=Clock(lambda: now[0]), _events=queue.Queue(), _ticked_ns=0, _progress=0, _tick_queued_ns=None)
+    service._options.heartbeat = TICK_NS
+    service._machine.deadline.return_value = service._colo.deadline = None
+    service._scheduling.read_output.return_value = False
+    service._next_event = lambda: PrimaryService._next_event(service)
+
+    def handle(event: e.PrimaryEvent) -> None:
+        handled.append(type(event))
+        if isinstance(event, e.Acked):
+            now[0] += durations_ns.pop(0)
+            service._events.put(event)
+
+    service.handle = handle
+    service._events.put(e.Acked(1, 0))
+    while durations_ns:
+        PrimaryService._run_once(service)
+    return handled
+
+
+def test_queue_that_is_never_empty_does_not_suppress_ticks() -> None:
+    assert handled_by_busy_loop([TICK_NS // 10] * 100).count(e.Tick) == 9
+
+
+def test_tick_does_not_overtake_an_ack_that_has_arrived_during_a_long_pause() -> None:
+    assert handled_by_busy_loop([TICK_NS, 100 * TICK_NS, 0, 0]) == [e.Acked, e.Acked, e.Acked, e.Tick, e.Acked]
