@@ -131,8 +131,11 @@ def _details(guest: GuestSummary, now: float) -> Iterator[Field]:
 
 
 def _role(label: str, role: GuestStatus, guest: GuestSummary, now: float) -> Iterator[Field]:
-    age = duration(max(int(now - role.since), 0) * SECOND)
-    yield label, f"{role.state} for {age}" + (f", peer {role.peer}" if role.peer else "")
+    seconds = max(int(now - role.since), 0) if role.state_age_ns is None else role.state_age_ns // SECOND
+    # The primary's state covers only its own part of the protection.
+    is_partial = role.state is PrimaryState.PROTECTED and guest.state is not GuestState.PROTECTED
+    state = "replicating" if is_partial else role.state
+    yield label, f"{state} for {duration(seconds * SECOND)}" + (f", peer {role.peer}" if role.peer else "")
     # The guest's note has the one hint to follow.
     if (reason := role.not_ready or role.reason) and reason.message not in str(guest.detail):
         yield "  Reason", reason.message

@@ -414,6 +414,9 @@ class _GuestView:
             return _UNRESPONSIVE
         if (secondary := self._roles[1]) and secondary.fitness.failure:
             return GuestState.UNPROTECTED, on_host(standby, secondary.fitness.failure)
+        if current and (self._primary.state if self._primary else current) == EngineState.PROTECTED:
+            message = f"The copy to {standby} is complete. Waiting for both hosts to confirm the protection."
+            return GuestState.SYNCING, Problem("full-sync", message)
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
         return GuestState.SYNCING, Problem("full-sync", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
 

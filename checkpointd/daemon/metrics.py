@@ -295,7 +295,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._dirty = Histogram(
             "checkpointd_epoch_dirty_pages", "Dirty pages per epoch.", buckets=PAGES, registry=self.registry
         )
-        self._dirty_total = self._counter("dirty_pages", "Dirty pages found.")
+        self._dirty_total = self._counter("dirty_pages", "Dirty pages captured.")
         self._pages = each(
             self._counter(
                 "staged_pages",
@@ -433,7 +433,8 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._staged(result)
 
     def _staged(self, result: CaptureResult) -> None:
-        self._dirty_total.inc(result.dirty)
+        # Not `result.dirty`, which includes the pages that are left for the next capture.
+        self._dirty_total.inc(result.pages + result.zeros + result.gone + result.known)
         self._pages["data"].inc(result.pages)
         self._pages["zero"].inc(result.zeros)
         self._pages["unpopulated"].inc(result.gone)

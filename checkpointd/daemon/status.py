@@ -32,7 +32,15 @@ _STATE_BY_PROBLEM: Final[dict[ProblemCode, GuestState]] = {
 }
 # The problems with which a failover does not complete, unless a retry succeeds or an operator acts.
 _FAILOVER_OBSTACLES: Final[frozenset[ProblemCode]] = frozenset(
-    {"fence-failed", "replica-stale", "replica-suspect", "secondary-vm-lost", "claim-failed", "term-not-stored"}
+    {
+        "fence-failed",
+        "replica-stale",
+        "replica-suspect",
+        "secondary-vm-lost",
+        "claim-failed",
+        "term-not-stored",
+        "override-expired",
+    }
 )
 
 
@@ -45,7 +53,8 @@ class GuestStatus:
     domain: str | None = None  # the guest's name
     domid: int | None = None  # its domain ID on the primary's host
     state: RoleState  # the replication state; see `checkpointd runbook STATE`
-    since: float  # when the guest entered that state
+    since: float  # when the guest entered that state, by the clock of this role's host
+    state_age_ns: int | None = None  # the time since then
     reason: Problem | None = None  # why it is in that state
     not_ready: Problem | None = None  # why this daemon does not protect the guest, apart from `fitness`; else null
     peer: str | None = None  # the other host

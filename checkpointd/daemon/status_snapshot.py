@@ -7,6 +7,7 @@ readiness check and each scrape read one snapshot, so none of them shows a part 
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Final, Generic, Protocol, Self, TypeVar
@@ -60,7 +61,11 @@ class StatusSnapshot(Generic[Status]):
         A driver that hangs must not hide a problem, so an overdue snapshot gets the unpublished problem and alarms.
         """
         age_ns = now_ns - self.published_ns
-        status = replace(self.source.add_measurements(self.status, age_ns), peer_connected=self.peer_connected)
+        status = replace(
+            self.source.add_measurements(self.status, age_ns),
+            peer_connected=self.peer_connected,
+            state_age_ns=max(0, round((time.time() - self.status.since) * 1e9)),
+        )
         if age_ns < OVERDUE_NS:
             return replace(self, status=status)
         is_hung = now_ns > self.expires_ns

@@ -93,7 +93,7 @@ class FailureDetector:
 
     def idle_for(self, now_ns: int) -> int:
         """Return how long a reachable peer has made no progress, if that exceeds `stuck_ns`, otherwise 0."""
-        idle_ns = now_ns - self._progress_ns
+        idle_ns = self._credited_ns - self._progress_ns  # only a message proves that; the timeout may exceed `stuck_ns`
         reachable = self.message_age(now_ns) <= self.timeout_ns
         return idle_ns if self._progress is not None and reachable and idle_ns > self._stuck_ns else 0
 

@@ -237,8 +237,20 @@ def test_page_of_healthy_cluster_has_one_line_per_guest() -> None:
 
 def test_page_during_first_copy_shows_progress() -> None:
     status = primary(ram_pages=1000, copied_pages=250, disks=PrimaryDiskStatus(bytes=100, out_of_sync_bytes=60))
-    cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
+    cluster = summary(engine(EngineState.SYNCING), statuses=(replace(status, state=PrimaryState.SYNCING),))
     assert "web: Copying to beta: disks 40%, memory 25%." in page(cluster)
+
+
+@pytest.mark.parametrize("report", [PROTECTING, engine(EngineState.SYNCING)], ids=["current report", "old report"])
+def test_details_do_not_contradict_a_primary_that_has_completed_its_sync(report: GuestReport) -> None:
+    text = " ".join(page(summary(report, replica(ReplicaState.SYNCING)), detailed=True))
+    assert "The copy to beta is complete" in text
+    assert "protected for" not in text
+
+
+def test_age_of_a_state_does_not_depend_on_the_clock_of_the_reader() -> None:
+    status = summary(statuses=(primary(state_age_ns=40 * 10**9),))
+    assert "Primary:        protected for 40s" in status_page.page(status, 26 * 60, detailed=True)
 
 
 def local_daemons(*guests: GuestStatus) -> LocalFacts:

@@ -101,6 +101,12 @@ def test_every_metrics_method_has_a_caller(side: str, metrics: type) -> None:
     assert {name for name in methods if not re.search(rf"metrics\.{name}\b", text)} == set()
 
 
+def test_backlog_of_a_precopy_is_counted_once(primary: PrimaryMetrics) -> None:
+    for dirty in (30, 20, 10):
+        primary.precopy_iteration(outcome(dirty=dirty, pages=10))
+    assert values(primary.registry)["checkpointd_dirty_pages_total"] == 30
+
+
 def test_pause_updates_histograms_and_counters(primary: PrimaryMetrics) -> None:
     primary.paused(outcome(pause_ns=3_000_000, stage_ns=2_000_000, dirty=70, pages=60, zeros=7, gone=1, known=2))
     found = values(primary.registry)

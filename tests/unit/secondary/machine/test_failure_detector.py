@@ -146,3 +146,10 @@ def test_long_round_trip_extends_timeout(listener: Listener) -> None:
     for count in range(4):
         listener.detector.on_heartbeat(count, count * 50 * MS)
     assert listener.detector.timeout_ns == 2100 * MS, "frequent heartbeats do not shorten it"
+
+
+def test_lost_peer_is_not_stuck_before_a_long_timeout(listener: Listener) -> None:
+    listener.detector = FailureDetector(10 * STUCK, STUCK, TICK, listener.now)
+    listener.run(100, heartbeats=True, progress=True)
+    assert listener.run(2 * STUCK // MS) == 0
+    assert listener.detector.idle_for(listener.now) == 0
