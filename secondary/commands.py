@@ -177,6 +177,8 @@ class CommandHandler:
         try:
             return command.reply.result(COMMAND_TIMEOUT)
         except TimeoutError:
+            if isinstance(request, requests.Failover) and command.reply.cancel():
+                raise DaemonError("The secondary is overloaded or exiting. Nothing was changed. Retry.") from None
             raise DaemonError(
                 "The secondary is overloaded or exiting, and may still execute the command. Check `checkpointd "
                 "status`, and retry."
@@ -187,6 +189,8 @@ class CommandHandler:
     def _on_command(self, command: Command | Exception) -> None:
         assert isinstance(command, Command), "_store() passes its errors to the control thread"
         request = command.request
+        if isinstance(request, requests.Failover) and not command.reply.set_running_or_notify_cancel():
+            return  # the operator's confirmation is out of date
         with self._guests.isolating(request.guest):
             try:
                 if isinstance(request, requests.Promote | requests.CancelPromotion) and not command.stored:

@@ -65,6 +65,7 @@ ProblemCode: TypeAlias = (
     ], "Engine is lost"]
     | Annotated[Literal[
         "fencing", "fence-failed", "replica-stale", "replica-suspect", "promotion-failed", "claiming", "claim-failed",
+        "override-expired",
     ], "Failover failed"]
     | Annotated[Literal["secondary-vm-lost"], "Secondary VM was lost"]
     | Annotated[Literal["failover-interrupted"], "Failover was interrupted"]

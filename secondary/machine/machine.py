@@ -635,6 +635,8 @@ class SecondaryMachine(MachineState):
                     self._claim(command)
                 case a.ExpireOverride():
                     self.override = None
+                    if self.claim and (defect := self.defect):
+                        self._fail(defect, self.retry_ns)
                 case a.Obey(record):
                     self._obey(record)
                 case ev.AdoptRecord() | ev.CancelPromotion():

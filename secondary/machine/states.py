@@ -10,6 +10,7 @@ from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Claim, FailoverPolicy, Standby
 from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.standby.problems import OVERRIDE_EXPIRED
 from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
@@ -153,10 +154,12 @@ class MachineState:
 
     @property
     def defect(self) -> Problem | None:
-        """The most serious of the defects, with advice for the operator."""
+        """The most serious of the defects, or else a claim's expired proof, with advice for the operator."""
         if self.suspect:
             return problems.replica_suspect(self.session.replica_epoch, self.suspect)
-        return (lost := self.session.outdated) and problems.checkpoint_outdated(lost)
+        if lost := self.session.outdated:
+            return problems.checkpoint_outdated(lost)
+        return OVERRIDE_EXPIRED if self.claim and self.claim.forced and self.override is None else None
 
     @property
     def overridden(self) -> bool:

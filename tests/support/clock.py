@@ -61,7 +61,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.machine.LAST_WRITES_NS": _DAY_NS,
     "checkpointd.primary.machine.switchover.READY_TIMEOUT_NS": _DAY_NS,
     "checkpointd.ha.owner.pair.STALL_NS": _DAY_NS,
-    "checkpointd.ha.standby.cluster.OVERRIDE_TIMEOUT_NS": _DAY_NS,
+    "checkpointd.ha.standby.arbiter.OVERRIDE_TIMEOUT_NS": _DAY_NS,
     "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.yield_policy.CONFIRMATION_NS": ON_REQUEST_NS // 4,  # below the peer timeout

@@ -25,6 +25,8 @@ from checkpointd.wire.messages import HandoverReply
 # ns; retry interval after a failure to fence, write the record or start the guest. The guest is down meanwhile, but
 # shorter intervals would overload a failing toolstack.
 RETRY_NS = 1_000_000_000
+# An override expires unless it is stored by then. No server boots faster, so the owner is still off.
+OVERRIDE_TIMEOUT_NS = 20_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,6 +208,7 @@ class Claim:
     reason: Problem
     proof: str = ""  # that the old guest has stopped; "": the claim may still lose
     complete: bool = True  # the old guest has not run far beyond the replica
+    forced: bool = False  # the proof is an override, and expires with it
 
 
 @dataclass(frozen=True, slots=True)
@@ -314,3 +317,18 @@ class StandbyArbiter(Protocol):
     @staticmethod
     def may_boot(record: Ownership) -> bool:
         """Return whether the secondary boots the guest from its disks if the promotion finds its memory lost."""
+
+
+class OverrideTimer:
+    """Expires `failover --force`. The owner may be serving again by the time that this host's storage is repaired."""
+
+    def __init__(self) -> None:
+        self._expires_ns: int | None = None
+
+    def has_expired(self, now_ns: int) -> bool:
+        """Call this at each tick while an override applies. The first call after reset() starts the timer."""
+        self._expires_ns = self._expires_ns or now_ns + OVERRIDE_TIMEOUT_NS
+        return now_ns >= self._expires_ns
+
+    def reset(self) -> None:
+        self._expires_ns = None

@@ -16,16 +16,10 @@ from checkpointd.ha.term import Cause, host_id
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
-# An override expires unless it is stored by then. No server boots faster, so the owner is still off.
-OVERRIDE_TIMEOUT_NS = 20_000_000_000
-
 
 class ClusterStandbyArbiter:
     """*A claim ends all replies*, from its start until a later term as the standby. The old guest may be running, and
     any reply could unblock output that the promotion rolls back: an ack, and every form of "no replica".
-
-    *An override expires.* A claim does not stop an owner that has a later term, so that owner may be serving again by
-    the time that this host's storage is repaired.
     """
 
     needs_fence = False
@@ -33,7 +27,7 @@ class ClusterStandbyArbiter:
 
     def __init__(self, policy: FailoverPolicy) -> None:
         self._engine_restart_ns = policy.engine_restart_ns
-        self._override_expires_ns: int | None = None  # set by the first tick after the override
+        self._override = a.OverrideTimer()
         self._engine_lost_ns = 0  # when the supervisor first reported the session's engine lost
         self._claimed_term: int | None = None  # also if the claim's write has failed: it may have replaced the record
 
@@ -45,10 +39,8 @@ class ClusterStandbyArbiter:
                     return [a.DeclareLost(problems.OWNER_UNREACHABLE)]
                 if state is SecondaryState.ENGINE_LOST and now_ns - self._engine_lost_ns >= self._engine_restart_ns:
                     return [a.DeclareLost(problems.ENGINE_RESTART_TIMEOUT)]
-            case a.Tick(now_ns) if standby.overridden:
-                self._override_expires_ns = self._override_expires_ns or now_ns + OVERRIDE_TIMEOUT_NS
-                if now_ns >= self._override_expires_ns:
-                    return [a.ExpireOverride()]
+            case a.Tick(now_ns) if standby.overridden and self._override.has_expired(now_ns):
+                return [a.ExpireOverride()]
             case a.EngineLost(reason, _, now_ns):
                 if first_report := not standby.engine_reported_lost:
                     self._engine_lost_ns = now_ns
@@ -65,7 +57,7 @@ class ClusterStandbyArbiter:
     def advance(self, standby: Standby) -> list[Command]:
         state, record = standby.state, standby.record
         if not standby.overridden:
-            self._override_expires_ns = None
+            self._override.reset()
         if standby.handed_over and not standby.defect and state in (SecondaryState.SYNCING, *CLAIMABLE):
             return self._claim(standby)
         if state is SecondaryState.PEER_LOST and standby.overridden:

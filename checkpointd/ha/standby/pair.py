@@ -58,6 +58,7 @@ class PairStandbyArbiter:
         self.attempt = 0  # number of the last probe or fence; results of earlier ones are ignored
         self.old_guest = OldGuest(policy.engine_restart_ns)
         self._late_fence_ns = policy.late_fence_ns
+        self._override = a.OverrideTimer()
         self._retry_ns = 0  # of a fence that has failed
         self._last_failure: Problem | None = None  # suppresses repeated alarms; cleared by the next commit
         self._fence_withheld = False  # the engine restart has timed out, but the host is spared for its other guests
@@ -70,6 +71,8 @@ class PairStandbyArbiter:
 
     def handle(self, event: a.ArbiterEvent, standby: Standby) -> list[Command]:
         match event:
+            case a.Tick(now_ns) if self._is_override_pending(standby) and self._override.has_expired(now_ns):
+                return [a.ExpireOverride()]
             case a.Tick():
                 return self._on_tick(event, standby)
             case a.EngineAlive(sent_replica):
@@ -104,6 +107,8 @@ class PairStandbyArbiter:
 
     def advance(self, standby: Standby) -> list[Command]:
         record = standby.record
+        if not self._is_override_pending(standby):
+            self._override.reset()
         if not standby.settled or self.step is FenceStep.FENCING:
             return []
         if record.is_promotion_cancelled:
@@ -114,6 +119,10 @@ class PairStandbyArbiter:
             # The old guest is paused at the replica's epoch, however long it has had no engine.
             return self._claim(problems.HANDED_OVER, "its primary has handed it over", complete=True)
         return self._fence(standby) if self.step is FenceStep.DUE else []
+
+    def _is_override_pending(self, standby: Standby) -> bool:
+        """An override first waits for a fence in progress. That has its own timeout, which is longer."""
+        return standby.overridden and self.step is not FenceStep.FENCING
 
     # ------------------------------------------------------------ the primary is reachable
 
@@ -222,7 +231,7 @@ class PairStandbyArbiter:
         ahead_ns = self.old_guest.ahead_ns(standby)
         if standby.overridden:
             proof = "an operator confirmed that the guest no longer runs on the primary's host"
-            return self._claim(problems.fenced(proof), proof, complete=not ahead_ns)
+            return self._claim(problems.fenced(proof), proof, complete=not ahead_ns, forced=True)
         if standby.defect or ahead_ns:
             return self._block(standby.defect or problems.replica_stale(standby.epoch, ahead_ns))
         self.step, self.attempt = FenceStep.FENCING, self.attempt + 1
@@ -253,10 +262,10 @@ class PairStandbyArbiter:
         self.step, self._last_failure = FenceStep.BLOCKED, problem
         return [*alarms, a.DeclareLost(problem)]
 
-    def _claim(self, reason: Problem, proof: str, *, complete: bool) -> list[Command]:
+    def _claim(self, reason: Problem, proof: str, *, complete: bool, forced: bool = False) -> list[Command]:
         # The failover record now belongs to the claim, so _cancel_failover() must not remove it.
         self.step, self._unproven_fence_epoch, self._cancelled_term = FenceStep.NONE, None, None
-        return [a.Claim(reason, proof[:PROOF_KEPT] or "it was fenced", complete)]
+        return [a.Claim(reason, proof[:PROOF_KEPT] or "it was fenced", complete, forced)]
 
     # ------------------------------------------------------------ queries
 

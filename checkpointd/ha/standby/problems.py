@@ -26,6 +26,11 @@ FENCE_WITHHELD = Problem(
     "The guest has no engine and does not run. Its host is not fenced, because other protected guests run there.",
     "Run `checkpointd recover GUEST --force` on that host, then start the guest's primary.",
 )
+OVERRIDE_EXPIRED = Problem(
+    "override-expired",
+    "A forced failover could not be stored in time, and has expired. The guest is not started here.",
+    f"Repair the storage of the state directory and of the guest's volumes. {FORCE_IF_LOST}",
+)
 HANDED_OVER = Problem("handed-over", "The primary has handed the guest over. The guest is being started here.")
 HANDOVER_WITHOUT_REPLICA = Problem("no-replica", "It has no replica of the last epoch.")
 HANDOVER_UNDECIDED = Problem(

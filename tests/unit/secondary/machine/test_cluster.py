@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby import cluster
+from checkpointd.ha.standby import arbiter
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.term import Cause, TermRecord, host_id
@@ -154,7 +154,7 @@ def test_owner_of_claimed_term_never_gets_reply(build: Callable[[], SecondaryMac
     "fault", [[], [fail_write], [store, fail_write]], ids=["claim hangs", "claim fails", "forced record fails"]
 )
 def test_override_that_is_not_stored_in_time_must_be_repeated(fault: list[Step]) -> None:
-    machine, late = lost(), cluster.OVERRIDE_TIMEOUT_NS
+    machine, late = lost(), arbiter.OVERRIDE_TIMEOUT_NS
     feed(machine, OVERRIDE, timeout(), *fault, timeout(late))
     while machine.writing:  # the storage is repaired
         store(machine)
