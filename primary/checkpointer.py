@@ -13,6 +13,7 @@ from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
+from checkpointd.primary.machine.full_sync import FullSync
 from checkpointd.primary.memory.capture import MemoryCapture, StagedPart
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.send import ReplicaDigests
@@ -61,6 +62,7 @@ class Checkpointer:
         self._epochs = epochs
         self._dirty_log_enabled = False
         self._suspend_state = SuspendState.RUNNING  # as last reported
+        self.sync = FullSync()
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # the guest is suspending or suspended
 
@@ -78,6 +80,7 @@ class Checkpointer:
         else:
             self._memory.mappings.reset_replica_pages()
         self._stats.copied = 0
+        self.sync.start(self._domain.info.ram_pages, peer_empty=peer_empty)
 
     def set_replica_digests(self, known: ReplicaDigests) -> None:
         """Let the full sync skip the pages that the secondary already has."""
@@ -146,6 +149,9 @@ class Checkpointer:
         """Capture dirty pages and disk writes while the guest runs."""
         if refusal := self._reserve_epoch(step.epoch):
             return refusal
+        if self.sync.memory_waits:  # the guest's writes must still leave the write log
+            self._memory.clear_frames(step.arena)
+            return self._stage_writes(step.arena, throttled=True)
         failpoints.point("primary.before-precopy")
         outcome = self._memory.precopy(step.arena)
         if outcome.status:
@@ -154,6 +160,7 @@ class Checkpointer:
         if isinstance(writes, e.PrimaryEvent):
             return writes
         self._stats.precopied(outcome)
+        self.sync.precopied(outcome.pages, outcome.zeros + outcome.known, self._clock())
         pages = outcome.pages + outcome.zeros + outcome.gone
         return e.Staged(step.arena, pages, outcome.remaining, gone=outcome.gone, writes=writes)
 
@@ -172,11 +179,16 @@ class Checkpointer:
             except CheckpointdError as error:
                 self._metrics.failed()
                 return self.volume_failure() or e.StageFailed(f"cannot start the disk resync: {error}")
-        self._disks.throttle(unthrottled=step.unthrottled)
-        writes = self._take_writes(step.arena)
+        self.sync.resynced(self.to_copy, self._clock())
+        self._disks.pause_at(self.sync.disk_pause_at)
+        return self._stage_writes(step.arena, throttled=self.sync.disks_wait)
+
+    def _stage_writes(self, arena: int, *, throttled: bool) -> e.PrimaryEvent:
+        writes = self._take_writes(arena)
         if isinstance(writes, e.PrimaryEvent):
             return writes
-        return e.Staged(step.arena, 0, writes=writes, to_copy=self.to_copy)
+        self.sync.resynced(to_copy := self.to_copy, self._clock())
+        return e.Staged(arena, 0, writes=writes, to_copy=to_copy, throttled=throttled)
 
     def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.PrimaryEvent:
         """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the part

@@ -53,6 +53,7 @@ from checkpointd.primary.reload import Configuration, check_heartbeat, with_relo
 from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
 from checkpointd.primary.stats import PrimaryStats
+from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
@@ -202,9 +203,7 @@ class PrimaryService:
             thread = DiskThread(self._events.put)
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
-            disk_capture = DiskCapture(
-                disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, options.resync_rate, clock
-            )
+            disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
         arena_pages = min(options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns)
@@ -223,7 +222,7 @@ class PrimaryService:
         )
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
-        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, options.resync_rate, clock)
+        self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, clock)
         largest_part = part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0)
         network = messages.ClientNetwork(None, uplinked_bridges(attachments), options.secondary.addresses)
         settings = _settings(options, self._machine.policy, network)
@@ -254,6 +253,9 @@ class PrimaryService:
         )
         self._colo = ColoDriver(
             self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
+        )
+        self._sync = SyncDriver(
+            self._machine, self._checkpointer.sync, info.uuid, options.run_dir, self._control.send, clock
         )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
@@ -442,6 +444,7 @@ class PrimaryService:
             options=self._options_status,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
+            sync=self._sync.status(),
             colo=colo,
         )
         return StatusSnapshot(
@@ -607,9 +610,6 @@ class PrimaryService:
             self._memory.suspend_timeout_ns = options.suspend_timeout
             self._memory.audit_rate = options.audit_pages
             self._metrics.max_output_delay(options.max_output_delay)
-            self._stats.set_resync_rate(options.resync_rate)
-            if self._disk_capture:
-                self._disk_capture.rate_limit.set_rate(options.resync_rate)
             if options.peer_timeout != old.peer_timeout:
                 self._late_acks = LateAcks(options.peer_timeout, now)
             self.handle(e.PolicyChanged(policy))
@@ -647,8 +647,10 @@ class PrimaryService:
                     self._colo.staged(step.epoch, result)
                 return result
             case e.CaptureDisks():
+                self._sync.update(self._options.sync_rate, capturing=True)
                 return self._checkpointer.capture_disks(step)
             case e.Precopy():
+                self._sync.update(self._options.sync_rate, capturing=True)
                 staged = self._checkpointer.precopy(step)
                 self._observer.on_progress(self._stats.copied, self._domain.info.ram_pages)
                 return staged
@@ -757,6 +759,8 @@ class PrimaryService:
                 self._content.respond(message)
             case messages.ColoReport():
                 self._colo.on_report(message)
+            case messages.SyncGrant():
+                self._sync.on_grant(message)
         return self._peer.to_event(received)
 
     def record_colo_event(self, event: ColoEvent) -> None:
@@ -801,6 +805,7 @@ class PrimaryService:
         self._control.progress(machine.epoch, _PHASES[machine.state], self._progress, ready_until_ns)
         if self._exit_status is None:
             self._colo.update()
+            self._sync.update(self._options.sync_rate)
         if machine.state in REPLICATING and (settings := self._peer.settings_to_send(self._clock())):
             self._control.send(settings)
         now = self._clock() / 1e9
@@ -871,6 +876,7 @@ class PrimaryService:
     def _close(self) -> None:
         self._colo.close()
         self._scheduling.close()
+        self._sync.close()
         self._sender.close()
         if self._storage is not None:
             self._storage.close()

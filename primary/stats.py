@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PAUSES_KEPT = 1000  # samples for the quantiles in `status`: 100 s at an interval of 100 ms
-# The resync speed is averaged over one to two such windows. It varies with other traffic and with --resync-rate.
-SPEED_WINDOW_NS = 10_000_000_000
 LATENCY_WINDOW_NS = 5_000_000_000  # `status` shows the mean of this time: ten readings of the output buffer
 
 
@@ -92,58 +90,15 @@ class RecentLatency:
         return (last.waited_ns - first.waited_ns) // packets if packets > 0 else None, limit
 
 
-class ResyncProgress:
-    """Measures the speed of a disk resync. Times are nanoseconds."""
-
-    def __init__(self, disk_bytes: int, rate: int | None) -> None:
-        """`disk_bytes`: the total size of the replicated disks. `rate`: --resync-rate, in bytes/s; None: unlimited."""
-        self._bytes = disk_bytes
-        self.rate = rate
-        self._left = 0  # bytes
-        # (bytes left, time) at the start of the previous window and of the current one
-        self._marks = ((0, 0), (0, 0))
-        self.sent = 0  # bytes of disk records staged since the engine started
-        self.scrubbed: ScrubStatus | None = None
-
-    def seen(self, left: int, now: int) -> None:
-        """Record that the resync has `left` bytes left."""
-        if left > self._left:  # a new resync has started
-            self._marks = ((left, now), (left, now))
-        elif now - self._marks[1][1] >= SPEED_WINDOW_NS:
-            self._marks = (self._marks[1], (left, now))
-        self._left = left
-
-    def status(self, now: int) -> PrimaryDiskStatus | None:
-        if not self._bytes:
-            return None
-        (before, since), left = self._marks[0], self._left
-        speed = (before - left) / max(now - since, 1)  # bytes/ns
-        return PrimaryDiskStatus(
-            bytes=self._bytes,
-            out_of_sync_bytes=left,
-            resync_bytes_per_s=round(speed * 1e9) if left else None,
-            resync_rate=self.rate,
-            resync_eta_ns=round(left / speed) if left and speed else None,
-            sent_bytes=self.sent,
-            scrub=self.scrubbed,
-        )
-
-
 class PrimaryStats:
     """The statistics of one engine. They stay readable while the engine shuts down and frees its memory."""
 
-    def __init__(
-        self,
-        metrics: PrimaryMetrics,
-        ram_pages: int,
-        disk_bytes: int = 0,
-        copy_rate: int | None = None,
-        clock: Clock = MONOTONIC,
-    ) -> None:
+    def __init__(self, metrics: PrimaryMetrics, ram_pages: int, disk_bytes: int = 0, clock: Clock = MONOTONIC) -> None:
         self._clock = clock
         self._metrics = metrics
         self._ram_pages = ram_pages
-        self._disks = ResyncProgress(disk_bytes, copy_rate)
+        self._disks = PrimaryDiskStatus(bytes=disk_bytes)
+        self._disks_sent = 0  # bytes
         self._delay = OutputDelay(self._clock())
         self.latency = RecentLatency()
         self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
@@ -182,7 +137,7 @@ class PrimaryStats:
             copied_pages=self.copied,
             ram_pages=self._ram_pages,
             mapped_bytes=self._mapped_bytes,
-            disks=self._disks.status(now),
+            disks=replace(self._disks, sent_bytes=self._disks_sent) if self._disks.bytes else None,
             output_waiting_ns=self.output_waiting(),
             output_buffered_packets=output.buffered_packets if output else None,
             output_buffered_bytes=output.buffered_bytes if output else None,
@@ -250,22 +205,18 @@ class PrimaryStats:
         if acked_epoch is not None:
             self._metrics.lag(epoch - 1 - (self.committed or acked_epoch))
 
-    def set_resync_rate(self, rate: int | None) -> None:
-        """`rate`: see ResyncProgress."""
-        self._disks.rate = rate
-
     def disks(self, to_copy: int) -> None:
         """Record how many bytes the disk resync has left."""
-        self._disks.seen(to_copy, self._clock())
+        self._disks = replace(self._disks, out_of_sync_bytes=to_copy)
         self._metrics.disks_out_of_sync(to_copy)
 
     def wrote(self, nbytes: int) -> None:
         """Record the disk bytes of a part."""
-        self._disks.sent += nbytes
+        self._disks_sent += nbytes
 
     def scrubbed(self, found: ScrubStatus) -> None:
         """Record the result of Scrub.status()."""
-        self._disks.scrubbed = found
+        self._disks = replace(self._disks, scrub=found)
         self._metrics.scrubbed(found)
 
     def mappings(self, stats: MappingStats) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import ExitStack
+from functools import partial
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
@@ -14,6 +16,7 @@ from checkpointd.ha import requests
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
+from checkpointd.secondary import reload
 from checkpointd.util.clock import Clock
 from checkpointd.util.proc import uptime_ns
 from checkpointd.wire.keys import KeyStore
@@ -22,8 +25,8 @@ from checkpointd.wire.sockets import new_context, raise_file_limit
 STOP_MESSAGE = "the secondary exits once no guest depends on it"
 
 
-def run_secondary(options: SecondaryOptions) -> int:
-    """Serve any number of guests until SIGTERM or SIGINT. Return the exit code."""
+def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions]) -> int:
+    """Serve any number of guests until SIGTERM or SIGINT. Return the exit code. `load` reads the options again."""
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.secondary.machine import SecondaryState
@@ -65,10 +68,12 @@ def run_secondary(options: SecondaryOptions) -> int:
                 requests.Metrics: metrics.text,
                 requests.Status: service.status,
                 requests.AgentPoll: service.agent_poll,
+                requests.ReloadSyncRate: partial(reload.reload, load, service.syncs),
                 **service.commands.handlers(),
             },
         )
-        stack.enter_context(stop_on_signal(STOP_MESSAGE)).serving(service.stop)
+        on_hangup = partial(reload.on_hangup, load, service.syncs)
+        stack.enter_context(stop_on_signal(STOP_MESSAGE, on_hangup)).serving(service.stop)
         history = stack.enter_context(HistoryWriter(options.state_dir))
 
         def on_ready() -> None:

@@ -20,6 +20,7 @@ from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus, SecondaryStatus, unsafe_settings
+from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.fencing.base import Fence
@@ -124,6 +125,7 @@ class SecondaryService:
         self._metrics = metrics
         self._clock = clock
         self._budget = Budget(options.receive_buffer)
+        self.syncs = SyncQueue(options.sync_rate)
         self._domains = LocalDomains(hypervisor, clock)
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses)
         self._agent = AgentContact(clock)
@@ -163,6 +165,7 @@ class SecondaryService:
             state_directory=self._state_probe.evidence,
             server=self._server,
             budget=self._budget,
+            syncs=self.syncs,
             make_fence=make_fence or partial(create_fence, options, hypervisor),
             identity=identify(),
             clock=clock,

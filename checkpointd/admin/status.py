@@ -19,6 +19,7 @@ from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import BlockedGuest, DaemonStatus
+from checkpointd.cluster.machine.capacity import Shortage
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, HostSummary, lag_ns, on_host
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import utc
@@ -35,7 +36,7 @@ from checkpointd.util.domain_info import ArbiterKind, DomainState
 from checkpointd.util.errors import HypervisorError, StateError, problem_of
 from checkpointd.util.problem import Problem, ProblemCode
 
-SCHEMA: Final = 5  # of `status --json`; increases when a field is removed or changes its meaning
+SCHEMA: Final = 6  # of `status --json`; increases when a field is removed or changes its meaning
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
 EXPIRY_WARNING: Final = 30 * 86400  # s before a certificate expires, as for CheckpointdCertificateExpiring
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
@@ -61,7 +62,7 @@ class Status:
     protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
     problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
     link_problems: tuple[Problem, ...] = ()  # the redundant links that have failed
-    warnings: tuple[Problem, ...] = ()  # what will become such a fault: `certificate-expiring`
+    warnings: tuple[Problem, ...] = ()  # what may become a fault: `certificate-expiring`, `no-spare-capacity`
     etcd: EtcdSummary | None  # null unless this host is a member of a cluster
     hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
     guests: tuple[GuestSummary, ...]  # by name
@@ -117,7 +118,9 @@ def _with_domain(uuids: set[str], namespace: str | None, run_dir: Path) -> set[s
     return {uuid for uuid in uuids & guests.keys() if guests[uuid].state is not DomainState.ABSENT}
 
 
-def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequence[str] = ()) -> Status:
+def status_of(
+    local: LocalFacts, cluster: ClusterSummary | None, selection: Sequence[str] = (), shortages: Sequence[Shortage] = ()
+) -> Status:
     """Return the status, limited to the guests with these names, domain IDs or UUIDs if any are given. Pure."""
     guests, former = _guests(local, cluster)
     if selection:
@@ -128,6 +131,7 @@ def status_of(local: LocalFacts, cluster: ClusterSummary | None, selection: Sequ
     problems = tuple(_problems(local, cluster))
     link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
     warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
+    warnings += tuple(each.problem for each in shortages if any(guest.uuid in each.guests for guest in guests))
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)

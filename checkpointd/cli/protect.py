@@ -20,7 +20,7 @@ PER_GUEST: Final = (
     *("max_interval", "max_output_delay"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
     *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
-    *("audit_pages", "max_precopy_iterations", "resync_rate", "probe_address"),
+    *("audit_pages", "max_precopy_iterations", "probe_address"),
 )
 
 DESCRIPTION = """\

@@ -16,8 +16,8 @@ last acknowledged epoch. No guest is started unless fencing succeeds.
   checkpointd secondary --listen 192.0.2.7   for remote primaries; exchange keys first: checkpointd keys --help
 
 SIGTERM or Ctrl-C stops the secondary and discards its replicas. Guests that have failed over continue to run. If a
-guest has stopped on its primary and is not running here yet, the secondary completes the failover first. SIGHUP is
-ignored. Restart the secondary to apply changed options."""
+guest has stopped on its primary and is not running here yet, the secondary completes the failover first. SIGHUP and
+`checkpointd reload` apply a changed sync-rate. Restart the secondary to apply other options."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -30,4 +30,4 @@ def run(args: argparse.Namespace) -> int:
     parsed = options.load(SecondaryOptions, args)
     from checkpointd.secondary import main  # imported late, so that invalid options are reported quickly
 
-    return main.run_secondary(parsed)
+    return main.run_secondary(parsed, lambda: options.load(SecondaryOptions, args))

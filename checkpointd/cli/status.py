@@ -18,6 +18,7 @@ from checkpointd.admin.status import LocalFacts, Status, status_of
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.status_page import page
+from checkpointd.cluster.machine.capacity import shortages
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import utc
@@ -118,7 +119,7 @@ def _unchecked_reader(run_dir: Path, state_dir: Path, selection: Sequence[str]) 
             survey = client.survey(members=True)
             require_responsive(state_dir)  # again, because the survey may have taken seconds
             local = LocalFacts.read(host_name(survey.state, client.host), run_dir, state_dir)
-            return status_of(local, survey.summary, selection)
+            return status_of(local, survey.summary, selection, shortages(survey.state, survey.reports))
 
         yield read
 

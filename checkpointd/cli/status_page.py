@@ -20,6 +20,7 @@ from checkpointd.daemon.status import (
     PrimaryStatus,
     ReplicaDiskStatus,
     ReplicaStatus,
+    queued_note,
 )
 from checkpointd.daemon.units import MINUTE, SECOND, format_size
 from checkpointd.util.domain_info import ArbiterKind
@@ -234,8 +235,12 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
         if primary.standby_slow:
             yield str(STANDBY_SLOW)
         yield from _primary_disk_notes(primary.disks) if primary.disks else ()
+        if primary.sync and primary.sync.note not in str(guest.detail):
+            yield f"Sync: {primary.sync.note}"
         yield from _colo_notes(primary, primary.colo) if primary.colo else ()
     if replica := guest.replica:
+        if replica.syncs_ahead and not guest.primary:
+            yield f"Sync: {queued_note(replica.syncs_ahead, 'standby')}"
         yield from replica_disk_notes(replica, replica.disks) if replica.disks else ()
         if (vm := replica.secondary_vm) and vm.lost_ns is not None:
             yield f"The guest's memory has been unprotected for {duration(vm.lost_ns)}."
@@ -283,11 +288,7 @@ def output_notes(guest: PrimaryStatus) -> Iterator[str]:
 
 def _primary_disk_notes(disks: PrimaryDiskStatus) -> Iterator[str]:
     if remaining := disks.out_of_sync_bytes:
-        speed = ""
-        if disks.resync_eta_ns and disks.resync_bytes_per_s is not None:
-            limit = f" (--resync-rate {format_size(disks.resync_rate)})" if disks.resync_rate else ""
-            speed = f", {duration(disks.resync_eta_ns)} at {disks.resync_bytes_per_s >> 20}MiB/s{limit}"
-        yield f"Disk resync: {-(-remaining >> 20)}MiB of {format_size(disks.bytes)} remaining{speed}."
+        yield f"Disk resync: {-(-remaining >> 20)}MiB of {format_size(disks.bytes)} remaining."
     if scrub := disks.scrub:
         if scrub.differing:
             yield f"{scrub.differing}MiB of the disks differ. See `checkpointd runbook CheckpointdDiskMismatch`."

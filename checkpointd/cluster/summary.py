@@ -418,7 +418,11 @@ class _GuestView:
             message = f"The copy to {standby} is complete. Waiting for both hosts to confirm the protection."
             return GuestState.SYNCING, Problem("full-sync", message)
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
-        return GuestState.SYNCING, Problem("full-sync", f"Copying to {standby}{': ' * bool(progress)}{progress}.")
+        sync = self._primary.sync if self._primary and progress else None
+        if sync and sync.is_queued:
+            return GuestState.SYNCING, Problem("sync-queued", f"{sync.note} Copied to {standby}: {progress}.")
+        message = f"Copying to {standby}{': ' * bool(progress)}{progress}. {sync.note if sync else ''}"
+        return GuestState.SYNCING, Problem("full-sync", message.rstrip())
 
     def _replicating(self, owner: GuestReport) -> Verdict:
         """Return the verdict for a guest whose engine and replica agree in the record's term."""

@@ -306,12 +306,11 @@ class PrimaryOptions(CommonOptions):
         "is enough for 1 Gb/s at an interval of 100ms",
         advanced=True,
     )
-    resync_rate: int | None = setting(
+    sync_rate: int | None = setting(
         size("1MiB", "64GiB"),
         "",
-        "maximum bytes per second that a disk resync reads and sends; unlimited by default, and not applied while "
-        "network output waits for the resync",
-        advanced=True,
+        "bytes per second that the full syncs and resyncs from this host share; unlimited by default, and not applied "
+        "while network output waits for a sync",
         reloadable=True,
     )
     unsafe_disk: bool = setting(
@@ -421,6 +420,12 @@ class SecondaryOptions(CommonOptions):
         advanced=True,
     )
     receive_buffer: int = setting(size("4MiB", "1TiB"), "512MiB", "memory for incoming epochs, shared by all guests")
+    sync_rate: int | None = setting(
+        size("1MiB", "64GiB"),
+        "",
+        "bytes per second that the full syncs and resyncs to this host share; unlimited by default",
+        reloadable=True,
+    )
     disk_journal: int = setting(
         size("1MiB", "64GiB"),
         "256MiB",

@@ -13,6 +13,7 @@ from typing import Final, Literal, cast
 
 from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
+from checkpointd.daemon.units import MINUTE, SECOND, format_duration
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
@@ -134,15 +135,48 @@ class PrimaryDiskStatus:
 
     bytes: int  # total size of the disks
     out_of_sync_bytes: int = 0  # what remains to be resynced
-    resync_bytes_per_s: int | None = None  # speed of the resync over the last 10 to 20 s
-    resync_rate: int | None = None  # `--resync-rate`
-    resync_eta_ns: int | None = None  # estimated time until the resync completes
     sent_bytes: int = 0  # disk data sent since the primary started
     scrub: ScrubStatus | None = None  # null until scrubbing starts
 
     @property
     def percent_in_sync(self) -> int:
         return 100 * (self.bytes - self.out_of_sync_bytes) // self.bytes if self.bytes else 100
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SyncStatus:
+    """A sync in progress, up to the end of its first pass over memory."""
+
+    remaining_bytes: int  # of disks and memory, still to be compared or copied
+    bytes_per_s: int | None = None  # how fast that has decreased in the last 10 to 20 s
+    eta_ns: int | None = None  # the remaining time at that speed
+    rate_limit: int | None = None  # its share of `--sync-rate` in bytes per second; null if unlimited or queued
+    ahead_on_owner: int = 0  # the syncs from this host for which it waits
+    ahead_on_standby: int = 0  # the syncs to its secondary for which it waits
+
+    @property
+    def is_queued(self) -> bool:
+        return bool(self.ahead_on_owner or self.ahead_on_standby)
+
+    @property
+    def note(self) -> str:
+        """The place in the queue, or the speed, as a sentence. Empty while the speed is unknown."""
+        if self.ahead_on_standby:
+            return queued_note(self.ahead_on_standby, "standby")
+        if self.ahead_on_owner:
+            return queued_note(self.ahead_on_owner, "owner")
+        if not (self.bytes_per_s and self.eta_ns):
+            return ""
+        unit = MINUTE if self.eta_ns > 10 * MINUTE else SECOND
+        remaining = format_duration(-(-self.eta_ns // unit) * unit)
+        limit = f" (--sync-rate allows {self.rate_limit / 2**20:.1f})" if self.rate_limit else ""
+        return f"{remaining} left at {self.bytes_per_s / 2**20:.1f}MiB/s{limit}."
+
+
+def queued_note(ahead: int, host: str) -> str:
+    """Describe a sync that waits for `ahead` others on its `host`: the owner or the standby."""
+    return f"Queued behind {ahead} sync{'s' * (ahead > 1)} on the {host}."
 
 
 @serializable
@@ -261,6 +295,7 @@ class PrimaryStatus(GuestStatus):
     awaits_storage: bool = False  # the storage here hangs or has failed, so the replica may be the better copy
     yield_obstacle: Problem | None = None  # why the guest stays on this host although that is unfit
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
+    sync: SyncStatus | None = None  # null unless a sync is running or queued
     colo: ColoStatus | None = None  # null with `--mode remus`
 
     def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
@@ -307,6 +342,7 @@ class ReplicaStatus(GuestStatus):
     state: SecondaryState  # one of the secondary's states
     session: str | None = None  # identifies the primary's session
     handover: bool = False  # whether the primary has handed the guest over at the replica's epoch
+    syncs_ahead: int = 0  # the syncs to this secondary for which that of the guest waits
     owner_ready: bool = False  # whether the primary's last heartbeat has confirmed that it protects the guest
     uncommitted: int = 0  # acknowledged epochs that are not in the replica yet
     last_heartbeat_age_ns: int | None = None  # time since the last message from the primary

@@ -85,6 +85,11 @@ class Detach(Request[None]):
 
 
 @dataclass(frozen=True)
+class ReloadSyncRate(Request[tuple[int | None, int | None]]):
+    """Read the options again, and apply --sync-rate. Return its old and its new value."""
+
+
+@dataclass(frozen=True)
 class AgentPoll(Request[Any]):
     """Record whether this host's agent could claim a guest, and return the reply to Status."""
 

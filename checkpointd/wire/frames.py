@@ -77,6 +77,7 @@ class Kind(IntEnum):
     COLO_REQUEST = 0x0A
     CONTENT_REPLY = 0x0B
     SETTINGS = 0x0C
+    SYNC_REQUEST = 0x0D
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
@@ -95,6 +96,7 @@ class Kind(IntEnum):
     HANDOVER_REPLY = 0x4D
     COLO_REPORT = 0x4E
     CONTENT_REQUEST = 0x4F
+    SYNC_GRANT = 0x50
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
@@ -177,6 +179,7 @@ _SHAPES: Final = {
     Kind.COLO_REQUEST: _json(),
     Kind.CONTENT_REPLY: _json(),
     Kind.SETTINGS: _json(),
+    Kind.SYNC_REQUEST: _json(),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=CONTROL_PAYLOAD_MAX),
@@ -191,6 +194,7 @@ _SHAPES: Final = {
     Kind.SWITCHOVER_REPLY: _json(),
     Kind.HANDOVER_REPLY: _json(),
     Kind.COLO_REPORT: _json(),
+    Kind.SYNC_GRANT: _json(),
     Kind.CONTENT_REQUEST: _json(),
     Kind.CHECK_REQUEST: _json(),
     Kind.CHECK_REPLY: _json(),

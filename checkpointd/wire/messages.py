@@ -326,6 +326,16 @@ class Settings:
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class SyncRequest:
+    """Keeps a full sync in a host's queue (daemon/sync_queue.py). It is repeated, and each one gets a SyncGrant."""
+
+    remaining_bytes: Count  # an estimate, which orders the queue; 0: the sync leaves it
+    short: bool = False  # it has copied little so far, and waits for no other
+    stalled: bool = False  # it makes no progress, so no other waits for it
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class CheckRequest:
     """Asks whether the secondary could protect a guest. It belongs to no session, and the secondary stores nothing."""
 
@@ -483,6 +493,15 @@ class RegionsReply:
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class SyncGrant:
+    """The reply to a SyncRequest."""
+
+    ahead: Count = 0  # the syncs for which this one has to wait
+    bytes_per_s: Positive | None = None  # its share of the host's --sync-rate; None: unlimited
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class SwitchoverReply:
     """The reply to a SwitchoverRequest."""
 
@@ -598,6 +617,7 @@ FromPrimary: TypeAlias = (
     | Handover
     | ColoRequest
     | Settings
+    | SyncRequest
 )
 FromSecondary: TypeAlias = (
     HelloAck
@@ -617,6 +637,7 @@ FromSecondary: TypeAlias = (
     | SwitchoverReply
     | HandoverReply
     | ColoReport
+    | SyncGrant
 )
 Message: TypeAlias = FromPrimary | FromSecondary
 
@@ -635,6 +656,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.HANDOVER: Handover,
     Kind.COLO_REQUEST: ColoRequest,
     Kind.SETTINGS: Settings,
+    Kind.SYNC_REQUEST: SyncRequest,
     Kind.CONTENT_REPLY: ContentReply,
     Kind.CHECK_REQUEST: CheckRequest,
     Kind.START_REQUEST: StartRequest,
@@ -652,6 +674,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.SWITCHOVER_REPLY: SwitchoverReply,
     Kind.HANDOVER_REPLY: HandoverReply,
     Kind.COLO_REPORT: ColoReport,
+    Kind.SYNC_GRANT: SyncGrant,
     Kind.CONTENT_REQUEST: ContentRequest,
     Kind.CHECK_REPLY: CheckReply,
     Kind.START_REPLY: StartReply,

@@ -15,7 +15,6 @@ from checkpointd.native import DigestKey
 from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch, extents
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.checksums import RegionComparer
-from checkpointd.primary.disk.rate_limit import ResyncRateLimit
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
@@ -47,10 +46,9 @@ class DiskCapture:
         arenas: int,
         comparer: RegionComparer,
         run: Callable[[Callable[[], None]], None],
-        resync_rate: int | None = None,
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`run`: see ChangeTracking. `resync_rate`: see ResyncRateLimit."""
+        """`run`: see ChangeTracking."""
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
         self._write_log = disks.write_log
@@ -58,7 +56,6 @@ class DiskCapture:
         self._unsent = OutOfSync(self._write_log.sizes)  # announced to the secondary, and in no part yet
         self._announcement: list[RegionRange] = []  # of a resync that starts with the next part
         self._clock = clock
-        self.rate_limit = ResyncRateLimit(resync_rate)
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began
         # The secondary has, or will receive, all writes up to this write log epoch, except for a resync in progress.
@@ -132,11 +129,10 @@ class DiskCapture:
         self._scrub.cancel()
         self._announcement = self._resync.start(self._since) or [RegionRange(0, 0, 0)]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
-        self.rate_limit.start(self.to_copy, self._clock())
 
-    def throttle(self, *, unthrottled: bool) -> None:
-        """Let the resync advance as far as --resync-rate allows, or without limit."""
-        self._resync.pause_at(self.rate_limit.pause_at(self.to_copy, self._clock(), unthrottled=unthrottled))
+    def pause_at(self, left: int) -> None:
+        """See DiskResync.pause_at()."""
+        self._resync.pause_at(left)
 
     def take(self, arena: int, key: DigestKey, closed: int | None = None, epoch: int | None = None) -> int:
         """Turn all writes so far into frames for the part in `arena`, and return their size in bytes.

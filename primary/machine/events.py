@@ -94,6 +94,7 @@ class Staged(PrimaryEvent):
     gone: int = 0  # entries for unpopulated pages
     writes: int = 0  # bytes of disk writes and of resync data
     to_copy: int = 0  # bytes that the disk resync has left
+    throttled: bool = False  # the sync is queued or at its rate limit, so the part may have only the guest's writes
 
 
 @dataclass(frozen=True, slots=True)
@@ -361,9 +362,6 @@ class CaptureDisks(Instruction):
     epoch: int
     part: int
     start_resync: bool = False  # start a disk resync first; no part is in flight
-    # Ignore --resync-rate, because clients wait for buffered output until the resync ends. After --max-output-delay the
-    # replica is invalidated, buffering ends, and the rate applies again.
-    unthrottled: bool = False
 
 
 @dataclass(frozen=True, slots=True)

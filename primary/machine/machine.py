@@ -198,6 +198,11 @@ class PrimaryMachine:
             return None
         return self._yield.obstacle(self._now, has_replica=self._replica_epoch is not None)
 
+    @property
+    def sync_may_wait(self) -> bool:
+        """Whether a sync may be queued and limited, because no client waits for it."""
+        return self.state is PrimaryState.SYNCING and not self.output.buffering
+
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
         if self._shutdown is not None:
@@ -530,7 +535,7 @@ class PrimaryMachine:
                 e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns, self._last_epoch_due)
             )
         else:
-            self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync, unthrottled=buffering))
+            self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync))
 
     def _on_staged(self, event: e.Staged) -> None:
         epoch, part, final = self._next.number, self._next.part, self._next.phase is CapturePhase.CHECKPOINT

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 MAX_FINAL_PAGES = 65_536  # pages; copied in less than a tenth of a second
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
+THROTTLED_POLL_NS = 50_000_000  # the same for a sync that waits; the default heartbeat wakes the loop that often anyway
 # If the write log is half full and no checkpoint can start within this time, the log is drained without one. The guest
 # may be unable to suspend because its writes wait for space in the log.
 WRITE_LOG_GRACE_NS = 100_000_000
@@ -112,6 +113,7 @@ class NextEpoch:
         self._precopy = self._new_budget()
         self._not_before = now  # earliest start of a capture that is not a checkpoint
         self._to_copy = 0  # bytes that the disk resync had left at the last capture
+        self._throttled = False  # `_not_before` is only the next poll of a sync that waits
         self._after_disks = CapturePhase.PRECOPY  # the phase that follows DISKS
 
     @property
@@ -143,7 +145,7 @@ class NextEpoch:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
         self.part = 0
-        self.has_resync = False
+        self.has_resync = self._throttled = False
         self._precopy = self._new_budget()
 
     def start_sync(self) -> None:
@@ -158,6 +160,8 @@ class NextEpoch:
         if self.phase is CapturePhase.CHECKPOINT and delayed:
             self.phase, self._after_disks = CapturePhase.DISKS, CapturePhase.CHECKPOINT
             self._not_before = now
+        elif self._throttled:
+            self._not_before = now
 
     def guest_ended(self, now: int) -> None:
         """Capture the guest's last disk writes, unless the disk resync is incomplete."""
@@ -168,7 +172,8 @@ class NextEpoch:
 
     def staged(self, event: Staged, now: int) -> None:
         """Record a staged part, and choose the phase of the next one."""
-        if self.phase in (CapturePhase.DISKS, CapturePhase.DRAIN):
+        self._throttled = event.throttled
+        if event.throttled or self.phase in (CapturePhase.DISKS, CapturePhase.DRAIN):
             self._disks_staged(event, now)
             return
         self.stall.progressed(now)
@@ -185,16 +190,16 @@ class NextEpoch:
             self.scheduler.precopied(now)
 
     def _disks_staged(self, event: Staged, now: int) -> None:
-        if event.writes or event.to_copy < self._to_copy:
+        if event.throttled or event.writes or event.to_copy < self._to_copy:
             self.stall.progressed(now)
         if not event.writes:
-            self._not_before = now + DISK_POLL_NS
+            self._not_before = now + (THROTTLED_POLL_NS if event.throttled else DISK_POLL_NS)
         self.part += event.writes > 0
         self.starts_resync = False
         self._to_copy = event.to_copy
         if self.phase is CapturePhase.DRAIN:
             self.drained = not event.writes
-        elif not event.to_copy:
+        elif self.phase is CapturePhase.DISKS and not event.to_copy:
             self.phase = self._after_disks
             self._not_before = now
 

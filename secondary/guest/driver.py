@@ -278,6 +278,7 @@ class GuestDriver:
             fitness=self._fitness.read(),
             peer_fitness=self._liveness.peer_fitness,
             link_down=self._liveness.link_down and status.state in REPLICATING,
+            syncs_ahead=self._host.syncs.grant(self.uuid, self._clock()).ahead,
             owner_ready=self._owner_ready,
             replica_bytes=self._worker.nbytes,
             disks=self._worker.disks.status(),
@@ -362,6 +363,8 @@ class GuestDriver:
                 self._handle(ev.EndReceived(session, reason, disks))
             case messages.Settings() if has_live_session(self.machine):
                 self._on_settings(message)
+            case messages.SyncRequest() if has_live_session(self.machine):
+                self._send(self._host.syncs.request(self.uuid, message, self._clock()))
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))

@@ -10,6 +10,7 @@ from typing import Protocol
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.fitness_monitor import EvidenceSource
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.base import Hypervisor
@@ -40,6 +41,7 @@ class Host:
     state_directory: EvidenceSource
     server: ReplicationServer
     budget: Budget
+    syncs: SyncQueue
     make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)
     identity: HostIdentity  # of this process
     clock: Clock

@@ -66,6 +66,8 @@ CONTROL: list[m.Message] = [
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
     m.ColoRequest(2),
+    m.SyncRequest(1 << 30, short=True),
+    m.SyncGrant(2, 1 << 20),
     m.Settings(50_000_000, True, m.ClientNetwork("192.0.2.1", ("xenbr0",), ("192.0.2.2",))),
     m.CheckRequest(_INFO, ("0011223344556677",), colo=True),
     m.StartRequest(_UUID, ("0011223344556677",), "domain", discarded=True),

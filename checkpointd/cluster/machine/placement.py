@@ -10,11 +10,13 @@ from collections import Counter
 from typing import Final
 
 from checkpointd.cluster.machine.actions import View
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, ReplicaState
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport
 from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.ha.term import HostId
 
-FIRST_COPIES_MAX: Final = 2  # to one host at a time; more would share its link and disks, and all finish later
+# New standbys that one host prepares at a time. Each creates volumes, and its admission cannot allow for the others'
+# memory. Their syncs then join that host's queue (daemon/sync_queue.py).
+PREPARING_MAX: Final = 2
 PAGE_BYTES: Final = 4096
 NO_REPORT: Final = GuestReport()  # of a guest of which a host has no trace
 
@@ -24,21 +26,16 @@ class Placement:
 
     def __init__(self, view: View) -> None:
         self._view = view
-        self._copies: Counter[HostId] = Counter()  # full syncs that are running or about to start
-        self._promised: Counter[HostId] = Counter()  # bytes for replicas that do not exist yet
+        self._preparing: Counter[HostId] = Counter()  # replicas that do not exist yet
+        self._promised: Counter[HostId] = Counter()  # bytes for those
         for uuid, guest in view.cluster.guests.items():
             standby = guest.record.standby
-            if standby is None or not self._is_copying(uuid, guest.record.owner):
-                continue
-            replica = self._guest_report(standby, uuid).replica
-            if replica is None:
+            if standby and self._is_copying(uuid, guest.record.owner) and not self._guest_report(standby, uuid).replica:
                 self.reserve(standby, guest.spec)
-            elif replica.state is ReplicaState.SYNCING:
-                self._copies[standby] += 1
 
     def reserve(self, host: HostId, spec: GuestSpec) -> None:
         """Count a standby that has been chosen and has no replica yet."""
-        self._copies[host] += 1
+        self._preparing[host] += 1
         self._promised[host] += spec.info.max_pages * PAGE_BYTES
 
     def candidates(self, uuid: str) -> list[Host]:
@@ -56,13 +53,18 @@ class Placement:
             if (
                 there.domain is DomainState.ABSENT and not there.overdue
             ):  # a former owner first destroys its stale domain
-                free = report.free_memory - self._promised[host_id]
+                free = self.free_memory(host_id)
                 ranked.append(((host_id != preferred, not there.has_volumes, -free, host.name), host))
         return [host for _, host in sorted(ranked, key=lambda each: each[0])]
 
+    def free_memory(self, host: HostId) -> int:
+        """Return the bytes that a host has left for a further replica."""
+        report = self._host_report(host)
+        return report.free_memory - self._promised[host] if report else 0
+
     def has_capacity(self, host: HostId, uuid: str) -> bool:
-        """Return whether the guest's full sync to this host may start now. A resync is not limited."""
-        return self._copies[host] < FIRST_COPIES_MAX or self._guest_report(host, uuid).has_volumes
+        """Return whether this host may be asked now. One that has the guest's volumes always may."""
+        return self._preparing[host] < PREPARING_MAX or self._guest_report(host, uuid).has_volumes
 
     def _is_copying(self, uuid: str, owner: HostId) -> bool:
         """A guest whose owner is down must not keep others waiting."""

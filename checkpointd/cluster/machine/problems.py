@@ -50,7 +50,7 @@ REPLICA_KEPT: Final = Problem(
 AWAITING_FAILOVER: Final = Problem(
     "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may resume it."
 )
-SYNC_QUEUED: Final = Problem("sync-queued", "The guest is unprotected until other guests' first copies have completed.")
+SYNC_QUEUED: Final = Problem("sync-queued", "The guest waits until other guests' standbys are prepared.")
 PAUSED: Final = Problem(
     "guest-paused", "The guest was paused by an operator, so it is not protected.", "Run `xl unpause` on its host."
 )

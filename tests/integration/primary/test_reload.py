@@ -28,7 +28,7 @@ CHANGES: dict[str, Any] = {
     "audit_pages": 3,
     "compression": "always",
     "delta_cache": 2 << 20,
-    "resync_rate": 64 << 20,
+    "sync_rate": 64 << 20,
 }
 
 
@@ -46,8 +46,6 @@ def parameters(engine: Engine) -> list[object]:
         service._memory.audit_rate,
         service._late_acks._unit,
         service._fencer._options.fence_command,
-        service._disk_capture.rate_limit._per_s,
-        service.status().disks.resync_rate,
         type(service._sender._compressor.policy),
         service._colo._policy._max_grace_ns,
         service._peer.settings,

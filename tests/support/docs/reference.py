@@ -44,7 +44,7 @@ OPTIONS = """\
 Each option can be set on the command line (`--log-level=debug`), in the environment
 (`CHECKPOINTD_LOG_LEVEL=debug`), or in the configuration file (`log-level = "debug"` in the daemon's
 table). A flag overrides the environment, which overrides the file. Options marked *advanced* are
-not listed in `--help`. A running primary applies a
+not listed in `--help`. A running daemon applies a
 [change](../guide/operations.md#change-options) of those that are *reloadable*. Any other change
 needs a restart of the daemon.
 
@@ -89,6 +89,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Guest on its primary": (status.PrimaryStatus,),
     "Entry of `links` on the primary": (status.LinkStatus,),
     "`options` on the primary": (status.OptionsStatus,),
+    "`sync` on the primary": (status.SyncStatus,),
     "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),

@@ -33,6 +33,7 @@ from checkpointd.daemon.status import (
     ReplicaDiskStatus,
     ReplicaStatus,
     SecondaryStatus,
+    SyncStatus,
     unsafe_settings,
 )
 from checkpointd.ha import requests
@@ -561,10 +562,9 @@ def test_state_of_replica_disks_is_noted(fake: FakeDaemons, run: Run, disks: Rep
 
 
 def test_details_have_the_measurements_of_both_roles(fake: FakeDaemons, run: Run) -> None:
-    disks = PrimaryDiskStatus(
-        bytes=10 << 30, out_of_sync_bytes=4 << 30, resync_eta_ns=32 * SECOND, resync_bytes_per_s=128 << 20
-    )
-    fake.primary(state=PrimaryState.SYNCING, output_buffered_bytes=70_000, disks=disks, term=3)
+    disks = PrimaryDiskStatus(bytes=10 << 30, out_of_sync_bytes=4 << 30)
+    sync = SyncStatus(remaining_bytes=4 << 30, eta_ns=32 * SECOND, bytes_per_s=128 << 20)
+    fake.primary(state=PrimaryState.SYNCING, output_buffered_bytes=70_000, disks=disks, sync=sync, term=3)
     fake.secondary(
         replace(STANDBY, since=time.time() - 7200, disks=ReplicaDiskStatus(state="consistent", journal_used=0.25))
     )
@@ -585,7 +585,8 @@ def test_details_have_the_measurements_of_both_roles(fake: FakeDaemons, run: Run
         "Secondary:      standby for 2h, peer 192.0.2.1",
         "  Disks:        consistent, journal 25% used",
         "",
-        "kv: Disk resync: 4096MiB of 10GiB remaining, 32s at 128MiB/s.",
+        "kv: Disk resync: 4096MiB of 10GiB remaining.",
+        "kv: Sync: 32s left at 128.0MiB/s.",
     ]
 
 

@@ -32,6 +32,7 @@ from checkpointd.daemon.status import (
     PrimaryStatus,
     ReplicaStatus,
     SecondaryVmStatus,
+    SyncStatus,
 )
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
@@ -246,6 +247,21 @@ def test_details_do_not_contradict_a_primary_that_has_completed_its_sync(report:
     text = " ".join(page(summary(report, replica(ReplicaState.SYNCING)), detailed=True))
     assert "The copy to beta is complete" in text
     assert "protected for" not in text
+
+
+@pytest.mark.parametrize(
+    ("ahead", "text"),
+    [
+        (0, "Copying to beta: memory 0%. 1m30s left at 2.0MiB/s."),
+        (2, "Queued behind 2 syncs on the owner. Copied to beta: memory 0%."),
+    ],
+)
+def test_detail_of_a_sync_has_its_speed_or_its_place_in_the_queue(ahead: int, text: str) -> None:
+    sync = SyncStatus(remaining_bytes=1, bytes_per_s=2 << 20, eta_ns=90 * 10**9, ahead_on_owner=ahead)
+    status = replace(primary(ram_pages=1000, sync=sync), state=PrimaryState.SYNCING)
+    cluster = summary(engine(EngineState.SYNCING), statuses=(status,))
+    assert (str(cluster.guests[0].detail), page(cluster)[-1]) == (text, f"web: {text}")
+    assert cluster.guests[0].is_progressing, "`protect` keeps waiting"
 
 
 def test_age_of_a_state_does_not_depend_on_the_clock_of_the_reader() -> None:

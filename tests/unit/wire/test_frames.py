@@ -100,6 +100,8 @@ def test_kind_values_match_specification() -> None:
         "BULK_ACK": 0xC2,
         "COLO_REQUEST": 0x0A,
         "SETTINGS": 0x0C,
+        "SYNC_REQUEST": 0x0D,
+        "SYNC_GRANT": 0x50,
         "COLO_REPORT": 0x4E,
         "MIRROR": 0x8D,
         "OUTPUT_ACK": 0xC3,

@@ -64,6 +64,8 @@ from checkpointd.wire.messages import (
     SwitchoverReply,
     SwitchoverRequest,
     SyncedDisks,
+    SyncGrant,
+    SyncRequest,
     decode,
     encode,
 )
@@ -157,6 +159,8 @@ messages = st.one_of(
     st.just(ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)})),
     st.just(SwitchoverRequest()),
     st.builds(ColoRequest, i63),
+    st.builds(SyncRequest, i63, st.booleans(), st.booleans()),
+    st.builds(SyncGrant, i63, st.sampled_from([None, 1])),
     st.builds(Settings, st.just(1), st.booleans(), st.just(ClientNetwork("192.0.2.1"))),
     st.builds(
         ColoReport, i63, st.sampled_from(SecondaryVmState), i63, i63, st.sampled_from([None, "payload"]), problems

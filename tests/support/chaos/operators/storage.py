@@ -336,7 +336,7 @@ class StorageCampaign:
         site, peer = self.site, self.site.other(host)
         if not self._can_resync(host):
             return False
-        site.begin_resync(host, {"CHECKPOINTD_RESYNC_RATE": "1MiB"})
+        site.begin_resync(host, {"CHECKPOINTD_SYNC_RATE": "1MiB"})
         if wait(lambda: host.status("primary").get("state") == "syncing", 1.5 * SETTLE):
             time.sleep(self._random.random())  # s; the resync takes three
             site.counts["shutdowns that hit a resync"] += site.replica(peer).get("state") == "syncing"

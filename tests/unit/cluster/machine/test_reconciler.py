@@ -468,7 +468,7 @@ def test_refusing_hosts_are_asked_in_turn_with_a_back_off() -> None:
     assert REFUSAL.message in str(reconciler.problem(UUID))
 
 
-def test_many_guests_are_spread_with_two_first_copies_per_host() -> None:
+def test_many_guests_are_spread_with_two_preparations_per_host() -> None:
     uuids = [f"{n:08x}{UUID[8:]}" for n in range(200)]
     one = view(ALONE)
     current = replace(

@@ -52,11 +52,12 @@ def test_disks_are_synced_before_memory() -> None:
 
 
 def test_resync_is_unthrottled_only_while_output_is_buffered() -> None:
-    machine, step = copying()
-    assert not step.unthrottled, "no replica exists, so output is not buffered"
+    machine, _ = copying()
+    assert machine.sync_may_wait, "no replica exists, so output is not buffered"
     machine = protected(disks=True)
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert only(machine.handle(e.WriteLogOverflow(), 100 * MS)).unthrottled
+    assert only(machine.handle(e.WriteLogOverflow(), 100 * MS)).start_resync
+    assert not machine.sync_may_wait
 
 
 def test_long_resync_stalls_only_without_progress() -> None:
@@ -186,3 +187,18 @@ def test_temporary_refusal_opens_output_and_retries_with_backoff(code: str) -> N
     assert e.NewSession not in kinds(machine.handle(e.Tick(8 * SECOND), 8 * SECOND))
     machine.handle(refusal, 8 * SECOND)  # in the middle of the full sync, which must not be repeated every second
     assert e.NewSession not in kinds(machine.handle(e.Tick(9 * SECOND), 9 * SECOND))
+
+
+@pytest.mark.parametrize(("to_copy", "kind"), [(GIB, e.CaptureDisks), (0, e.Precopy)])
+def test_queued_sync_keeps_its_phase_and_does_not_time_out(to_copy: int, kind: type) -> None:
+    machine, _ = copying()
+    machine.handle(e.Staged(0, 0, to_copy=to_copy), 0)
+    if to_copy:
+        machine.handle(e.Tick(), 10 * MS)
+    now = SECOND
+    for _ in range(4):
+        assert kinds(machine.handle(e.Staged(0, 0, to_copy=to_copy, throttled=True), now)) == [e.RetainDirty]
+        now += BASE.stall_timeout_ns // 2
+        assert kinds(machine.handle(e.Tick(now), now)) == [kind]
+    machine.handle(e.Staged(0, 0, to_copy=to_copy, throttled=True), now)
+    assert kinds(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), now)) == [kind], "the write log cannot wait"

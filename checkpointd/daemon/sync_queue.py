@@ -1,0 +1,45 @@
+"""The order of a host's full syncs, and their shares of --sync-rate (docs/design/primary.md, "The sync queue"). Pure.
+
+The sending and the receiving host apply the same rule. The order depends only on the requests, so all hosts agree on
+it, and no two syncs wait for each other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from checkpointd.wire.messages import SyncGrant, SyncRequest
+
+EXPIRY_NS: Final = 5_000_000_000  # of a request or a grant; ten repetitions, because a capture delays them
+
+
+def grant(uuid: str, requests: Mapping[str, SyncRequest], rate: int | None) -> SyncGrant:
+    """Return what the guest `uuid` may do. `requests`: by UUID, including its own. `rate`: the host's, in bytes/s."""
+    ahead, blocking = {}, 0
+    for key, request in sorted(requests.items(), key=lambda item: (item[1].remaining_bytes, item[0])):
+        if request.remaining_bytes:
+            ahead[key] = 0 if request.short else blocking
+            blocking += not (request.short or request.stalled)
+    others_running = sum(not count for key, count in ahead.items() if key != uuid)
+    return SyncGrant(ahead.get(uuid, 0), rate and max(1, rate // (1 + others_running)))
+
+
+class SyncQueue:
+    """The full syncs that a secondary receives. Only one thread may call request(). Times are ns."""
+
+    def __init__(self, rate: int | None) -> None:
+        self.rate = rate  # bytes/s; None: unlimited
+        self._entries: Mapping[str, tuple[SyncRequest, int]] = {}  # by UUID, with the time; replaced, never modified
+
+    def request(self, uuid: str, request: SyncRequest, now: int) -> SyncGrant:
+        """Add, renew or remove a guest's entry, and return the reply."""
+        self._entries = {**self._current(now), uuid: (request, now)}
+        return self.grant(uuid, now)
+
+    def grant(self, uuid: str, now: int) -> SyncGrant:
+        """Return the reply that the guest's last request would get now."""
+        return grant(uuid, {key: request for key, (request, _) in self._current(now).items()}, self.rate)
+
+    def _current(self, now: int) -> dict[str, tuple[SyncRequest, int]]:
+        return {key: entry for key, entry in self._entries.items() if now - entry[1] < EXPIRY_NS}

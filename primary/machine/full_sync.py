@@ -1,0 +1,144 @@
+"""The progress and the rate limit of a guest's sync (docs/design/primary.md, "The sync queue"). Pure; times are ns.
+
+Only the disk resync and the first pass over memory count. What the guest writes meanwhile is not limited, because the
+sync would then never converge.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from checkpointd.daemon.status import SyncStatus
+from checkpointd.daemon.units import SECOND
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.native.write_log import REGION_BYTES
+from checkpointd.wire.messages import SyncRequest
+
+# Credit is added in steps. On Xen, each step reloads the disk's device-mapper table, which takes milliseconds.
+STEP_NS: Final = 200_000_000
+# A delayed sync may catch up on at most this much time. Otherwise it would saturate the link for as long as the delay.
+CATCH_UP_NS: Final = 2 * SECOND
+# A sync copies this much before it queues: half a second at 1 Gb/s. Its size is not known in advance, because the
+# secondary may have most pages.
+SHORT_BYTES: Final = 64 << 20
+# A sync is stalled unless it gains this much in this time. That is half of the lowest --sync-rate.
+MIN_GAIN_BYTES: Final = 15 << 20
+STALLED_NS: Final = 30 * SECOND
+SPEED_WINDOW_NS: Final = 10 * SECOND  # the speed is averaged over one to two of these; it varies with other traffic
+
+
+class FullSync:
+    """Measures a sync, and decides how far it may advance."""
+
+    def __init__(self) -> None:
+        self.has_begun = False  # a part of this session's sync has been due; not during a backoff
+        self._disk_left = self._memory_left = 0  # bytes
+        self._scanned = self._staged = 0  # pages of this session: all that were read, and those that were sent
+        self._peer_empty = False
+        self._rate: int | None = None  # see allow()
+        self._credit = 0  # bytes; negative after a pre-copy iteration, which cannot stop halfway
+        self._credited_ns = 0
+        self._marks = ((0, 0), (0, 0))  # (bytes left, time) at the start of the previous window and of the current one
+        # These outlast a session, so that a sync that keeps starting over keeps no other waiting.
+        self._copied = 0  # bytes
+        self._least_left: int | None = None  # bytes left at the last gain
+        self._gained_ns = 0  # its time, plus the time in the queue since
+
+    @property
+    def left(self) -> int:
+        """The bytes that are still to be compared or copied."""
+        return self._disk_left + self._memory_left
+
+    def start(self, ram_pages: int, *, peer_empty: bool) -> None:
+        """Start the sync of a new session."""
+        self.has_begun, self._peer_empty = False, peer_empty
+        self._disk_left, self._memory_left = 0, ram_pages * PAGE_SIZE
+        self._scanned = self._staged = 0
+
+    def complete(self) -> None:
+        """Record that the guest is protected."""
+        self.start(0, peer_empty=False)
+        self._copied, self._least_left = 0, None
+
+    def begin_part(self, now: int) -> None:
+        """Record that a part is due."""
+        if not self.has_begun:
+            self.has_begun = True
+            self._marks = ((self.left, now),) * 2
+
+    def allow(self, rate: int | None, now: int) -> None:
+        """Set the limit from now on, in bytes/s. 0: the sync waits; None: unlimited. Call this before each part."""
+        elapsed_ns = now - self._credited_ns
+        if self._rate:
+            elapsed_ns -= elapsed_ns % STEP_NS
+        self._credited_ns += elapsed_ns
+        if self._rate == 0 or self._credit < 0:
+            self._gained_ns += elapsed_ns
+        if self._rate == 0:
+            self._marks = ((self.left, now),) * 2
+        most = rate and max(rate * CATCH_UP_NS // SECOND, 2 * REGION_BYTES)  # only whole regions are compared
+        self._credit = 0 if most is None else min(self._credit + (self._rate or 0) * elapsed_ns // SECOND, most)
+        self._rate = rate
+
+    # ------------------------------------------------------------ disks
+
+    def resynced(self, left: int, now: int) -> None:
+        """Record that the disk resync has `left` bytes left. That grows when it starts, or starts again."""
+        copied, self._disk_left = self._disk_left - left, left
+        if copied < 0:
+            self._marks = ((self.left, now),) * 2
+        self._advance(max(copied, 0), now)
+
+    @property
+    def disk_pause_at(self) -> int:
+        """The number of remaining bytes at which the disk resync must pause for now. 0: it need not."""
+        return 0 if self._rate is None else max(0, self._disk_left - max(self._credit, 0))
+
+    @property
+    def disks_wait(self) -> bool:
+        return self.disk_pause_at > 0 and self._credit < REGION_BYTES
+
+    # ------------------------------------------------------------ memory
+
+    def precopied(self, staged: int, skipped: int, now: int) -> None:
+        """Record a pre-copy iteration, in pages. The `skipped` ones are zero, or the secondary has them."""
+        if self._memory_left:
+            self._scanned += staged + skipped
+            self._staged += staged
+            self._memory_left = max(0, self._memory_left - (staged + skipped) * PAGE_SIZE)
+            self._advance(staged * PAGE_SIZE, now)
+
+    @property
+    def memory_waits(self) -> bool:
+        return self._memory_left > 0 and (self._rate == 0 or self._credit < 0)
+
+    # ------------------------------------------------------------ results
+
+    def request(self, now: int) -> SyncRequest:
+        """Return this sync's entry for a queue."""
+        share = self._staged / self._scanned if self._scanned else self._peer_empty  # of memory that has to be sent
+        remaining = self._disk_left + round(self._memory_left * share)
+        stalled = self._least_left is not None and now - self._gained_ns > STALLED_NS
+        return SyncRequest(max(remaining, min(self.left, 1)), self._copied < SHORT_BYTES, stalled)
+
+    def status(self, now: int) -> SyncStatus | None:
+        """Return the progress, without the place in the queue. None: no sync is in progress."""
+        if not (self.has_begun and (left := self.left)):
+            return None
+        before, since = self._marks[0]
+        speed = (before - left) * SECOND // (now - since) if now - since >= SECOND else 0
+        return SyncStatus(
+            remaining_bytes=left,
+            bytes_per_s=speed or None,
+            eta_ns=left * SECOND // speed if speed else None,
+            rate_limit=self._rate or None,
+        )
+
+    def _advance(self, copied: int, now: int) -> None:
+        self._copied += copied
+        if self._rate is not None:
+            self._credit -= copied
+        if self._least_left is None or self.left <= self._least_left - MIN_GAIN_BYTES:
+            self._least_left, self._gained_ns = self.left, now
+        if now - self._marks[1][1] >= SPEED_WINDOW_NS:
+            self._marks = (self._marks[1], (self.left, now))

@@ -1,0 +1,80 @@
+"""A file in the run directory through which a host's primaries exchange one entry each.
+
+Each primary writes one slot, and reads the others. It owns the slot by a lock, which the kernel releases when it exits.
+No process waits for a lock, and the entry of a killed or stopped one expires.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import struct
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from checkpointd.util.closing import Closing
+
+log = logging.getLogger(__name__)
+
+MAX_SLOTS: Final = 1024  # more guests than a host can protect
+_FLOCK: Final = struct.Struct("hhqqi4x")  # struct flock: type, whence, start, length, pid
+
+
+class SlotTable(Closing):
+    """One primary's access to such a file."""
+
+    def __init__(self, path: Path, layout: struct.Struct, expiry_ns: int, option: str) -> None:
+        """`layout`: of a slot; its first field is the time. `option`: the limit that is shared, for the log."""
+        self._path = path
+        self._layout = layout
+        self._expiry_ns = expiry_ns
+        self._option = option
+        self._fd = -1
+        self._slot = 0
+        self._is_failing = False
+
+    def publish(self, now: int, *fields: object) -> list[list[Any]]:
+        """Write this guest's entry, and return the fields of the other current ones. `now`: ns of CLOCK_MONOTONIC.
+        Creates the file if it is missing. If it is unusable, that is logged once, and there are no other entries.
+        """
+        size = self._layout.size
+        try:
+            if self._fd < 0 or not os.fstat(self._fd).st_nlink:
+                self._claim_slot()
+            os.pwrite(self._fd, self._layout.pack(now, *fields), self._slot * size)
+            content = os.pread(self._fd, MAX_SLOTS * size, 0)
+        except OSError as error:
+            self.close()
+            if not self._is_failing:
+                log.warning(
+                    "Cannot use %s: %s. This guest does not share %s with the others. Check the permissions and the "
+                    "free space of that directory.",
+                    self._path,
+                    error.strerror,
+                    self._option,
+                )
+            self._is_failing = True
+            return []
+        self._is_failing = False
+        entries = enumerate(self._layout.iter_unpack(content[: len(content) - len(content) % size]))
+        return [entry for slot, (at, *entry) in entries if slot != self._slot and abs(now - at) < self._expiry_ns]
+
+    def close(self) -> None:
+        """Release the slot. Idempotent."""
+        fd, self._fd = self._fd, -1
+        if fd >= 0:
+            os.close(fd)
+
+    def _claim_slot(self) -> None:
+        self.close()
+        self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+        size = self._layout.size
+        for slot in range(MAX_SLOTS):
+            with suppress(BlockingIOError):
+                fcntl.fcntl(self._fd, fcntl.F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, slot * size, size, 0))
+                self._slot = slot
+                return
+        raise OSError(errno.ENOLCK, "All slots are locked")

@@ -1,0 +1,116 @@
+"""Keeps a guest's sync in the queues of both hosts, and applies their grants (daemon/sync_queue.py).
+
+The secondary keeps its queue. That of this host is a file in the run directory. A queue that does not respond imposes
+no limit, because the protection of the guest comes first.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon import sync_queue
+from checkpointd.daemon.background import BackgroundCall
+from checkpointd.daemon.states import PrimaryState
+from checkpointd.daemon.status import SyncStatus
+from checkpointd.primary.machine import PrimaryMachine
+from checkpointd.primary.machine.full_sync import FullSync
+from checkpointd.primary.slot_table import SlotTable
+from checkpointd.util.clock import Clock
+from checkpointd.wire.messages import SyncGrant, SyncRequest
+
+NAME: Final = "syncs"
+SLOT: Final = struct.Struct("=q36sQ??")  # the time, the guest's UUID, and the fields of its SyncRequest
+PERIOD_NS: Final = 500_000_000  # between two requests; the link is idle for up to this long between two syncs
+CLOSE_WAIT: Final = 0.2  # s after which close() abandons a thread that hangs in the file system
+_LEAVE: Final = SyncRequest(0)
+
+
+class SyncDriver:
+    """Epoch loop thread only. The loop renews the requests, so those of an engine that hangs expire."""
+
+    def __init__(
+        self,
+        machine: PrimaryMachine,
+        sync: FullSync,
+        uuid: str,
+        run_dir: Path,
+        send: Callable[[SyncRequest], object],
+        clock: Clock,
+    ) -> None:
+        self._machine = machine
+        self._sync = sync
+        self._uuid = uuid
+        self._send = send
+        self._clock = clock
+        self._table = SlotTable(run_dir / NAME, SLOT, sync_queue.EXPIRY_NS, "--sync-rate")
+        self._call = BackgroundCall("sync-queue")
+        self._due_ns: int | None = None  # of the next request; None: the sync is in no queue
+        # Each with its time. No grant: the first one is outstanding.
+        self._grant: tuple[SyncGrant | None, int] = None, 0
+        self._neighbours: tuple[dict[str, SyncRequest], int] = {}, 0
+        self._ahead = 0, 0  # on this host, and on the secondary
+
+    def status(self) -> SyncStatus | None:
+        status = self._sync.status(self._clock()) if self._machine.state is PrimaryState.SYNCING else None
+        return status and replace(status, ahead_on_owner=self._ahead[0], ahead_on_standby=self._ahead[1])
+
+    def on_grant(self, grant: SyncGrant) -> None:
+        self._grant = grant, self._clock()
+
+    def update(self, rate: int | None, *, capturing: bool = False) -> None:
+        """Call this in each iteration of the loop, and with `capturing` before each part that is no checkpoint.
+        `rate`: this host's --sync-rate, in bytes/s.
+        """
+        sync, now = self._sync, self._clock()
+        if self._machine.state is PrimaryState.PROTECTED:
+            sync.complete()
+        elif capturing:
+            sync.begin_part(now)
+        if sync.has_begun and sync.left and self._machine.sync_may_wait:
+            sync.allow(self._negotiate(sync.request(now), rate, now), now)
+            return
+        sync.allow(None, now)
+        if self._due_ns is not None:
+            self._publish(_LEAVE, _LEAVE, now)
+            self._due_ns, self._ahead = None, (0, 0)
+
+    def close(self) -> None:
+        """Release the slot. Its entry expires."""
+        self._call.wait(CLOSE_WAIT)
+        if not self._call.running:
+            self._table.close()
+
+    def _negotiate(self, request: SyncRequest, rate: int | None, now: int) -> int | None:
+        """Repeat the request if that is due, and return the rate for FullSync.allow()."""
+        if self._due_ns is None:
+            self._due_ns, self._grant = now, (None, now)
+        (remote, granted_ns), (neighbours, read_ns) = self._grant, self._neighbours
+        if now - granted_ns >= sync_queue.EXPIRY_NS:
+            remote = SyncGrant()
+        if now - read_ns >= sync_queue.EXPIRY_NS:
+            neighbours = {}
+        if now >= self._due_ns:
+            self._due_ns = now + PERIOD_NS
+            # While it waits for its secondary, this host can send to another one.
+            self._publish(_LEAVE if remote and remote.ahead else request, request, now)
+        local = sync_queue.grant(self._uuid, {**neighbours, self._uuid: request}, rate)
+        self._ahead = local.ahead, remote.ahead if remote else 0
+        if remote is None or any(self._ahead):
+            return 0
+        return min(filter(None, (local.bytes_per_s, remote.bytes_per_s)), default=None)
+
+    def _publish(self, local: SyncRequest, remote: SyncRequest, now: int) -> None:
+        self._call.start(partial(self._exchange, local, now))
+        if self._machine.state in (PrimaryState.SYNCING, PrimaryState.PROTECTED):
+            self._send(remote)
+
+    def _exchange(self, request: SyncRequest, now: int) -> None:
+        """Runs on another thread, so that the epoch loop does no I/O for the queue."""
+        own = self._uuid.encode(), request.remaining_bytes, request.short, request.stalled
+        entries = self._table.publish(self._clock.to_monotonic(now), *own)
+        self._neighbours = {uuid.decode("latin-1"): SyncRequest(*fields) for uuid, *fields in entries}, now
