@@ -56,6 +56,7 @@ class Guest:
         sync.resynced(self.disk * MIB, now)
         if self.disk and self.fault != "storage hangs":
             self.disk -= min(PART, (self.disk * MIB - sync.disk_pause_at) // MIB)
+            sync.resynced(self.disk * MIB, now)
         elif self.memory and not sync.memory_waits:
             self.memory -= PART
             sync.precopied(self.changed * PAGES, (PART - self.changed) * PAGES, now)

@@ -20,7 +20,7 @@ def repair_storage(machine: SecondaryMachine) -> bool:
     """Complete all writes. Return whether this host owns the guest."""
     while machine.writing:
         store(machine)
-    return machine.record.is_owner
+    return machine.failed_over
 
 
 @pytest.mark.parametrize(
