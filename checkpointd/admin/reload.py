@@ -59,5 +59,15 @@ def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> 
     raise DaemonError("The primary has accepted the options, but has not applied them. See `checkpointd status`.")
 
 
+def secondaries(run_dir: Path) -> list[registry.DaemonEntry]:
+    """Return this host's secondaries. Raises DaemonError."""
+    return [entry for entry in registry.running(run_dir) if entry.role == "secondary"]
+
+
+def reload_sync_rate(secondary: registry.DaemonEntry) -> tuple[int | None, int | None]:
+    """Return a secondary's old and new --sync-rate in bytes/s; None: unlimited. Raises CheckpointdError."""
+    return send_command(secondary, requests.ReloadSyncRate(), daemons.tolerant_timeout_factor())
+
+
 def _status(primary: DaemonStatus) -> PrimaryStatus | None:
     return next((each for each in primary.domains if isinstance(each, PrimaryStatus)), None)

@@ -11,6 +11,7 @@ from checkpointd.cli.declaration import Kind, Role, declare
 from checkpointd.cli.protect import PER_GUEST
 from checkpointd.daemon import options
 from checkpointd.daemon.config import RELOADABLE, PrimaryOptions
+from checkpointd.daemon.units import format_size
 from checkpointd.util.errors import CheckpointdError, UsageError
 from checkpointd.util.problem import Problem
 
@@ -23,7 +24,7 @@ Apply changed options to a running primary, which first reads its configuration 
 and is not resynced. If any value is invalid, nothing changes. Run this on the guest's host, or on any host of a
 cluster.
 
-  checkpointd reload                   all primaries of this host
+  checkpointd reload                   all primaries of this host, and its secondary's sync-rate
   checkpointd reload web --mode colo
   checkpointd reload web --interval=   remove the flag
 
@@ -53,7 +54,17 @@ def run(args: argparse.Namespace) -> int:
         raise UsageError("Name the guest whose options are to change. Nothing was changed.")
     exit_code = 0
     primaries = reload.primaries(args.run_dir, args.guest)
-    if not primaries:
+    secondaries = [] if args.guest else reload.secondaries(args.run_dir)
+    for secondary in secondaries:
+        try:
+            old, new = reload.reload_sync_rate(secondary)
+        except CheckpointdError as error:
+            args.result.fail(Problem(error.problem_code, f"Secondary: {error}"))
+            exit_code = max(exit_code, error.exit_code)
+            continue
+        args.result.changed |= new != old
+        args.result.line(f"Secondary: --sync-rate is {format_size(new) if new else 'unlimited'}.")
+    if not (primaries or secondaries):
         args.result.line("No primary runs on this host. Nothing was changed.")
     for primary in primaries:
         name = primary.domains[0].name if primary.domains else primary.id

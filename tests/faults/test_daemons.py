@@ -126,6 +126,19 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 # -------------------------------------------------------------------- reload
 
 
+def test_secondary_reloads_its_sync_rate(site: Site, tmp_path: Path) -> None:
+    file = tmp_path / "secondary.toml"
+    file.write_text("")
+    secondary = site.rig.secondary("--config", str(file)).ready()
+    file.write_text('[secondary]\nsync-rate = "fast"')
+    assert site.checkpointd("reload").returncode == UsageError.exit_code
+    file.write_text('[secondary]\nsync-rate = "5MiB"')
+    assert [json.loads(site.checkpointd("reload", "--json").stdout)["changed"] for _ in range(2)] == [True, False]
+    file.write_text("")
+    os.kill(secondary.pid, signal.SIGHUP)
+    until(lambda: "--sync-rate: unlimited" in secondary.tail(), "the reload")
+
+
 def test_reload_by_command_and_signal_keeps_the_session_and_survives_a_reboot(site: Site, tmp_path: Path) -> None:
     file = tmp_path / "primary.toml"
     file.write_text("")

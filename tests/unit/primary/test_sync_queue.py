@@ -200,4 +200,4 @@ def test_changed_rate_applies_to_the_running_sync_and_its_estimate(world: World,
     assert world.run(30)[0] == pytest.approx(300, abs=20)
     assert (status := guest.driver.status())
     assert status.eta_ns == pytest.approx(guest.left / 10 * SECOND, rel=0.05)
-    assert status.note.endswith("left at 10.0MiB/s (--sync-rate allows 10.0).")
+    assert status.note.endswith("MiB/s (--sync-rate allows 10.0).")
