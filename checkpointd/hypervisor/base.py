@@ -615,10 +615,6 @@ class ReplicaView(Protocol):
         """Whether the image is exactly one committed epoch: no commit is in progress, and none was interrupted."""
         ...
 
-    def page_data(self, pfns: Sequence[int]) -> bytes:
-        """Build a PAGE_DATA record with the current content of these pages."""
-        ...
-
 
 class NoCompleteCheckpointError(HypervisorError):
     """An interrupted failover has left no domain that is known to hold the complete last acknowledged epoch."""

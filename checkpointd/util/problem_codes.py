@@ -50,7 +50,7 @@ ProblemCode: TypeAlias = (
         "yielding", "yielded", "yield-delayed", "yield-impossible", "replica-kept",
     ], "Guest stays on an unfit host"]
     | Annotated[Literal[
-        "no-warm-domain", "warm-domain-not-destroyed", "port-not-forwarding", "interfaces-unknown", "announce-failed",
+        "port-not-forwarding", "interfaces-unknown", "announce-failed",
     ], "Failover was slow"]
     | Annotated[Literal[
         "peer-unreachable", "ack-timeout", "output-blocked", "fence-failed",
@@ -101,6 +101,7 @@ ProblemCode: TypeAlias = (
         "no-fence", "fence-not-executable", "fence-misconfigured", "fence-check-failed", "record-unwritable",
         "readiness-check-failed", "readiness-check-hung", "replica-unavailable",
         "requirements-missing", "guest-settings-denied", "xl-failed", "restore-failing",
+        "replica-memory-changed",
         "insufficient-memory", "guest-host-failed", "record-unreadable",
         "standby-not-ready",
     ], "Secondary is not ready"]

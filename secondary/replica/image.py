@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -13,9 +13,7 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError, R
 from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import BytesLike
-from checkpointd.wire.stream.bodies import page_data_head, words_of
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record_header
+from checkpointd.wire.stream.bodies import words_of
 
 if TYPE_CHECKING:
     from checkpointd.secondary.replica.digests import PageDigester
@@ -67,12 +65,6 @@ class Image:
                 with self.lock:
                     contents = ctypes.string_at(self.address + at * PAGE_SIZE, count * PAGE_SIZE)
                 yield list(range(at, at + count)), contents
-
-    def page_data(self, pfns: Sequence[int]) -> bytes:
-        """Return a PAGE_DATA record of these pages. During a commit they may be inconsistent."""
-        head = page_data_head(pfns)
-        pages = [ctypes.string_at(self.address + pfn * PAGE_SIZE, PAGE_SIZE) for pfn in pfns]
-        return b"".join((record_header(RecordType.PAGE_DATA, len(head) + len(pfns) * PAGE_SIZE), head, *pages))
 
     def digests(self, key: PageDigester, first: int, count: int) -> bytes:
         """Return the digests of `count` pages, 16 bytes each, from pfn `first`, a multiple of 64. They end at the last

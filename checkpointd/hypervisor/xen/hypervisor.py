@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import uuid as uuids
 from collections import Counter
 from collections.abc import Iterator
@@ -36,9 +35,9 @@ from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
-from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.orphans import PAUSES_MAX, IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import BUILDERS, XlRestorer
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
@@ -53,7 +52,6 @@ from checkpointd.util.proc import HostIdentity, is_exiting, is_this_boot, machin
 
 VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
-PAUSES_MAX: Final = 255  # Xen counts pauses, and refuses more than this
 
 
 class XenHypervisor:
@@ -69,7 +67,6 @@ class XenHypervisor:
         self._version = versions.running()
         self._libs = open_libs()
         self._domains: LocalXenDomains | None = None  # see _xl_domains()
-        self._builders = threading.Semaphore(BUILDERS)  # shared by the restorers of all guests
         self._last = LastDomains(run_dir / "xen")
 
     @property
@@ -116,7 +113,7 @@ class XenHypervisor:
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
-        """See Hypervisor. The warm domain of a dead secondary process also counts as a copy."""
+        """See Hypervisor. The paused domain of a dead secondary process also counts as a copy."""
         if not migration_detect.is_guest(info.name, promoted=promoted):
             return False
         return promoted or not IncomingFiles(self._run_dir / "xen").is_orphan(self._xl_domains(), info)
@@ -199,7 +196,7 @@ class XenHypervisor:
         unstarted = paused and not domain.cpu_time  # libxl is building it, and unpauses it last
         if info.name.endswith(migration_detect.AWAY) or _is_shell(info):
             return None
-        if unstarted and info.name.endswith(migration_detect.INCOMING):
+        if not domain.cpu_time and info.name.endswith(migration_detect.INCOMING):  # also after an `xl unpause`
             return None
         if (paused and IncomingFiles(self._run_dir / "xen").is_copy(info.uuid, info.domid)) or (unstarted and dying):
             return None
@@ -262,7 +259,7 @@ class XenHypervisor:
     def boot(self, info: DomainInfo, state_dir: Path) -> None:
         """See Hypervisor. The hotplug scripts run the start gate, with this host's state directory."""
         domains = self._xl_domains()
-        # The warm domain of a dead secondary has the guest's name and UUID.
+        # The paused domain of a dead secondary has the guest's name and UUID.
         UuidReservation(domains, IncomingFiles(self._run_dir / "xen"), info.uuid, XlTimeouts()).cancel()
         for other in domains.all_of(info.uuid):
             raise HypervisorError(
@@ -283,7 +280,9 @@ class XenHypervisor:
         with closing(Xenstore(self._libs)) as store:
             found = [self._describe(domain, store) for domain in each_domain(self._libs)]
         host = ShellHost(self._xl_domains(), self._run_dir / "xen", failover_log)
-        host.destroy_orphans({info.uuid for info in found if _is_shell(info)})
+        # An incoming domain remains if its xl was killed too. That of a migration has no incoming file, and is kept.
+        suffixes = (*migration_detect.SHELLS, migration_detect.INCOMING)
+        host.destroy_orphans({info.uuid for info in found if info.name.endswith(suffixes)})
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
         cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed
@@ -340,7 +339,6 @@ class XenHypervisor:
             self._xl_domains(),
             self._run_dir / "xen",
             failover_log,
-            builders=self._builders,
             allowed=self._allow.settings,
             context_check=ContextCheck(self._libs),
         )

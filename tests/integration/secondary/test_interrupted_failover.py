@@ -31,7 +31,7 @@ from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.xl import FakeDomains, install
 from tests.support.fakes.xl_guest import INFO, STATIC, UUID, tail
-from tests.support.processes import TIMEOUT, until
+from tests.support.processes import TIMEOUT, stop_process, until
 from tests.support.rigs import xen_secondary
 from tests.support.rigs.secondary import LIMIT_S, ScriptedEngine
 from tests.support.rigs.xen_secondary import XenSecondary
@@ -128,16 +128,16 @@ def wait_alarm(secondary: XenSecondary, state: SecondaryState) -> dict[str, Any]
 
 @pytest.mark.slow
 def test_prepared_domain_of_dead_secondary_is_not_a_clone(scene: Scene) -> None:
-    """xl gives the paused domain the guest's name once its pipe closes. The next secondary still accepts the guest."""
+    """The paused domain remains if xl is killed too. The next secondary still accepts the guest."""
     with scene.process("none") as secondary:
         engine = scene.engine(7)
         try:
             engine.protect(1)
-            until(lambda: (scene.xen.get(UUID) or {}).get("epochs"), "xl has not taken in an epoch")
+            stop_process(secondary.pid)
+            os.kill(scene.xen.the(UUID)["xl"], signal.SIGKILL)
             secondary.kill()
         finally:
             engine.close()
-    until(lambda: (scene.xen.get(UUID) or {}).get("name") == INFO.name, "xl has not finished it")
     assert scene.pauses == 1
     with scene.restarted():
         back = scene.engine(8)
@@ -196,7 +196,7 @@ DISK = bytes(1 << 20)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("point", ["disk.before-open", "disk.after-open", "xl.sealed"])
+@pytest.mark.parametrize("point", ["disk.before-open", "disk.after-open", "xl.stream-ended"])
 def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: str) -> None:
     (scene.folder / "xvda").write_bytes(DISK)
     with scene.process(point) as secondary:
@@ -210,7 +210,7 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
         finally:
             engine.close()
         scene.fail_over_and_die(secondary)
-    runs = point == "xl.sealed"
+    runs = point == "xl.stream-ended"
     with scene.restarted() as restarted:
         domain = wait_alarm(restarted, SecondaryState.ACTIVE if runs else SecondaryState.FAILED)
         assert (scene.folder / "xvda").read_bytes()[:512] == b"x" * 512
@@ -238,7 +238,7 @@ def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -
 @pytest.mark.parametrize(
     "point",
     [
-        "xl.sealed",
+        "xl.stream-ended",
         "xl.finished",
         "xl.before-unpause",
         "xl.incoming-removed",
@@ -265,7 +265,7 @@ def test_crash_with_complete_epoch_next_process_runs_guest(scene: Scene, point: 
 
 @pytest.mark.slow
 def test_two_crashes_third_process_completes_failover(scene: Scene) -> None:
-    scene.protect_and_die("xl.sealed")
+    scene.protect_and_die("xl.stream-ended")
     with scene.process("xl.incoming-removed") as secondary:
         assert secondary.wait(TIMEOUT) == -signal.SIGKILL
     with scene.restarted() as last:

@@ -1,15 +1,14 @@
-"""A fake of `xl migrate-receive -r` for tests without Xen, and of the hypervisor beneath it.
+"""A fake of `xl migrate-receive -p` for tests without Xen, and of the hypervisor beneath it.
 
 install() puts a program named xl into a directory for PATH. It reads its input in the same order and portions as libxc
-and libxl, so the unread bytes in the pipe have the same meaning. It also handles end of input as they do. Before the
-first complete epoch, it fails and leaves no domain. Between CHECKPOINT and CHECKPOINT_END, it spins (here: sleeps)
-indefinitely. Anywhere else, it finishes the domain, renames it and removes one pause. Sources: xg_sr_restore.c,
-libxl_stream_read.c and xl_migrate.c of Xen 4.17 and 4.20. tests/system/xen/inside/test_xl_restorer.py runs the same
-scenarios with the real xl.
+and libxl, so the unread bytes in the pipe have the same meaning. If the input ends early, it destroys the domain.
+Sources: xg_sr_restore.c, libxl_stream_read.c and xl_migrate.c of Xen 4.17 and 4.20.
+tests/system/xen/inside/test_xl_restorer.py runs the same scenarios with the real xl.
 
-Faults are injected by files in the directory `faults`: `die-at-epoch` and `stop-at-epoch` (a number), `mute`,
-`no-domain`, `fail` (a message), `no-finish`, `gate` (each epoch waits for a byte from a FIFO), `drip` (reads steadily,
-but would take minutes), `no-destroy` (`xl destroy` fails).
+A domain's memory is a file. As in Xen, new frames are not zero, and a mapping outlives the domain.
+
+Faults are injected by files in the directory `faults`: `no-domain`, `fail` (a message), `bad-policy`, `no-finish`,
+`bad-device` (the finish fails), `no-destroy` (`xl destroy` fails), `memory` (pages per domain), `no-map`.
 """
 
 from __future__ import annotations
@@ -17,22 +16,26 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import signal
 import struct
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-if __name__ != "__main__":  # the program needs neither, and they would triple its start time
-    from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
+if __name__ != "__main__":  # the program needs none of these, and they would triple its start time
+    import ctypes
+    import mmap
+
+    from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
+    from checkpointd.native import Bitmap
     from checkpointd.util.errors import HypervisorError
 
 PAGE = 4096
-XTAB, BROKEN = 0xF, 0xD
-PAGE_DATA, CHECKPOINT, CHECKPOINT_END = 1, 0xE, 4
+MAP_FIXED = 0x10
+XTAB = 0xF
+END, PAGE_DATA, STATIC_DATA_END = 0, 1, 0x10
 EMULATOR_CONTEXT = 3  # libxl's
 
 
@@ -43,6 +46,7 @@ class FakeDomains:
         self.folder = folder
         (folder / "faults").mkdir(exist_ok=True)
         (folder / "domains").mkdir(exist_ok=True)
+        self.ran: set[int] = set()  # the domids that were unpaused with registers
         self.foreign: list[DomainEntry] = []  # manually started domains, returned for any UUID
 
     @contextmanager
@@ -77,14 +81,22 @@ class FakeDomains:
         assert domain is not None, f"no domain {uuid}"
         assert domain["pauses"] + by >= 0, "unpaused more often than paused"
         self.put(uuid, pauses=domain["pauses"] + by)
+        if domain["pauses"] + by == 0 and "context" in domain:
+            self.ran.add(domain["domid"])
 
     def pages(self, uuid: str) -> dict[int, bytes]:
-        """The memory of a finished domain."""
-        data = (self.folder / f"{uuid}.memory").read_bytes()
-        size = 8 + PAGE
-        return {
-            int.from_bytes(data[at : at + 8], "little"): data[at + 8 : at + size] for at in range(0, len(data), size)
-        }
+        """Return the domain's memory by pfn."""
+        domain = self.the(uuid)
+        with self._frames(domain["domid"]) as frames:
+            return {pfn: os.pread(frames, PAGE, pfn * PAGE) for pfn in domain.get("pfns", ())}
+
+    @contextmanager
+    def _frames(self, domid: int) -> Iterator[int]:
+        frames = os.open(self.folder / f"{domid}.memory", os.O_RDWR | os.O_CREAT)
+        try:
+            yield frames
+        finally:
+            os.close(frames)
 
     def devices(self, uuid: str) -> bytes:
         """Return the record from which the finished domain's device model was started; b"": it has none."""
@@ -92,6 +104,15 @@ class FakeDomains:
 
     def inject(self, name: str, text: str = "") -> None:
         (self.folder / "faults" / name).write_text(text)
+
+    def repair(self, name: str) -> None:
+        (self.folder / "faults" / name).unlink()
+
+    def fault(self, name: str) -> str | None:
+        try:
+            return (self.folder / "faults" / name).read_text()
+        except FileNotFoundError:
+            return None
 
     def find(self, uuid: str) -> DomainEntry | None:
         """Return the domain that the fake xl has created."""
@@ -118,35 +139,63 @@ class FakeDomains:
             raise HypervisorError(f"domain {domid}: Invalid argument")  # Xen's error for a running domain
         self.add_pauses(uuid, -1)
 
-    def drop_pages(self, domid: int, pfns: Sequence[int]) -> None:
-        """Take pages out of a finished domain."""
-        uuid = self._uuid(domid)
-        left = self.pages(uuid)
-        for pfn in pfns:
-            del left[pfn]
-        write_memory(self.folder / f"{uuid}.memory", left)
+    def resume_device_model(self, domid: int) -> None:
+        if "qemu" in self.the(uuid := self._uuid(domid)):
+            self.put(uuid, qemu="running")
+
+    def has_run(self, domid: int) -> bool:
+        return domid in self.ran
+
+    def nr_pfns(self, domid: int) -> int:
+        return max(self._pfns(domid)) + 1
+
+    def _pfns(self, domid: int) -> set[int]:
+        return set(self.the(self._uuid(domid)).get("pfns", ()))
+
+    def populate(self, domid: int, pfns: range) -> None:
+        held, limit = self._pfns(domid), self.fault("memory")
+        granted = pfns if limit is None else pfns[: max(0, int(limit) - len(held))]
+        with self._frames(domid) as frames:
+            os.pwrite(frames, b"\xc2" * PAGE * len(granted), pfns.start * PAGE)
+        self.put(self._uuid(domid), pfns=sorted({*held, *granted}))
+        if granted != pfns:
+            raise HypervisorError(f"Xen has no free memory for domain {domid}.")
+
+    def map_pages(self, domid: int, pfns: range, address: int) -> None:
+        assert self._pfns(domid).issuperset(pfns)
+        fails = self.fault("no-map") is not None
+        protection = 0 if fails else mmap.PROT_READ | mmap.PROT_WRITE
+        call = ctypes.CDLL(None).mmap
+        call.restype, call.argtypes = ctypes.c_long, [ctypes.c_long] * 6
+        with self._frames(domid) as frames:
+            mapped = call(address, len(pfns) * PAGE, protection, mmap.MAP_SHARED | MAP_FIXED, frames, pfns.start * PAGE)
+        assert mapped == address
+        if fails:
+            raise HypervisorError(f"Cannot map the memory of domain {domid}.")
+
+    def free_pages(self, domid: int, pfns: Bitmap) -> None:
+        self.put(self._uuid(domid), pfns=sorted(self._pfns(domid).difference(pfns)))
 
     def interfaces(self, domid: int) -> dict[str, str]:
         """Return no interfaces, so that no test sends gratuitous ARP on this machine."""
         return {}
 
-    def lower_target(self, domid: int, pages: int) -> None:
-        uuid = self._uuid(domid)
-        domain = self.get(uuid)
-        if domain is not None and domain["target"] > pages * PAGE // 1024:
-            self.put(uuid, target=pages * PAGE // 1024)
+    def set_memory(self, domid: int, pages: int | None = None) -> None:
+        if "target" in self.the(uuid := self._uuid(domid)):
+            self.put(uuid, target=(pages or len(self._pfns(domid))) * PAGE // 1024)
 
     def destroy(self, domid: int, timeout: float) -> None:
         if (self.folder / "faults" / "no-destroy").exists():
             raise HypervisorError(f"`xl destroy {domid}` did not finish within {timeout:g} s")
         assert domid not in (one.domid for one in self.foreign), "a foreign domain"
         (self.folder / "domains" / self._uuid(domid)).unlink()
+        (self.folder / f"{domid}.memory").unlink(missing_ok=True)
 
     def _uuid(self, domid: int) -> str:
         for path in (self.folder / "domains").iterdir():
             if json.loads(path.read_text())["domid"] == domid:
                 return path.name
-        raise AssertionError(f"no domain {domid}")
+        raise HypervisorError(f"no domain {domid}")
 
 
 def install(folder: Path) -> FakeDomains:
@@ -158,51 +207,39 @@ def install(folder: Path) -> FakeDomains:
     return FakeDomains(folder)
 
 
-def write_memory(path: Path, memory: dict[int, bytes]) -> None:
-    with path.open("wb") as file:
-        for pfn, page in memory.items():
-            file.write(pfn.to_bytes(8, "little") + page)
-
-
 def _log(text: str) -> None:
     with suppress(BrokenPipeError):  # the reader is gone, which xl ignores
         os.write(2, text.encode())
 
 
 class _EndedError(Exception):
-    """End of input."""
+    """The input has ended, or the restore has failed."""
 
 
 class _Receiver:
     def __init__(self, domains: FakeDomains) -> None:
         self.domains = domains
-        self.faults = domains.folder / "faults"
+        self.fault = domains.fault
         self.uuid = ""
         self.name = ""
-        self.memory: dict[int, bytes] = {}
-        self.devices = b""
-        self.epochs = 0  # applied
-        self.most = 0  # page limit of the domain; 0: none
 
     def read(self, nbytes: int) -> bytes:
         data = b""
         while len(data) < nbytes:
-            drips = self.fault("drip") is not None
-            some = os.read(0, nbytes - len(data) if not drips else 1)
-            if drips:
-                time.sleep(0.02)  # of another process's time
-            if not some:
-                raise _EndedError
+            if not (some := os.read(0, nbytes - len(data))):
+                raise _EndedError("Failed to read Record Header from stream")
             data += some
         return data
 
-    def fault(self, name: str) -> str | None:
-        path = self.faults / name
-        return path.read_text() if path.exists() else None
+    def records(self, last: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the type and the bytes of each record before the next one of the type `last`."""
+        while True:
+            kind, length = struct.unpack("<II", head := self.read(8))
+            if kind == last:
+                return
+            yield kind, head + self.read(length + -length % 8)
 
     def run(self) -> int:
-        if self.fault("mute") is not None:
-            time.sleep(3600)
         os.write(1, b"xl migration receiver ready, send binary domain data.\n")
         _log("migration target: Ready to receive domain.\n")
         if (text := self.fault("fail")) is not None:
@@ -210,38 +247,13 @@ class _Receiver:
             return 1
         try:
             self.begin()
-        except _EndedError:
+            self.finish()
+        except _EndedError as error:
+            if self.uuid:
+                (self.domains.folder / "domains" / self.uuid).unlink(missing_ok=True)
+            _log(f"xc: error: {error}\nmigration target: Domain creation failed (code -3).\n")
             return 1
-        buffered: list[bytes] = []
-        in_seal = False
-        try:
-            while True:
-                kind, length = struct.unpack("<II", self.read(8))
-                body = self.read(length + -length % 8)[:length]
-                if kind == PAGE_DATA and self.epochs == 0:
-                    self.apply(body)
-                elif kind == PAGE_DATA:
-                    buffered.append(body)
-                elif kind == CHECKPOINT:
-                    in_seal = True
-                    devices = self.seal()
-                    in_seal = False
-                    self.checkpoint(buffered)
-                    self.devices = devices
-                    buffered = []
-        except _EndedError:
-            if in_seal:
-                time.sleep(3600)
-            return self.finish()
-
-    def seal(self) -> bytes:
-        """Read libxl's records up to CHECKPOINT_END, and return that of the device model; b"": there is none."""
-        devices = b""
-        while (head := self.read(8)) != struct.pack("<II", CHECKPOINT_END, 0):
-            kind, length = struct.unpack("<II", head)
-            assert kind == EMULATOR_CONTEXT, "no record of libxl's"
-            devices = head + self.read(length + -length % 8)
-        return devices
+        return 0
 
     def begin(self) -> None:
         header = self.read(48)
@@ -249,79 +261,60 @@ class _Receiver:
         length = int.from_bytes(header[44:48], "little")
         config = json.loads(self.read(length)[4:-1])
         self.uuid, self.name = config["c_info"]["uuid"], config["c_info"]["name"]
-        if target := config.get("b_info", {}).get("target_memkb", 0):
-            self.most = (target + 1024) * 1024 // PAGE  # libxl allows 1 MiB more
+        target = config.get("b_info", {}).get("target_memkb", 0)
         if self.fault("no-domain") is not None:
             time.sleep(3600)
         others = list(self.others())
         if any(d["name"] == f"{self.name}--incoming" for d in others):  # libxl__domain_rename
             _log(f'Domain with name "{self.name}--incoming" already exists.\n')
             sys.exit(1)
-        domid = 1 + max((d["domid"] for d in others), default=0)
+        with (self.domains.folder / "created").open("a") as created:  # a byte for each, so that no domid is reused
+            domid = 100 + created.tell()
+            created.write(".")
         self.domains.put(
             self.uuid,
             domid=domid,
             name=f"{self.name}--incoming",
             pauses=1,
-            epochs=0,
             target=target,  # KiB
             xl=os.getpid(),
         )
         assert self.read(16).startswith(b"LibxlFmt")
         assert struct.unpack("<II", self.read(8)) == (1, 0), "no LIBXC_CONTEXT"
         assert self.read(40).startswith(b"\xff" * 8), "no image header"
+        list(self.records(STATIC_DATA_END))
+        if self.fault("bad-policy") is not None:
+            raise _EndedError("Failed to set CPUID policy")
 
     def others(self) -> Iterator[dict[str, Any]]:
         for path in (self.domains.folder / "domains").iterdir():
             yield json.loads(path.read_text())
 
-    def checkpoint(self, buffered: list[bytes]) -> None:
-        if self.epochs:
-            if self.fault("gate") is not None:
-                with (self.faults / "gate-open").open("rb") as gate:
-                    gate.read(1)
-            _log("xc: info: All records buffered\n")
-            for body in buffered:
-                self.apply(body)
-            _log("xc: info: All records processed\n")
-        self.epochs += 1
-        dies = self.fault("die-at-epoch") == str(self.epochs)
-        stops = self.fault("stop-at-epoch") == str(self.epochs)
-        self.domains.put(self.uuid, epochs=self.epochs)  # from here on, the test may change the faults
-        if dies:
-            _log("xc: error: something broke: Internal error\n")
-            os.kill(os.getpid(), signal.SIGKILL)
-        if stops:
-            os.kill(os.getpid(), signal.SIGSTOP)
-
-    def apply(self, body: bytes) -> None:
-        (count,) = struct.unpack_from("<I", body)
-        at = 8 + 8 * count
-        for (word,) in struct.iter_unpack("<Q", body[8:at]):
-            if word >> 60 not in (XTAB, BROKEN):
-                self.memory[word & ((1 << 52) - 1)] = body[at : at + PAGE]
-                at += PAGE
-        assert at == len(body), "PAGE_DATA of another length"
-        assert not self.most or len(self.memory) <= self.most, "Over-allocation for the domain"
-
-    def finish(self) -> int:
-        if self.epochs == 0:
-            (self.domains.folder / "domains" / self.uuid).unlink()
-            _log("migration target: Domain creation failed (code -3).\n")
-            return 1
+    def finish(self) -> None:
+        context = b""
+        for kind, data in self.records(END):
+            if kind == PAGE_DATA:
+                assert data[8:] == struct.pack("<IIQ", 1, 0, XTAB << 60), "libxc would replace the mapped frames"
+            else:
+                context += data
+        devices = dict(self.records(END))
+        assert set(devices) <= {EMULATOR_CONTEXT}
+        if self.domains.get(self.uuid) is None:
+            raise _EndedError("Unable to restore HVM context")
+        assert self.domains.the(self.uuid)["pauses"], "the guest would run without its devices"
+        self.domains.put(self.uuid, context=context.hex())
         if self.fault("no-finish") is not None:
             time.sleep(3600)
-        write_memory(self.domains.folder / f"{self.uuid}.memory", self.memory)
-        (self.domains.folder / f"{self.uuid}.devices").write_bytes(self.devices)
-        domain = self.domains.get(self.uuid)
-        assert domain is not None
-        _log(f"migration target: Remus Failover for domain {domain['domid']}\n")
-        self.domains.put(self.uuid, name=self.name, pauses=domain["pauses"] - 1)
-        return 0
+        if self.fault("bad-device") is not None:
+            raise _EndedError("unable to add vif devices")
+        (self.domains.folder / f"{self.uuid}.devices").write_bytes(devices.get(EMULATOR_CONTEXT, b""))
+        os.write(1, b"domain received, ready to unpause\0")
+        assert self.read(44) == b"domain is yours, you are cleared to unpause\0"
+        self.domains.put(self.uuid, name=self.name, qemu="stopped")
 
 
 if __name__ == "__main__":
     if sys.argv[2:] == ["list", "0"]:
         sys.exit(0)
-    assert sys.argv[2:] == ["migrate-receive", "-r"], sys.argv
+    assert sys.argv[2:] == ["migrate-receive", "-p"], sys.argv
     sys.exit(_Receiver(FakeDomains(Path(sys.argv[1]))).run())

@@ -10,8 +10,6 @@ import struct
 import sys
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
@@ -28,30 +26,22 @@ from checkpointd.wire.stream.bodies import TscInfo
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.writer import headers, record
-from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains
-from tests.support.processes import until
 from tests.support.timeouts import LONG
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
-NR_PFNS = 1200  # a first feed of four records, with 800 of them populated
+NR_PFNS = 1200  # three extents
 KEY = DigestKey(bytes(range(32)))
 XTAB = 0xF << 60
 STATIC = headers(DomainType.HVM) + record(RecordType.STATIC_DATA_END)
 CONFIG = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}}}}'
 INFO = DomainInfo(UUID, 7, "guest", NR_PFNS, NR_PFNS, "xen", HostIdentity("boot", 0, 0), {"xl": CONFIG})
-# A fake UuidReservation that always succeeds.
-RESERVATION: Any = SimpleNamespace(
-    acquire=lambda: None, started=lambda builder, domid=None: None, name=lambda wanted: wanted, made=True
-)
 # PATIENT is for tests in which nothing hangs. Each of the others shortens only the timeout that a test waits for,
 # because any other step may be slow on a busy machine.
-PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)
-SHORT_BANNER = replace(PATIENT, banner=0.2)
+PATIENT = XlTimeouts(LONG, LONG, LONG, LONG)
 SHORT_DOMAIN = replace(PATIENT, domain=0.2)
-SHORT_STALL = replace(PATIENT, stall=2.0)
-SHORT_EXIT = replace(PATIENT, exit=2.0)
+SHORT_EXIT = replace(PATIENT, exit=0.2)
 PATIENCE = 60.0  # s; for events that normally take milliseconds
 
 Pages = dict[int, bytes]
@@ -74,7 +64,6 @@ class Guest:
         self.replica = replica
         self.random = random.Random(seed)
         self.memory: Pages = {}
-        self.history: dict[int, Pages] = {}  # by epoch
         self.epoch = 0
 
     def page(self) -> bytes:
@@ -103,7 +92,6 @@ class Guest:
                 self.memory.pop(pfn, None)
             self.memory |= dict.fromkeys(zero, bytes(4096)) | data
             self.replica.admit(made)
-        self.history[self.epoch] = dict(self.memory)
         assert self.replica.commit(made, KEY) == (0, ())
         return self.epoch
 
@@ -116,15 +104,21 @@ class Clock:
         return self.now
 
 
-def warm_up(restorer: XlRestorer, guest: Guest) -> None:
-    """Commit an epoch, and wait until the warm domain has applied it."""
-    guest.run()
-    restorer.committed(guest.replica)
-    until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm")
+def guest_of(restorer: XlRestorer, info: DomainInfo = INFO) -> Guest:
+    """Return a guest without an epoch, whose replica is in a new domain. The caller closes the replica."""
+    return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24), restorer.open_memory(info, STATIC)))
+
+
+def maintain(restorer: XlRestorer, guest: Guest) -> None:
+    """Call prepare(), and wait for the replacement of the domain that it may start."""
+    assert restorer.prepare(guest.replica) is None
+    restorer._opened._replacing.wait()
 
 
 def assert_restored(xen: FakeDomains, guest: Guest) -> None:
-    """Check that the domain has exactly the guest's pages and device model state."""
+    """Check that the domain has exactly the guest's pages, registers and device model state."""
+    assert xen.the(UUID)["context"] == tail(guest.epoch).hex()
+    assert xen.the(UUID)["qemu"] == "running"
     assert xen.pages(UUID) == guest.memory
     assert xen.devices(UUID) == devices(guest.epoch)
 
@@ -144,27 +138,23 @@ def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.FEEDING) -> Failo
 
 
 def run_secondary(folder: Path) -> None:
-    """Resume a recorded failover. If there is none, apply two epochs and fail over to a third."""
+    """Resume a recorded failover. If there is none, commit three epochs and fail over."""
     domains, failover_log = FakeDomains(folder), failover_log_in(folder)
     restorer = XlRestorer(domains, folder / "incoming", failover_log, limits=PATIENT)
     left = failover_log.load(UUID)
     if left is not None:
         restorer.resume(left)
         return
-    guest = dying_guest()
-    restorer.set_guest(INFO, STATIC)
-    guest.run(NR_PFNS)
-    for _ in range(2):
-        restorer.committed(guest.replica)
-        until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
-        guest.run(30)
+    guest = with_three_epochs(guest_of(restorer))
     failover_log.begin(fenced(guest.epoch))
     restorer.start(INFO, guest.replica)
 
 
-def dying_guest() -> Guest:
-    """Return the initial guest of run_secondary(). It is deterministic, so tests can recompute its memory."""
-    return Guest(local_replica(UUID, NR_PFNS, Budget(1 << 24)), seed=2)
+def with_three_epochs(guest: Guest) -> Guest:
+    """Commit the epochs of run_secondary(). They are deterministic, so tests can recompute its memory."""
+    for pages in (NR_PFNS, 30, 30):
+        guest.run(pages)
+    return guest
 
 
 def main() -> None:

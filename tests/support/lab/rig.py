@@ -249,9 +249,9 @@ class Rig(Closing):
         running.console.wait_ticks(3, after=time.monotonic())
         assert "s" not in self.state(self.a, running.guest.name), "suspended"
 
-    def check_not_started_on_b(self, running: RunningGuest) -> str:
+    def check_not_started_on_b(self, running: RunningGuest) -> None:
         """Check that the guest does not tick on host b for NO_FAILOVER_WAIT seconds, and that any domain of it there is
-        paused. Return "paused", or "nothing" if there is no domain.
+        paused.
         """
         there = self.console(self.b, running.guest.name)
         try:
@@ -260,12 +260,9 @@ class Rig(Closing):
             pass
         else:
             raise AssertionError(f"the guest runs on host b:\n{there.text}")
-        found = ""
         for name in (running.guest.name, f"{running.guest.name}--incoming"):
             state = self.state(self.b, name)
             assert not state or "p" in state, f"{name} on host b is {state}"
-            found = found or state
-        return "paused" if found else "nothing"
 
     def domain(self, host: Machine, role: str) -> dict[str, Any]:
         """Return the status of the only domain of the only daemon with this role on `host`."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import select
 import signal
-from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
@@ -51,9 +50,6 @@ class ImageReplica:
                         self.changed.add(pfn)
             self.populated, self.context, self.devices = populated, image.context, image.devices
             self.epoch = (self.epoch or 0) + 1
-
-    def page_data(self, pfns: Sequence[int]) -> bytes:
-        raise AssertionError("the embedded backend reads the image's file")
 
 
 class BothVms:

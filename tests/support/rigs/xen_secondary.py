@@ -33,7 +33,7 @@ from tests.support.fakes.xl import FakeDomains
 from tests.support.timeouts import LONG
 
 # Long enough never to expire.
-PATIENT = XlTimeouts(LONG, LONG, LONG, LONG, LONG, LONG)
+PATIENT = XlTimeouts(LONG, LONG, LONG, LONG)
 
 
 class FakeXen:

@@ -55,10 +55,10 @@ class XenSecondaryVm:
         static_records: bytes,
         overlay: DiskOverlay | None,
         allowed: Sequence[str],
-        destroy_warm_domain: Callable[[], None],
+        move_replica: Callable[[Callable[[], bool]], None],
     ) -> None:
-        """Create nothing until rollback(). `allowed`: see permissions.require_allowed(). `destroy_warm_domain` is
-        called before that, or by close(), and must be idempotent. Raises OSError.
+        """Create nothing until rollback(). `allowed`: see permissions.require_allowed(). `move_replica` is called
+        before that; see ReplicaDomain.move_to_dom0(). Raises OSError.
         """
         self.closed = False  # set when close() has finished, after which the guest may have another domain
         self._host = host
@@ -66,7 +66,7 @@ class XenSecondaryVm:
         self._static = static_records
         self._overlay = overlay
         self._allowed = allowed
-        self._destroy_warm_domain = destroy_warm_domain
+        self._move_replica = move_replica
         self._reservation = host.reservation(info.uuid)
         self._disks = OverlayDevices(info.uuid)
         self._domid = 0  # 0: there is no domain yet
@@ -122,7 +122,7 @@ class XenSecondaryVm:
             ) from error
 
     def promote(self, info: DomainInfo) -> DomainInfo:
-        """See SecondaryVm. The phases are those of a warm domain (restorer.py)."""
+        """See SecondaryVm. The phases are those of a replica's domain (restorer.py)."""
         assert self._domain is not None, "drain() was called"
         host, uuid = self._host, info.uuid
         if self._phase is FailoverPhase.FEEDING:
@@ -148,7 +148,6 @@ class XenSecondaryVm:
         if self.closed:
             return
         try:
-            self._destroy_warm_domain()
             self._resources.close()  # the vifs stay isolated
             if self._overlay is not None:
                 self._overlay.unblock()  # the kernel cannot disconnect while it waits to send a request
@@ -180,7 +179,7 @@ class XenSecondaryVm:
         require_allowed(with_name(config, info.name), self._allowed, info.disks)
         if problem := colo_problem(config):
             raise UnsupportedGuestError(str(problem))
-        self._destroy_warm_domain()
+        self._move_replica(self._interrupted.is_set)
         reservation.acquire()
         self._disks.remove()  # of an earlier VM
         if self._overlay is not None:

@@ -15,7 +15,7 @@ declared = runpy.run_path(str(COMMON / "declared.py"))
 
 headers = "".join(
     (HERE / name).read_text(encoding="ascii")
-    for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "migration_detect.h", "rollback.h")
+    for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "migration_detect.h", "rollback.h", "flat_memory.h")
 )
 
 ffi = FFI()
@@ -58,6 +58,7 @@ ffi.set_source(
     #include <stdlib.h>
     #include "domain.h"
     #include "emulator.h"
+    #include "flat_memory.h"
     #include "p2m.h"
     #include "migration_detect.h"
     #include "rollback.h"

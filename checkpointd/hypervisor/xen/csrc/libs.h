@@ -153,6 +153,8 @@ struct xen_vcpu_context;
     F(MEMORY, int, xenforeignmemory_close, (struct xen_memory *)) \
     F(MEMORY, void *, xenforeignmemory_map, \
       (struct xen_memory *, uint32_t, int, size_t, const unsigned long *, int *)) \
+    F(MEMORY, void *, xenforeignmemory_map2, \
+      (struct xen_memory *, uint32_t, void *, int, int, size_t, const unsigned long *, int *)) \
     F(MEMORY, int, xenforeignmemory_unmap, (struct xen_memory *, void *, size_t)) \
     F(MEMORY, struct xen_memory_resource *, xenforeignmemory_map_resource, \
       (struct xen_memory *, uint16_t, unsigned, unsigned, unsigned long, unsigned long, void **, \

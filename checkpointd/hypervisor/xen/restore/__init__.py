@@ -1,1 +1,1 @@
-"""Starts a Xen guest on the secondary, from a warm domain or from the replica image."""
+"""Keeps a replica in a paused domain, and makes that domain the guest."""

@@ -1,27 +1,31 @@
-"""Finds the domains of a guest on this host, and pauses, unpauses, shrinks or destroys them."""
+"""Finds the domains of a guest on this host, and pauses, populates, maps or destroys them."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import os
 import signal
 import subprocess
 import uuid as uuids
-from collections.abc import Sequence
 from typing import Any
 
 from checkpointd.devices.block.overlay_devices import OverlayDevices
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, ffi, lib
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
 from checkpointd.hypervisor.xen.devices.attached import interfaces_of
-from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
-from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
+from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK, balloon_target
+from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError
 
 log = logging.getLogger(__name__)
 
+PAGE_KIB = PAGE_SIZE // 1024
+QMP_TIMEOUT = 60.0  # s; as long as libxl waits for a device model's start
 KILL_TIMEOUT = 1.0  # s; a killed xl exits immediately unless it hangs in the kernel
 
 
@@ -58,32 +62,80 @@ class LocalXenDomains:
         """Decrement the domain's pause count. The domain runs when it reaches zero."""
         check(lib.xen_unpause(self._libs, domid), f"Cannot unpause domain {domid}")
 
-    def drop_pages(self, domid: int, pfns: Sequence[int]) -> None:
-        """Free these pfns, all of which must be populated (XENMEM_decrease_reservation)."""
-        frames = ffi.new("unsigned long[]", list(pfns))
+    def resume_device_model(self, domid: int) -> None:
+        """Continue the QEMU of a finished domain, if it has one, as `xl unpause` does. With `dm_restrict`, libxl starts
+        it stopped. Idempotent.
+        """
+        qmp = ffi.new("struct xen_qmp *", {"fd": -1})
+        rc = lib.xen_emulator_release(self._libs, domid, xen.EMULATORS, qmp, int(QMP_TIMEOUT * 1e9))
+        if qmp.fd >= 0:
+            os.close(qmp.fd)
+        check(rc, f"Cannot resume the device model of domain {domid}")
+
+    def has_run(self, domid: int) -> bool:
+        """Return whether a vCPU has ever been scheduled. A destroyed domain can be queried while it is mapped."""
+        return bool(self._state(domid).cpu_time)
+
+    def _state(self, domid: int) -> Any:
+        info = ffi.new("struct xen_dominfo *")
+        check(lib.xen_domain_state(self._libs, domid, info), f"Cannot query domain {domid}")
+        return info
+
+    def nr_pfns(self, domid: int) -> int:
+        """Return the size of the domain's address space, in pages."""
+        end = ffi.new("uint64_t *")
+        check(lib.xen_nr_pfns(self._libs, domid, end), f"Cannot query domain {domid}")
+        return int(end[0])
+
+    def populate(self, domid: int, pfns: range) -> None:
+        """Allocate these empty pfns of one extent, as a superpage if possible, and raise the domain's limit for them.
+        Their content is unknown. After an error, some may be allocated.
+        """
+        self._limit(domid, (self._state(domid).tot_pages + len(pfns)) * PAGE_KIB + SLACK)
+        if len(pfns) == EXTENT_PAGES and lib.xen_populate_superpage(self._libs, domid, pfns.start) == 0:
+            return
+        rc = lib.xen_populate_missing(self._libs, domid, ffi.new("uint64_t[]", list(pfns)), len(pfns))
+        if rc == -errno.ENOMEM and not self._state(domid).flags & lib.XEN_STATE_DYING:
+            raise HypervisorError(
+                f"Xen has no free memory for domain {domid}. Check `xl info free_memory` on the secondary, and stop or "
+                "shrink another domain there."
+            )
+        check(rc, f"Cannot allocate memory for domain {domid}")
+
+    def map_pages(self, domid: int, pfns: range, address: int) -> None:
+        """Map these pfns of one extent writable at `address`, in place of what is there; also after an error."""
         check(
-            lib.xen_free_pages(self._libs, domid, frames, len(pfns)), f"Cannot free {len(pfns)} pages of domain {domid}"
+            lib.xen_map_frames(self._libs, domid, address, pfns.start, len(pfns)),
+            f"Cannot map the memory of domain {domid}",
         )
+
+    def free_pages(self, domid: int, pfns: Bitmap) -> None:
+        """Free those of the pfns that have memory (XENMEM_decrease_reservation)."""
+        for batch in pfns.batches(lib.XEN_BATCH):
+            check(lib.xen_free_present(self._libs, domid, batch, len(batch)), f"Cannot free memory of domain {domid}")
 
     def interfaces(self, domid: int) -> dict[str, str]:
         """Map each dom0 interface of the domain to the guest's MAC address."""
         return interfaces_of(self._store, domid)
 
-    def lower_target(self, domid: int, pages: int) -> None:
-        """Lower the balloon target to the guest's current `pages`, so that the guest does not grow. Leaves a target
-        unchanged that is higher only by rounding and libxl's slack.
+    def set_memory(self, domid: int, pages: int | None = None) -> None:
+        """Give a finished domain the balloon target and the memory limit of a guest with `pages`; None: with those
+        that it has. The guest may have ballooned since its configuration was read, and would otherwise undo that.
         """
-        text = self._store.read(f"/local/domain/{domid}/memory/target") or ""
-        target = int(text) if text.isdecimal() else 0  # KiB; 0: no target
-        size = pages * PAGE_SIZE // 1024 // 1024 * 1024  # KiB; libxl needs a multiple of 1 MiB
-        if target > size + 2 * SLACK:
-            self._store.write(f"/local/domain/{domid}/memory/target", str(size))
-            log.warning(
-                "Domain %d stays ballooned at %d MiB. It had %d MiB at session start. Use `xl mem-set` to grow it.",
-                domid,
-                size // 1024,
-                target // 1024,
-            )
+        size = (self._state(domid).tot_pages if pages is None else pages) * PAGE_KIB
+        target, video, most = (self._kib(domid, key) for key in ("target", "videoram", "static-max"))
+        if target and (wanted := balloon_target(size, target, video, most)) != target:
+            self._store.write(f"/local/domain/{domid}/memory/target", str(wanted))
+            log.info("Domain %d stays ballooned at %d MiB instead of %d MiB.", domid, wanted // 1024, target // 1024)
+            target = wanted
+        self._limit(domid, max(size, target + video + SLACK))
+
+    def _kib(self, domid: int, key: str) -> int:
+        text = self._store.read(f"/local/domain/{domid}/memory/{key}") or ""
+        return int(text) if text.isdecimal() else 0
+
+    def _limit(self, domid: int, kib: int) -> None:
+        check(lib.xen_limit_memory(self._libs, domid, kib), f"Cannot set the memory limit of domain {domid}")
 
     def destroy(self, domid: int, timeout: float) -> None:
         """Run `xl destroy`. After `timeout` seconds, kill xl without waiting for it, because it may be stuck in the

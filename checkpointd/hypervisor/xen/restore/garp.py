@@ -15,7 +15,7 @@ from typing import Final
 
 from checkpointd.devices.net import garp
 from checkpointd.hypervisor.xen.devices.attached import EMULATED
-from checkpointd.hypervisor.xen.restore.receiver import DomainControl
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.problem import Problem
 

@@ -1,10 +1,10 @@
 """Identifies the domains that an earlier secondary process left behind, and destroys or unpauses them.
 
-When the process that feeds an xl dies, the domain remains, paused by the extra pause (receiver.py). Two files describe
-such a domain. The *incoming* file, in a directory that is emptied at boot, records which process was receiving a domain
-with that UUID. The domain is then a copy, which the next process to receive the guest may destroy. The failover record
-on stable storage (ha/failover_log.py) holds the progress of a failover. If it shows that the domain has the complete
-last acknowledged epoch, the domain is unpaused.
+When a secondary dies, xl destroys a domain that it has not finished. A finished domain, a shell, and the domain of an
+xl that was killed too, remain paused. Two files describe such a domain. The *incoming* file, in a directory that is
+emptied at boot, records which process was receiving a domain with that UUID. The domain is then a copy, which the next
+process to receive the guest may destroy. The failover record on stable storage (ha/failover_log.py) holds the progress
+of a failover. If it shows that the domain has the complete last acknowledged epoch, the domain is unpaused.
 
 A secondary VM (colo/secondary_vm.py) has the same two files. It keeps running when its secondary dies, but is isolated.
 """
@@ -24,13 +24,8 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SHELLS
 from checkpointd.hypervisor.xen.restore import garp
-from checkpointd.hypervisor.xen.restore.receiver import (
-    DomainControl,
-    DomainEntry,
-    XlTimeouts,
-    duplicate_uuid,
-    unkillable,
-)
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts, duplicate_uuid, refuse_others, unkillable
 from checkpointd.util import codec, failpoints
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
@@ -38,6 +33,8 @@ from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, ProcessWatch, boot_id, identify, start_time
 
 log = logging.getLogger(__name__)
+
+PAUSES_MAX = 255  # Xen's limit for the toolstack's pauses of one domain
 
 
 @codec.serializable
@@ -70,11 +67,11 @@ class IncomingFiles:
         return self._load(uuid) is not None
 
     def is_orphan(self, domains: DomainControl, info: DomainInfo) -> bool:
-        """Return whether this is the warm domain of a dead secondary process: xl has renamed it to the guest's name,
-        but it is still paused.
+        """Return whether this is the domain of a secondary process that died in a promotion: it has the guest's
+        name, but is still paused.
         """
         paused = any(found.domid == info.domid and found.paused for found in domains.all_of(info.uuid))
-        return paused and self.was_ours(info.uuid)
+        return paused and self.was_ours(info.uuid) and self.is_copy(info.uuid, info.domid)
 
     def is_copy(self, uuid: str, domid: int) -> bool:
         """Return whether a paused domain is one that a secondary, running or dead, has not started as the guest."""
@@ -148,7 +145,9 @@ class UuidReservation:
         """Return the domains with the guest's UUID. Raises HypervisorError unless all are orphans."""
         here = self._domains.all_of(self._uuid)
         for found in here:
-            if not (found.is_contained and self._incoming_files.was_ours(self._uuid)):
+            # The file outlives a domain that xl has destroyed, and the guest may have migrated here since.
+            ours = self._incoming_files.was_ours(self._uuid) and self._incoming_files.is_copy(self._uuid, found.domid)
+            if not (ours and found.is_contained):
                 raise duplicate_uuid(found, self._uuid)
         return here
 
@@ -173,6 +172,10 @@ class UuidReservation:
         no domain without input.
         """
         self._incoming_files.write(self._uuid, builder, domid)
+
+    def created(self, domid: int | None) -> None:
+        """Add the domid to what started() has recorded."""
+        self.started(self._incoming_files.builder(self._uuid), domid)
 
     def cancel(self) -> None:
         """Destroy the orphan named in the incoming file, because this host no longer replicates the guest. Any
@@ -210,13 +213,51 @@ def stop_builder(builder: HostIdentity, grace: float, limits: XlTimeouts) -> Non
         watch.close()
 
 
+def unpause_guest(
+    domains: DomainControl,
+    incoming_files: IncomingFiles,
+    failover_log: FailoverLog,
+    uuid: str,
+    domid: int,
+    pages: int | None = None,
+) -> None:
+    """Record FINISHED, announce the guest, and let its complete domain run. `pages`: see DomainControl.set_memory().
+    Raises CheckpointdError and OSError, but never after it has unpaused the domain.
+    """
+    try:
+        domains.set_memory(domid, pages)
+    except HypervisorError as error:
+        log.warning(
+            "Cannot set the balloon target of domain %d. The failover continues. Correct the guest's size with `xl "
+            "mem-set`. %s",
+            domid,
+            error,
+        )
+    refuse_others(domains, uuid, domid)
+    domains.resume_device_model(domid)
+    failover_log.advance(uuid, FailoverPhase.FINISHED)
+    failpoints.point("xl.before-unpause")
+    incoming_files.remove(uuid)
+    failpoints.point("xl.incoming-removed")
+    garp.announce(domains, domid)
+    try:
+        domains.unpause(domid)
+    except HypervisorError:
+        # Xen refuses to unpause a domain that another process has already unpaused.
+        if not any(found.domid == domid and not found.paused for found in domains.all_of(uuid)):
+            raise
+    with suppress(HypervisorError):  # the same refusal ends this loop
+        for _ in range(PAUSES_MAX):  # an `xl pause` of the replica's domain must not keep the guest down
+            domains.unpause(domid)
+
+
 class FailoverResumer:
     """Finishes a failover that an earlier process started. The new term is stored, and the old guest is stopped.
 
     Complete epochs only (invariant 2): a domain is unpaused only if it is known to hold the last acknowledged epoch.
-    That takes three conditions. The failover record is in phase SEALED (xl has applied that epoch) or FINISHED. The
-    record names this domain, in the same boot. xl has finished the domain, which its name shows: xl renames it just
-    before it unpauses the domain and exits. Any other domain stays paused, and is reported in `status`.
+    That takes three conditions. The failover record is in phase SEALED (it has that epoch's memory) or FINISHED. The
+    record names this domain, in the same boot. The domain is complete, which its name shows, because it is renamed
+    last. A domain that cannot have registers is destroyed. Any other stays paused, and is reported in `status`.
 
     No split brain (invariant 4): a domain that may have run is never rebuilt. If it is gone, it has terminated or
     migrated. The incoming file is removed before the domain is unpaused. So a missing file shows that the guest may
@@ -238,6 +279,8 @@ class FailoverResumer:
         if builder and same_boot and record.phase is not FailoverPhase.FINISHED:
             # xl may be ahead of the record, so wait for it to exit. No new domain can appear after that.
             self._end(builder)
+        if record.phase is FailoverPhase.FEEDING:
+            self._destroy_unfinished(record.uuid)
         # A running domain is the guest, regardless of what started it.
         found = min(
             self._domains.all_of(record.uuid), key=lambda one: (one.paused, one.domid != record.domid), default=None
@@ -248,7 +291,7 @@ class FailoverResumer:
             ):
                 raise HypervisorError(_already_ran(record))
             raise NoCompleteCheckpointError(lost(record))
-        if not found.paused:
+        if not found.paused and (not found.name.endswith(INCOMING) or self._domains.has_run(found.domid)):
             self._incoming_files.remove(record.uuid)
             log.info("%s: The guest is already running as domain %d.", record.uuid, found.domid)
             garp.announce(self._domains, found.domid)  # the earlier process may have died before announcing
@@ -257,6 +300,12 @@ class FailoverResumer:
             raise NoCompleteCheckpointError(_uncertain_epoch(record, found))
         self._unpause(record, found)
         return found.domid
+
+    def _destroy_unfinished(self, uuid: str) -> None:
+        """Destroy the domain whose xl was killed with the secondary. A boot of the guest may need its memory."""
+        for found in self._domains.all_of(uuid):
+            if found.name.endswith(INCOMING) and found.domid == self._incoming_files.domid(uuid):
+                self._domains.destroy(found.domid, self._limits.destroy)
 
     def _end(self, builder: HostIdentity) -> None:
         try:
@@ -276,24 +325,8 @@ class FailoverResumer:
             record.phase,
             found.domid,
         )
-        if record.phase is FailoverPhase.SEALED:
-            log.warning(
-                "%s: Pages that the guest has ballooned out since the full sync remain allocated. The failover "
-                "continues. The guest may be unable to balloon up until it is restarted.",
-                record.uuid,
-            )
-        self._failover_log.advance(record.uuid, FailoverPhase.FINISHED)
-        failpoints.point("xl.before-unpause")
-        self._incoming_files.remove(record.uuid)
-        failpoints.point("xl.incoming-removed")
-        garp.announce(self._domains, found.domid)
-        self._domains.unpause(found.domid)
+        unpause_guest(self._domains, self._incoming_files, self._failover_log, record.uuid, found.domid)
         failpoints.point("xl.after-unpause")
-        if any(one.domid == found.domid and one.paused for one in self._domains.all_of(record.uuid)):
-            raise HypervisorError(
-                f"Domain {found.domid} ({found.name}) is still paused by another process. "
-                f"Run `xl unpause {found.domid}`."
-            )
 
 
 def _is_complete(record: FailoverRecord, found: DomainEntry) -> bool:
@@ -307,7 +340,7 @@ def _is_complete(record: FailoverRecord, found: DomainEntry) -> bool:
 def _already_ran(record: FailoverRecord) -> str:
     return (
         f"The failover of {record.name} finished, but domain {record.domid} has since terminated or migrated. "
-        "It is not rebuilt from the replica. To run the guest here, start it with `xl create`; it is detected "
+        "To run the guest here, start it with `xl create`; it is detected "
         f"within 10 s. Otherwise run `checkpointd discard {record.name}`."
     )
 

@@ -1,6 +1,6 @@
 """Checks that this host's Xen can load a guest's HVM context, by loading it into a scratch domain.
 
-xl passes the context to Xen only at the failover, so a warm domain does not prove this. Neither do version numbers:
+xl passes the context to Xen only at the failover, so a paused domain does not prove this. Neither do version numbers:
 Xen rejects a record that is longer than its own, and the LAPIC record has grown within stable series. Comparing lengths
 would miss the records that a new domain does not have, and the values that Xen validates.
 

@@ -22,7 +22,8 @@ from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_S
 from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.hypervisor.xen.devices.attached import devices_of, interfaces
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
-from checkpointd.hypervisor.xen.restore.receiver import DomainControl, DomainEntry, XlTimeouts
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.shell.loader import end_loading
 from checkpointd.hypervisor.xen.toolstack import monitor
 from checkpointd.util import failpoints
@@ -153,7 +154,7 @@ class ShellHost:
         OverlayDevices(uuid).remove()
 
     def destroy_orphans(self, with_shell: set[str]) -> None:
-        """See Hypervisor.destroy_orphaned_vms(). `with_shell`: the UUIDs of all shells on this host."""
+        """See Hypervisor.destroy_orphaned_vms(). `with_shell`: the UUIDs of all shells and incoming domains."""
         for uuid in sorted(with_shell | overlay_devices.guests()):
             try:
                 record = self.failover_log.load(uuid)

@@ -28,6 +28,15 @@ def with_memory_for(config: str, pages: int) -> str:
     return json.dumps(fields, separators=(",", ":"))
 
 
+def balloon_target(size: int, target: int, video: int, most: int) -> int:
+    """Return the balloon target at which a domain stays at `size`. A `target` that differs only by rounding, SLACK and
+    unused video RAM is kept. `size` and the maximum `most` include `video` RAM, and targets do not. All are in KiB.
+    """
+    if size - video - 2 * SLACK <= target <= size + 2 * SLACK:
+        return target
+    return (min(size, most or size) - video) // 1024 * 1024  # libxl needs a multiple of 1 MiB
+
+
 def with_name(config: str, name: str) -> str:
     """Set the name in `config`. Malformed input is returned unchanged, for xl to reject."""
     try:

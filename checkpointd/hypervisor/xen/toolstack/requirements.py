@@ -1,6 +1,6 @@
 """Checks that this host has what libxl needs to finish the restore of a guest, and that dom0's memory is fixed.
 
-A warm domain proves only the steps up to the end of the stream. libxl performs the remaining ones after the primary
+A paused domain proves only the steps up to the end of the stream. libxl performs the remaining ones after the primary
 has been fenced (libxl_create.c, from domcreate_rebuild_done()), in this order:
 
     1. attach the disks, each by its hotplug script or by QEMU
@@ -430,7 +430,7 @@ def _has_ovs_bridge(name: str, _: Path) -> bool:
 
 def _has_state_space(root: Path) -> bool:
     directory = root / "var/lib/xen"
-    if not directory.exists():  # libxl needs it before the stream, so the warm domain reports this
+    if not directory.exists():  # libxl needs it before the stream, so the paused domain reports this
         return True
     found = os.statvfs(directory)
     return not found.f_flag & os.ST_RDONLY and found.f_bfree * found.f_frsize >= STATE_SPACE  # root may use the reserve
@@ -494,7 +494,7 @@ def has_network(config: str) -> bool:
 
 def require_fixed_dom0(*, xl: str = "xl", timeout: float = TIMEOUT, root: str = "/") -> None:
     """Raise UsageError if xl autoballoons dom0. xl would then hold its global lock while it builds a domain
-    (xl_vmcontrol.c, create_domain()), which for a warm domain is as long as the guest is protected. Raises
+    (xl_vmcontrol.c, create_domain()), which for a paused domain is as long as the guest is protected. Raises
     HypervisorError if xl fails.
     """
     try:

@@ -169,6 +169,12 @@ int xenforeignmemory_close(struct xen_memory *m)
 void *xenforeignmemory_map(struct xen_memory *m, uint32_t domid, int prot, size_t n, const unsigned long *pfns,
                            int *errors)
 {
+    return xenforeignmemory_map2(m, domid, NULL, prot, 0, n, pfns, errors);
+}
+
+void *xenforeignmemory_map2(struct xen_memory *m, uint32_t domid, void *address, int prot, int flags, size_t n,
+                            const unsigned long *pfns, int *errors)
+{
     int i = 0;
 
     if (guest.fail_map || (prot != PROT_READ && !guest.shell)) {
@@ -184,7 +190,7 @@ void *xenforeignmemory_map(struct xen_memory *m, uint32_t domid, int prot, size_
     while (maps[i].base)
         if (++i == MAPS)
             abort();
-    maps[i].base = mmap(NULL, n * PAGE, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    maps[i].base = mmap(address, n * PAGE, PROT_NONE, flags | MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
     maps[i].count = (uint32_t)n;
     for (size_t p = 0; p < n; p++) {
         int64_t frame = p2m[pfns[p]];

@@ -12,6 +12,8 @@ int xc_domain_setmaxmem(struct xen_ctrl *c, uint32_t domid, uint64_t kib)
 int xc_domain_populate_physmap_exact(struct xen_ctrl *c, uint32_t domid, unsigned long nr, unsigned order,
                                      unsigned flags, unsigned long *pfns)
 {
+    if (order)
+        return set_errno(EBUSY); /* this host's free memory is fragmented */
     for (unsigned long i = 0; i < nr; i++)
         if (guest.tot_pages >= guest.max_pages || !fake_give(pfns[i], -2))
             return set_errno(EBUSY);

@@ -20,11 +20,14 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
-from checkpointd.hypervisor.xen.restore.receiver import DomainEntry, XlTimeouts
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
+from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
+from checkpointd.secondary.replica import Replica
+from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.libxl import XlHeader
@@ -32,7 +35,6 @@ from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
 from checkpointd.wire.stream.writer import encode
 from tests.support import recorder
-from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks
 
@@ -41,8 +43,11 @@ EPOCHS = 4
 LIMIT = 240.0  # s, for operations that take one or two on an idle machine
 POLL_INTERVAL = 0.2  # s between two polls
 # xenconsoled names the log after the domain's name at the time it first sees it.
-CONSOLES = [Path(f"/var/log/xen/console/guest-{name}.log") for name in (NAME, f"{NAME}--incoming")]
+CONSOLES = [
+    Path(f"/var/log/xen/console/guest-{name}.log") for name in (NAME, f"{NAME}--incoming", f"{NAME}--replica-shell")
+]
 NR_PFNS = 1 << 20  # 4 GiB of pfn space: a small PVH guest has its last pages just below that
+CONTEXT_MAGIC = (0x54381286).to_bytes(4, "little")  # HVM_FILE_MAGIC
 EPOCH_MEMORY = 1 << 28
 
 
@@ -90,7 +95,7 @@ def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 class Recorded:
     """A secondary's replica that commits the recorded epochs one by one."""
 
-    def __init__(self, file: Path, notes: Path, limits: XlTimeouts | None = None) -> None:
+    def __init__(self, file: Path, notes: Path, limits: XlTimeouts | None = None, *, shell: bool = False) -> None:
         self._parts = self._read(file)
         self.config = ""
         self.static = b""
@@ -99,10 +104,11 @@ class Recorded:
         host = HostIdentity("lab", 0, 0)
         self.info = DomainInfo(uuid, 1, NAME, NR_PFNS, 24576, "xen", host, {"xl": self.config})
         self.domains = LocalXenDomains(open_libs())
-        self.replica = local_replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY))
         self.activations = FailoverLog(OwnershipStore(notes.parent))
         self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits)
-        self.restorer.set_guest(self.info, self.static)
+        if not shell:  # the path of HVM guests, with a guest that boots faster
+            self.restorer.candidates = lambda info: [XlReceiver(self.domains, uuid, limits=limits)]  # type: ignore[method-assign]
+        self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY), self.restorer.open_memory(self.info, self.static))
         self._commit(first)
 
     def _read(self, file: Path) -> Iterator[Part]:
@@ -129,26 +135,15 @@ class Recorded:
     def _commit(self, made: Part) -> None:
         self.replica.admit(made)
         self.replica.commit(made, DigestKey(bytes(32)))
-        self.restorer.committed(self.replica)
 
     def next(self) -> None:
-        """Commit the next epoch, and wait until xl has applied it."""
         self._commit(next(self._parts))
-        self.applied()
-
-    def applied(self) -> None:
-        def is_applied() -> bool:
-            assert not self.restorer.alarm, self.restorer.alarm
-            return self.restorer.status().applied_epoch == self.replica.epoch
-
-        until(is_applied, "not applied")
 
     @property
     def xl(self) -> int:
-        feed = self.restorer._feed
-        assert feed is not None
-        assert feed.receiver._process is not None
-        return feed.receiver._process.pid
+        builder = self.restorer._incoming_files.builder(self.info.uuid)
+        assert builder is not None
+        return builder.pid
 
     def start(self) -> float:
         """Start the guest, and check that it runs with intact memory. Return the seconds until it was unpaused."""
@@ -156,17 +151,20 @@ class Recorded:
         began = time.monotonic()
         self.restorer.start(self.info, self.replica)
         took = time.monotonic() - began
+        pages = self.replica.populated.count()
+        self.replica.close()
         found = find(self.domains, self.info.uuid)
         assert found is not None
         assert (found.name, found.paused) == (NAME, False)
         until(lambda: tick_count() >= before + 2, "the guest does not run")
+        assert abs(self.domains._state(found.domid).tot_pages - pages) < 16, "the excess of its extents was freed"
+        assert "(null)" not in xl("list"), "a destroyed domain is still mapped"
         return took
 
     def close(self) -> None:
-        self.restorer.discard()
+        self.replica.close()
         if found := find(self.domains, self.info.uuid):
             self.domains.destroy(found.domid, LIMIT)
-        self.replica.close()
         self.domains.close()
 
 
@@ -177,33 +175,59 @@ def find(domains: LocalXenDomains, uuid: str) -> DomainEntry | None:
 @pytest.fixture
 def make(recording: Path, tmp_path: Path) -> Iterator[Callable[..., Recorded]]:
     with ExitStack() as made:
-        yield lambda limits=None: made.enter_context(closing(Recorded(recording, tmp_path / "incoming", limits)))
+        yield lambda **more: made.enter_context(closing(Recorded(recording, tmp_path / "incoming", **more)))
 
 
-def test_warm_failover_starts_the_guest(
-    make: Callable[..., Recorded], record_property: Callable[[str, object], None]
+BOTH = pytest.mark.parametrize("shell", [False, True], ids=["xl", "shell"])
+
+
+@BOTH
+def test_failover_runs_the_guest_in_the_same_domain_despite_xl_unpause(
+    make: Callable[..., Recorded], record_property: Callable[[str, object], None], *, shell: bool
 ) -> None:
-    recorded = make()
-    recorded.applied()
+    recorded = make(shell=shell)
+    domid = recorded.restorer.domid
+    xl("unpause", str(domid))
     for _ in range(EPOCHS - 1):
         recorded.next()
-    held = find(recorded.domains, recorded.info.uuid)
-    assert held is not None
-    assert (held.name, held.paused) == (f"{NAME}--incoming", True)
-    record_property("warm_failover_s", recorded.start())
+    assert not recorded.domains.has_run(domid or 0)
+    record_property("failover_s", recorded.start())
+    assert xl("domid", NAME) == str(domid)
+
+
+@BOTH
+def test_replica_survives_xl_destroy(make: Callable[..., Recorded], *, shell: bool) -> None:
+    recorded = make(shell=shell)
+    xl("destroy", str(recorded.restorer.domid))
+    recorded.next()
+    assert recorded.restorer.prepare(recorded.replica) is None
+    recorded.next()
+    until(lambda: recorded.restorer.domid, "no new domain")
+    recorded.next()
+    recorded.start()
+
+
+@BOTH
+def test_replica_survives_a_failed_promotion(make: Callable[..., Recorded], *, shell: bool) -> None:
+    recorded = make(shell=shell)
+    recorded.replica.context = recorded.replica.context.replace(CONTEXT_MAGIC, bytes(4))
+    with pytest.raises(CheckpointdError, match="Unable to restore HVM context"):
+        recorded.restorer.start(recorded.info, recorded.replica)
+    assert find(recorded.domains, recorded.info.uuid) is None
+    recorded.next()
+    recorded.start()
 
 
 @pytest.mark.parametrize("signum", [signal.SIGKILL, signal.SIGSTOP])
 def test_failover_after_xl_is_killed_or_stopped_uses_a_new_xl(
     make: Callable[..., Recorded], record_property: Callable[[str, object], None], signum: signal.Signals
 ) -> None:
-    recorded = make(XlTimeouts(exit=10.0))
-    recorded.applied()
+    recorded = make(limits=XlTimeouts(exit=10.0))
     os.kill(recorded.xl, signum)
-    record_property("failover_from_image_s", recorded.start())
+    record_property("failover_with_move_s", recorded.start())
 
 
-@pytest.mark.parametrize("point", ["xl.pages@9", "xl.after-seal", "xl.before-seal@2", "xl.before-unpause"])
+@pytest.mark.parametrize("point", ["secondary.mid-commit@2", "xl.before-unpause"])
 def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     recording: Path, make: Callable[..., Recorded], tmp_path: Path, point: str
 ) -> None:
@@ -211,7 +235,7 @@ def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     before = tick_count()
     domains = LocalXenDomains(open_libs())
     uuid = _uuid(recording)
-    if point == "xl.pages@9":
+    if point == "secondary.mid-commit@2":
         until(lambda: find(domains, uuid) is None, "xl did not abort")
     else:
         until(lambda: (found := find(domains, uuid)) and found.name == NAME, "xl did not finish the restore")
@@ -222,11 +246,10 @@ def test_secondary_crash_leaves_the_guest_paused_and_a_restart_recovers(
     assert tick_count() == before
     domains.close()
     recorded = make()
-    recorded.applied()
     recorded.start()
 
 
-@pytest.mark.parametrize("point", ["xl.sealed", "xl.finished", "xl.before-unpause", "xl.incoming-removed"])
+@pytest.mark.parametrize("point", ["xl.stream-ended", "xl.finished", "xl.before-unpause", "xl.incoming-removed"])
 def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_path: Path, point: str) -> None:
     crash_at(recording, tmp_path, point)
     before = tick_count()
@@ -268,7 +291,6 @@ def _uuid(recording: Path) -> str:
 
 if __name__ == "__main__":
     secondary = Recorded(Path(sys.argv[1]), Path(sys.argv[2]))
-    secondary.applied()
     secondary.next()
     secondary.activations.begin(
         FailoverRecord(secondary.info.uuid, NAME, "", 2, secondary.replica.epoch or 0, FailoverPhase.FEEDING, boot_id())

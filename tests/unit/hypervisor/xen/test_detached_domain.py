@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import mmap
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,6 +14,7 @@ from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.toolstack import lifecycle
+from checkpointd.native import Bitmap, address_of
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.dom0 import NR_PFNS, RAM, SUSPEND, UUID, Dom0
 from tests.support.fakes.libxen import DOMID, NODE
@@ -44,30 +47,39 @@ def test_query_reports_same_end_reason_as_engine(
     assert (seen.uuid, seen.ended, seen.suspended) == (UUID, end, end is None)
 
 
-def test_drop_pages_frees_populated_pages(dom0: Dom0) -> None:
-    incoming = LocalXenDomains(dom0.libs)
-    incoming.drop_pages(DOMID, [3, 5, 8])
-    assert dom0.guest.tot_pages == RAM - 3
-    with pytest.raises(HypervisorError, match=r"Cannot free 1 pages of domain 4: .* busy"):
-        incoming.drop_pages(DOMID, [NR_PFNS])
-    incoming.close()
+def test_pages_are_freed_populated_and_mapped(dom0: Dom0) -> None:
+    dom0.guest.shell = True
+    pfns = Bitmap(NR_PFNS)
+    pfns.add(3, 4)
+    with closing(LocalXenDomains(dom0.libs)) as domains, mmap.mmap(-1, 4 * 4096) as view:
+        for _ in range(2):
+            domains.free_pages(DOMID, pfns)
+            assert dom0.guest.tot_pages == RAM - 4
+        with pytest.raises(HypervisorError, match="pfn 0x3 cannot be mapped"):
+            domains.map_pages(DOMID, range(3, 7), address_of(view))
+        domains.populate(DOMID, range(3, 7))
+        domains.map_pages(DOMID, range(3, 7), address_of(view))
+        view[4096:4104] = (77).to_bytes(8, "little")
+        assert (dom0.guest.tot_pages, dom0.lib.fake_value(4)) == (RAM, 77)
 
 
 @pytest.mark.parametrize(
     ("target", "left"),
     [
         ("5120", "5120"),  # KiB
-        ("5121", "3072"),  # rounded down to MiB
+        ("6144", "3072"),  # rounded down to MiB
         ("3000", "3000"),
+        ("1024", "3072"),
         (None, None),
     ],
 )
-def test_lower_target_sets_balloon_to_current_size(dom0: Dom0, target: str | None, left: str | None) -> None:
+def test_set_memory_sets_balloon_to_current_size(dom0: Dom0, target: str | None, left: str | None) -> None:
     if target is not None:
         dom0.put(f"/local/domain/{DOMID}/memory/target", target)
     incoming = LocalXenDomains(dom0.libs)
-    incoming.lower_target(DOMID, 900)  # 3600 KiB
+    incoming.set_memory(DOMID, 900)  # 3600 KiB
     assert incoming._store.read(f"/local/domain/{DOMID}/memory/target") == left
+    assert dom0.guest.max_pages == max(900, (int(left or 0) + 1024) // 4)
     incoming.close()
 
 

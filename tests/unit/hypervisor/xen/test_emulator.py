@@ -18,6 +18,7 @@ from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
+from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
@@ -329,3 +330,15 @@ def test_late_suspend_of_hvm_guest_is_resumed(dom0: Dom0, model: DeviceModel, op
     ops.resume(DOMID)
     assert model.runs
     assert not dom0.suspended
+
+
+def test_promotion_continues_a_device_model_that_was_started_stopped(
+    dom0: Dom0, start: Callable[..., DeviceModel]
+) -> None:
+    model = start()
+    model.ask("stop")  # as with dm_restrict
+    dom0.guest.emulated = True
+    assert not model.runs
+    with closing(LocalXenDomains(dom0.libs)) as local:
+        local.resume_device_model(DOMID)
+    assert model.runs

@@ -474,7 +474,9 @@ def test_replica_equals_guest_despite_losses_aborts_and_ballooning(bench: Bench,
                 pending = unacked
                 continue
             replica.commit(part, key)
-            found = pages_of([replica.page_data([pfn]) for pfn in replica.populated])
+            found = {
+                pfn: data[i * 4096 : (i + 1) * 4096] for pfns, data in replica.pages() for i, pfn in enumerate(pfns)
+            }
             assert [pfn for pfn, page in guest.items() if found.get(pfn) != page] == []
 
 

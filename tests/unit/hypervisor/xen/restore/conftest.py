@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
-from checkpointd.secondary.receive.budget import Budget
-from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, UUID, Guest, failover_log_in
+from tests.support.fakes.xl_guest import PATIENT, Clock, Guest, failover_log_in, guest_of
 
 
 @pytest.fixture
-def guest(xen: FakeDomains) -> Iterator[Guest]:
-    budget = Budget(1 << 24)
-    replica = local_replica(UUID, NR_PFNS, budget)
-    yield Guest(replica)
-    replica.close()
-    assert budget.used == 0
+def guest(restorer: XlRestorer) -> Guest:
+    """A guest with one epoch in a domain of `restorer`."""
+    made = guest_of(restorer)
+    made.run(100)
+    return made
+
+
+@pytest.fixture
+def clock() -> Clock:
+    return Clock()
 
 
 @pytest.fixture
@@ -34,18 +35,18 @@ def old_xl() -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.fixture
-def make(xen: FakeDomains) -> Iterator[Callable[..., XlRestorer]]:
+def make(xen: FakeDomains, clock: Clock) -> Iterator[Callable[..., XlRestorer]]:
     made: list[XlRestorer] = []
 
-    def make(limits: XlTimeouts = PATIENT, clock: Callable[[], float] = time.monotonic) -> XlRestorer:
+    def make(limits: XlTimeouts = PATIENT) -> XlRestorer:
         failover_log = failover_log_in(xen.folder)
         made.append(XlRestorer(xen, xen.folder / "incoming", failover_log, limits=limits, clock=clock))
-        made[-1].set_guest(INFO, STATIC)
         return made[-1]
 
     yield make
     for restorer in made:
-        restorer.discard()
+        if restorer._memory is not None:
+            restorer._memory.close()
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""The secondary is killed while it feeds xl or promotes a guest, and the next process recovers."""
+"""The secondary is killed while it keeps a replica or promotes a guest, and the next process recovers."""
 
 from __future__ import annotations
 
@@ -15,13 +15,16 @@ import pytest
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.restore import orphans
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
-from checkpointd.hypervisor.xen.restore.receiver import DomainEntry, XlTimeouts
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
 from checkpointd.util.spawn import module_command
 from tests.support import ROOT
 from tests.support.fakes import xl_guest
+from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import (
     INFO,
@@ -30,13 +33,12 @@ from tests.support.fakes.xl_guest import (
     SHORT_EXIT,
     UUID,
     Guest,
-    Pages,
     assert_restored,
-    devices,
-    dying_guest,
     failover_log_in,
     fenced,
+    guest_of,
     runs,
+    with_three_epochs,
 )
 from tests.support.processes import until
 
@@ -54,14 +56,11 @@ def die(xen: FakeDomains, point: str) -> None:
     assert done.returncode == -signal.SIGKILL
 
 
-def expected_memory() -> Pages:
-    """Recompute the memory of the promoted guest."""
-    guest = dying_guest()
-    guest.run(NR_PFNS)
-    for _ in range(EPOCH - 1):
-        guest.run(30)
+def expected_guest() -> Guest:
+    """Recompute the promoted guest."""
+    guest = with_three_epochs(Guest(local_replica(UUID, NR_PFNS, Budget(1 << 24))))
     guest.replica.close()
-    return guest.memory
+    return guest
 
 
 def stored(xen: FakeDomains) -> FailoverRecord:
@@ -71,45 +70,32 @@ def stored(xen: FakeDomains) -> FailoverRecord:
 
 
 @pytest.mark.parametrize(
-    ("point", "epochs", "here"),
+    ("point", "here"),
     [
-        ("xl.pages", 0, False),
-        ("xl.before-seal", 0, False),
-        ("xl.after-seal", 1, True),
-        ("xl.pages@5", 1, True),
-        ("xl.before-seal@2", 1, True),
-        ("xl.after-seal@2", 2, True),
-        ("xl.sealed", 3, True),
-        ("xl.finished", 3, True),
-        ("xl.before-unpause", 3, True),
+        ("xl.created", False),
+        ("secondary.mid-commit@2", False),
+        ("xl.sealed", False),
+        ("xl.stream-ended", True),
+        ("xl.before-unpause", True),
     ],
 )
-def test_crash_never_starts_guest(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], point: str, epochs: int, here: bool
-) -> None:
-    """The pipe closes, and the domain stays paused or disappears. The next feed destroys it."""
+def test_crash_never_starts_guest(xen: FakeDomains, restorer: XlRestorer, point: str, here: bool) -> None:
+    """The pipe closes, and the domain stays paused or disappears. The next process destroys it."""
     die(xen, point)
     if here:
         until(lambda: (xen.get(UUID) or {}).get("name") == "guest", "xl has not finished it")
-        assert (xen.the(UUID)["epochs"], xen.the(UUID)["pauses"]) == (epochs, 1), "the extra pause"
+        assert not runs(xen)
     else:
         until(lambda: xen.get(UUID) is None, "xl has not aborted")
+    guest = guest_of(restorer)
     guest.run()
-    restorer = make()
-    restorer.committed(guest.replica)
-    until(lambda: restorer.status().applied_epoch == 1, "not warm")
     restorer.start(INFO, guest.replica)
     assert_restored(xen, guest)
 
 
-@pytest.mark.parametrize("point", ["xl.after-seal", "xl.after-seal@2"])
-def test_purge_destroys_orphaned_domain(xen: FakeDomains, make: Callable[..., XlRestorer], point: str) -> None:
+def test_purge_destroys_orphaned_domain(xen: FakeDomains, restorer: XlRestorer) -> None:
     """The orphan would otherwise occupy the guest's memory indefinitely."""
-    die(xen, point)
-    until(lambda: (xen.get(UUID) or {}).get("name") == "guest", "xl has not finished it")
-    restorer = make()
-    restorer.discard()
-    assert xen.get(UUID) is not None, "it may be all that is left of the guest"
+    die(xen, "xl.finished")
     restorer.purge(UUID)
     assert xen.get(UUID) is None
     assert not list((xen.folder / "incoming").iterdir())
@@ -127,7 +113,7 @@ def test_purge_keeps_migrated_or_running_domain(
 
 
 def test_purge_keeps_possible_orphan_and_its_incoming_file(xen: FakeDomains, restorer: XlRestorer) -> None:
-    """The process died before it recorded the domid. The next feed needs the file to destroy the domain."""
+    """The process died before it recorded the domid. The next process needs the file to destroy the domain."""
     restorer._incoming_files.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=1)
     restorer.purge(UUID)
@@ -171,12 +157,23 @@ def test_orphan_unpaused_concurrently_is_not_destroyed(tmp_path: Path, monkeypat
 # ---------------------------------------------------------------- during a failover
 
 
-@pytest.mark.parametrize("point", ["xl.before-seal@3", "xl.after-seal@3"])
+@pytest.mark.parametrize("pauses", [1, 0])
+def test_resume_destroys_domain_without_registers(xen: FakeDomains, restorer: XlRestorer, pauses: int) -> None:
+    """xl was killed with the secondary."""
+    restorer._incoming_files.write(UUID, None, 3)
+    xen.put(UUID, domid=3, name="guest--incoming", pauses=pauses)
+    with pytest.raises(HypervisorError, match="not started automatically"):
+        restorer.resume(replace(fenced(EPOCH, phase=FailoverPhase.SEALED), domid=3))
+    with pytest.raises(HypervisorError, match="not running on either host"):
+        restorer.resume(fenced(EPOCH))
+    assert xen.get(UUID) is None
+
+
 def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
-    xen: FakeDomains, make: Callable[..., XlRestorer], point: str
+    xen: FakeDomains, make: Callable[..., XlRestorer]
 ) -> None:
-    die(xen, point)
-    until(lambda: (xen.get(UUID) or {}).get("name") == "guest", "xl has not finished it")
+    die(xen, "xl.finished")
+    failover_log_in(xen.folder).advance(UUID, FailoverPhase.FEEDING, domid=None)  # SEALED could not be stored
     number = xen.the(UUID)["domid"]
     restorer = make()
     assert stored(xen).phase is FailoverPhase.FEEDING
@@ -195,7 +192,7 @@ def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
 @pytest.mark.parametrize(
     ("point", "phase"),
     [
-        ("xl.sealed", FailoverPhase.SEALED),
+        ("xl.stream-ended", FailoverPhase.SEALED),
         ("xl.finished", FailoverPhase.SEALED),
         ("xl.before-unpause", FailoverPhase.FINISHED),
         ("xl.incoming-removed", FailoverPhase.FINISHED),
@@ -209,11 +206,7 @@ def test_resume_with_complete_epoch_unpauses_domain(
     assert stored(xen).phase is phase
     assert make().resume(stored(xen)) == xen.the(UUID)["domid"]
     assert (xen.the(UUID)["name"], xen.the(UUID)["pauses"]) == ("guest", 0)
-    assert xen.the(UUID)["epochs"] == EPOCH
-    memory = xen.pages(UUID)
-    expected = expected_memory()
-    assert {pfn: memory[pfn] for pfn in expected} == expected
-    assert xen.devices(UUID) == devices(EPOCH)
+    assert_restored(xen, expected_guest())
     assert not list((xen.folder / "incoming").iterdir())
     assert make().resume(stored(xen)) == xen.the(UUID)["domid"], "idempotent"
 
@@ -222,7 +215,7 @@ def test_resume_with_complete_epoch_unpauses_domain(
 def test_resume_after_second_crash_finishes_failover(
     xen: FakeDomains, make: Callable[..., XlRestorer], point: str
 ) -> None:
-    die(xen, "xl.sealed")
+    die(xen, "xl.stream-ended")
     die(xen, point)
     assert make().resume(stored(xen)) == xen.the(UUID)["domid"]
     assert runs(xen)
@@ -230,13 +223,13 @@ def test_resume_after_second_crash_finishes_failover(
 
 def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: Callable[..., XlRestorer]) -> None:
     xen.inject("no-finish")
-    die(xen, "xl.sealed")
+    die(xen, "xl.stream-ended")
     restorer = make(SHORT_EXIT)
     builder = restorer._incoming_files.builder(UUID)
     assert builder is not None
     with pytest.raises(HypervisorError, match="incomplete if its name ends in --incoming"):
         restorer.resume(stored(xen))
-    assert xen.the(UUID)["pauses"] == 2
+    assert xen.the(UUID)["pauses"] == 1
     with pytest.raises(ProcessLookupError):
         identify(builder.pid)
 
@@ -276,12 +269,11 @@ def test_resume_does_not_unpause_domain_unknown_to_record(
     assert xen.the(UUID)["pauses"] == 1
 
 
-def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
+def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
     """The domain is lost after the seal. The record must not claim that a complete domain exists."""
-    xen.inject("no-finish")
-    guest.run()
+    xen.inject("bad-device")
     failover_log = failover_log_in(xen.folder)
     failover_log.begin(fenced(guest.epoch))
-    with pytest.raises(HypervisorError, match="did not finish the domain"):
-        make(SHORT_EXIT).start(INFO, guest.replica)
+    with pytest.raises(HypervisorError, match="unable to add vif"):
+        restorer.start(INFO, guest.replica)
     assert stored(xen) == fenced(guest.epoch)

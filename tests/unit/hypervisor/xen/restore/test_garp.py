@@ -107,10 +107,10 @@ def network(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> Network:
 
 
 def test_start_announces_guest_without_waiting(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], network: Network
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, network: Network
 ) -> None:
     guest.run()
-    make().start(INFO, guest.replica)
+    restorer.start(INFO, guest.replica)
     assert runs(xen)
     assert network.sent == []
     network.ready.set()

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import UUID, Guest, failover_log_in, warm_up
+from tests.support.fakes.xl_guest import UUID, failover_log_in, guest_of
 
 DOMID = 77
 NAME = "guest--secondary-vm"
@@ -48,8 +48,8 @@ def test_running_vm_is_destroyed_at_the_start(xen: FakeDomains, host: ShellHost)
 
 
 @pytest.mark.usefixtures("host")
-def test_running_vm_is_replaced_by_the_warm_domain(xen: FakeDomains, restorer: XlRestorer, guest: Guest) -> None:
-    warm_up(restorer, guest)
+def test_running_vm_is_replaced_by_the_domain_of_a_replica(xen: FakeDomains, restorer: XlRestorer) -> None:
+    guest_of(restorer)
     assert xen.the(UUID)["name"] == "guest--incoming"
 
 
@@ -93,7 +93,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
     xen: FakeDomains, host: ShellHost, restorer: XlRestorer, ended: EndReason | None
 ) -> None:
     info = mock.Mock(uuid=UUID)
-    vm = XenSecondaryVm(host, info, b"", None, (), lambda: None)
+    vm = XenSecondaryVm(host, info, b"", None, (), lambda _: None)
     vm._domid, vm._domain, vm._reservation.made = DOMID, mock.Mock(ended=lambda: ended), True
     xen.put(UUID, pauses=1)
     begin(host.failover_log, FailoverPhase.FEEDING, None)
@@ -110,7 +110,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
 
 
 def test_vm_whose_state_cannot_be_queried_has_not_ended(host: ShellHost) -> None:
-    with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, (), lambda: None)) as vm:
+    with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, (), lambda _: None)) as vm:
         vm._domain = mock.Mock(ended=mock.Mock(side_effect=HypervisorError("Cannot allocate memory")))
         assert vm.ended() is None
 

@@ -1,350 +1,383 @@
-"""XlRestorer on a fake host: normal promotion, conflicting domains, and an xl that dies, hangs or fails."""
+"""XlRestorer on a fake host: normal promotion, conflicting domains, lost domains and failed promotions."""
 
 from __future__ import annotations
 
-import errno
 import json
 import os
 import signal
 import subprocess
 from collections.abc import Callable
+from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.hypervisor.xen.restore.receiver import DomainEntry
-from checkpointd.hypervisor.xen.restorer import RESTART, XlRestorer
+from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.xen.restore import replica_domain
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
+from checkpointd.hypervisor.xen.restore.receiver import XlReceiver
+from checkpointd.hypervisor.xen.restore.replica_domain import RETRY
+from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import identify
-from checkpointd.wire.stream.records import RecordType
-from checkpointd.wire.stream.writer import record
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import (
+    CONFIG,
     INFO,
     PATIENCE,
     PATIENT,
-    SHORT_BANNER,
     SHORT_DOMAIN,
     SHORT_EXIT,
-    SHORT_STALL,
     STATIC,
     UUID,
     Clock,
     Guest,
     assert_restored,
+    guest_of,
+    maintain,
     runs,
-    warm_up,
 )
 from tests.support.processes import until
 
-LARGER = f'{{"c_info":{{"name":"guest","uuid":"{UUID}"}},"b_info":{{"target_memkb":8000}}}}'
+
+def configured(**build: int) -> DomainInfo:
+    return replace(INFO, config={"xl": json.dumps({**json.loads(CONFIG), "b_info": {"max_memkb": 4400, **build}})})
+
+
+def promote(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> int:
+    """Start the guest, check it, and return its domid."""
+    domid = restorer.start(INFO, guest.replica).domid
+    guest.replica.close()
+    assert runs(xen)
+    assert xen.the(UUID)["domid"] == domid
+    assert_restored(xen, guest)
+    assert not list((xen.folder / "incoming").iterdir())
+    return domid
+
+
+def destroy(xen: FakeDomains) -> None:
+    xen.destroy(xen.the(UUID)["domid"], PATIENCE)
+
+
+def kill_xl(xen: FakeDomains) -> None:
+    os.kill(pid := xen.the(UUID)["xl"], signal.SIGKILL)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+
 
 # ---------------------------------------------------------------- normal promotion
 
 
-def test_start_from_warm_domain_restores_last_committed_epoch(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer
-) -> None:
-    for precopy in (0, 30, 0, 50, 0, 0, 20):
-        epoch = guest.run(precopy=precopy)
-        restorer.committed(guest.replica)
-        if epoch % 2:
-            until(lambda: restorer.status().applied_epoch == guest.epoch, "not applied")
+def test_start_runs_last_committed_epoch_in_same_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+    domid = restorer.domid
+    for precopy in (0, 30, 0, 50):
+        guest.run(precopy=precopy)
+        maintain(restorer, guest)
+        assert guest.memory.items() <= xen.pages(UUID).items(), "committed directly"
     assert not runs(xen)
-    started = restorer.start(INFO, guest.replica)
-    domain = xen.the(UUID)
-    assert (started.domid, domain["name"], domain["pauses"]) == (domain["domid"], "guest", 0)
-    assert_restored(xen, guest)
-    assert not list((xen.folder / "incoming").iterdir())
+    assert promote(xen, guest, restorer) == domid
+    assert xen.the(UUID)["name"] == "guest"
+    assert xen.the(UUID)["target"] == len(guest.memory) * 4, "or it would balloon to its configured size"
 
 
-def test_start_without_warm_domain_builds_from_image(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
-) -> None:
-    guest.run(300)
-    guest.run(precopy=20)
-    make().start(INFO, guest.replica)
-    assert runs(xen)
-    assert_restored(xen, guest)
-
-
-def test_start_with_incomplete_replica_raises(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
+def test_start_with_incomplete_replica_raises(xen: FakeDomains, restorer: XlRestorer) -> None:
     with pytest.raises(StateError, match="does not hold a complete epoch"):
-        make().start(INFO, guest.replica)
-    assert xen.get(UUID) is None
+        restorer.start(INFO, guest_of(restorer).replica)
+    assert not runs(xen)
 
 
-@pytest.mark.parametrize("warm", [True, False])
-def test_ballooned_down_guest_keeps_its_size(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], *, warm: bool
-) -> None:
-    """xl sets the balloon target from the start of the session, so the guest would grow back."""
-    initial = replace(INFO, config={**INFO.config, "xl": LARGER})
-    restorer = make()
-    restorer.set_guest(initial, STATIC)
-    guest.run(300)
-    if warm:
-        restorer.committed(guest.replica)
-        until(lambda: restorer.status().applied_epoch == 1, "not applied")
-    restorer.start(initial, guest.replica)
-    domain = xen.the(UUID)
-    assert domain["target"] == len(guest.memory) * 4
-
-
-def test_discard_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
-    guest.run()
-    restorer.committed(guest.replica)
-    until(lambda: xen.get(UUID), "no domain")
-    restorer.discard()
-    assert xen.get(UUID) is None
-    assert guest.replica.changed is None
+def test_closed_replica_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+    guest.replica.close()
+    assert (xen.get(UUID), restorer.domid, restorer.is_preparing) == (None, None, False)
     assert not list((xen.folder / "incoming").iterdir())
 
 
-def test_new_guest_description_discards_warm_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
-    warm_up(restorer, guest)
-    restorer.set_guest(INFO, STATIC)
-    assert xen.get(UUID) is not None, "the same description keeps it"
-    restorer.set_guest(INFO, STATIC + record(RecordType.STATIC_DATA_END))
-    assert xen.get(UUID) is None
+def test_domain_is_replaced_only_for_another_configuration(xen: FakeDomains, restorer: XlRestorer) -> None:
+    guest, first = guest_of(restorer, configured(target_memkb=400)), restorer.domid
+    guest.run()
+    assert xen.the(UUID)["target"] == 4400, "it has ballooned up"
+    restorer.set_guest(replace(configured(target_memkb=800), domid=8), STATIC)
+    maintain(restorer, guest)
+    assert restorer.domid == first
+    restorer.set_guest(configured(target_memkb=800, max_vcpus=2), STATIC)
+    assert restorer.is_preparing
+    assert promote(xen, guest, restorer) != first
 
 
 # ---------------------------------------------------------------- conflicting domains
 
 
 @pytest.mark.parametrize("name", ["guest", "guest--incoming"])
-def test_name_conflict_appends_uuid_prefix(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], name: str
-) -> None:
+def test_name_conflict_appends_uuid_prefix(xen: FakeDomains, restorer: XlRestorer, name: str) -> None:
     """Two primaries may each have a guest with that name, and libxl refuses duplicate names."""
     other = "11111111-2222-4333-8444-555555555555"
     xen.put(other, domid=8, name=name, pauses=0)
+    guest = guest_of(restorer)
     guest.run()
-    make().start(INFO, guest.replica)
-    domain = xen.the(UUID)
-    assert (domain["name"], domain["pauses"]) == ("guest-6f1c1bd4", 0)
-    assert_restored(xen, guest)
+    promote(xen, guest, restorer)
+    assert xen.the(UUID)["name"] == "guest-6f1c1bd4"
 
 
-def test_foreign_domain_with_same_uuid_blocks_start_and_is_kept(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
-) -> None:
+def test_foreign_domain_with_same_uuid_blocks_replica_and_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
     xen.put(UUID, domid=3, name="guest", pauses=1)
-    guest.run()
     with pytest.raises(HypervisorError, match=r"Domain 3 .* already exists.*xl destroy 3"):
-        make().start(INFO, guest.replica)
+        guest_of(restorer)
     assert xen.get(UUID) is not None
 
 
-@pytest.mark.parametrize("warm", ["kept", "destroyed"])
+def test_guest_that_arrived_after_a_crash_of_the_secondary_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
+    restorer._incoming_files.write(UUID, None, 2)
+    xen.put(UUID, domid=3, name="guest", pauses=1)
+    assert not restorer._incoming_files.is_orphan(xen, replace(INFO, domid=3))
+    with pytest.raises(HypervisorError, match="already exists"):
+        guest_of(restorer)
+    assert xen.the(UUID)["domid"] == 3
+
+
+@pytest.mark.parametrize("ours", ["kept", "destroyed"])
 def test_manually_started_guest_blocks_start_and_is_kept(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, warm: str
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, ours: str
 ) -> None:
-    """The warm domain has a different name, so nothing prevents an `xl create` of the guest."""
-    warm_up(restorer, guest)
-    if warm == "destroyed":
-        ours = xen.find(UUID)
-        assert ours is not None
-        xen.destroy(ours.domid, PATIENCE)
+    """The replica's domain has a different name, so nothing prevents an `xl create` of the guest."""
+    if ours == "destroyed":
+        destroy(xen)
     xen.foreign.append(DomainEntry(99, "guest", paused=False))
     with pytest.raises(HypervisorError, match=r"Domain 99 \(guest\) with UUID .* already exists"):
         restorer.start(INFO, guest.replica)
     assert xen.get(UUID) is None, "ours is gone"
-    assert len(xen.foreign) == 1
+    xen.foreign.pop()
+    promote(xen, guest, restorer)
 
 
-def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
-    guest.run()
+def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
     restorer._incoming_files.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=0)
     with pytest.raises(HypervisorError, match="already exists"):
-        restorer.start(INFO, guest.replica)
+        guest_of(restorer)
     assert runs(xen)
 
 
-def test_domain_of_running_secondary_process_is_kept(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
-) -> None:
+def test_domain_of_running_secondary_process_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
     xen.put(UUID, domid=3, name="guest--incoming", pauses=2)
-    guest.run()
     (xen.folder / "incoming").mkdir()
     path = xen.folder / "incoming" / f"incoming-{UUID}.json"
     path.write_text(json.dumps({"uuid": UUID, "by": asdict(identify(os.getppid())), "builder": None}))
     with pytest.raises(HypervisorError, match="already exists"):
-        make().start(INFO, guest.replica)
+        guest_of(restorer)
     assert xen.get(UUID) is not None
 
 
 def test_earlier_xl_is_killed_before_new_xl_starts(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
+    xen: FakeDomains, restorer: XlRestorer, old_xl: subprocess.Popen[bytes]
 ) -> None:
-    """The old xl could still create a domain, which hold() would mistake for that of the new xl."""
+    """The old xl could still create a domain, which create() would mistake for that of the new xl."""
     gone = replace(identify(), start_time=1)
     (xen.folder / "incoming").mkdir()
     path = xen.folder / "incoming" / f"incoming-{UUID}.json"
     path.write_text(json.dumps({"uuid": UUID, "by": asdict(gone), "builder": asdict(identify(old_xl.pid))}))
-    guest.run()
-    make().start(INFO, guest.replica)
+    guest_of(restorer)
     assert old_xl.wait(PATIENCE) == -signal.SIGKILL
-    assert runs(xen)
 
 
 def test_process_that_reuses_pid_of_dead_xl_is_not_killed(
-    guest: Guest, make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
+    restorer: XlRestorer, old_xl: subprocess.Popen[bytes]
 ) -> None:
     was = replace(identify(old_xl.pid), start_time=1)
-    guest.run()
-    restorer = make()
     restorer._incoming_files.write(UUID, was)
-    restorer.start(INFO, guest.replica)
+    guest_of(restorer)
     assert old_xl.poll() is None
 
 
 def test_earlier_xl_of_running_guest_is_not_killed(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
+    xen: FakeDomains, restorer: XlRestorer, old_xl: subprocess.Popen[bytes]
 ) -> None:
     """An operator has unpaused the domain, so the start is refused without side effects."""
-    guest.run()
-    restorer = make()
     restorer._incoming_files.write(UUID, identify(old_xl.pid))
     xen.put(UUID, domid=3, name="guest", pauses=0)
     with pytest.raises(HypervisorError, match="already exists"):
-        restorer.start(INFO, guest.replica)
+        guest_of(restorer)
     assert old_xl.poll() is None
     assert restorer._incoming_files.builder(UUID) == identify(old_xl.pid)
 
 
-def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
-    warm_up(restorer, guest)
-    assert restorer._feed is not None
-    assert restorer._incoming_files.builder(UUID) == restorer._feed.receiver.identity is not None
+def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: XlRestorer) -> None:
+    guest_of(restorer)
+    assert restorer._incoming_files.builder(UUID) == identify(xen.the(UUID)["xl"])
 
 
-# ---------------------------------------------------------------- xl dies, hangs, fails
+# ---------------------------------------------------------------- the domain is lost, unpaused or paused
 
 
-def test_xl_death_raises_alarm_and_restarts_xl_after_delay(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]
+@pytest.mark.parametrize("lose", [destroy, kill_xl])
+@pytest.mark.parametrize("noticed", [True, False])
+def test_replica_outlives_its_domain(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, lose: Callable[[FakeDomains], None], *, noticed: bool
 ) -> None:
-    clock = Clock()
-    restorer = make(clock=clock)
-    xen.inject("die-at-epoch", "1")
+    first = restorer.domid
+    lose(xen)
     guest.run()
-    restorer.committed(guest.replica)
-    until(lambda: restorer._feed and not restorer._feed.alive, "the feed outlives xl")
+    if noticed:
+        restorer.prepare(guest.replica)
+        until(lambda: guest.run() and restorer.domid, "no new domain")  # commits continue during the move
+    assert promote(xen, guest, restorer) != first
+
+
+@pytest.mark.parametrize(("pauses", "noticed"), [(-1, True), (-1, False), (2, True)])
+def test_operator_pause_or_unpause_has_no_effect(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, pauses: int, *, noticed: bool
+) -> None:
+    first = restorer.domid
+    xen.add_pauses(UUID, pauses)
+    if noticed:
+        maintain(restorer, guest)
+        assert not runs(xen)
+    assert promote(xen, guest, restorer) == first
+
+
+@pytest.mark.parametrize(("fault", "message"), [("bad-policy", "CPUID policy"), ("memory", "no free memory")])
+def test_failed_replacement_is_a_problem_until_a_retry_succeeds(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, clock: Clock, fault: str, message: str
+) -> None:
+    destroy(xen)
+    xen.inject(fault, "700")
+    maintain(restorer, guest)
+    xen.repair(fault)
     guest.run()
-    restorer.committed(guest.replica)
-    assert "killed by signal 9" in str(restorer.alarm)
-    assert "something broke" in str(restorer.alarm), "xl's output is included"
+    clock.now += RETRY - 1
+    maintain(restorer, guest)
+    assert message in str(restorer.problem())
+    assert restorer.domid is None
+    clock.now += 1
+    maintain(restorer, guest)
+    assert restorer.problem() is None
+    promote(xen, guest, restorer)
+
+
+def test_close_interrupts_a_replacement(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+    destroy(xen)
+    xen.inject("no-domain")
+    restorer.prepare(guest.replica)
+    assert restorer.is_preparing
+    guest.replica.close()
+    assert not list((xen.folder / "incoming").iterdir())
+
+
+def test_purge_keeps_the_pages(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+    restorer.purge(UUID)
     assert xen.get(UUID) is None
-    (xen.folder / "faults" / "die-at-epoch").unlink()
-    clock.now += RESTART - 1
-    guest.run()
-    restorer.committed(guest.replica)
-    assert xen.get(UUID) is None
-    clock.now += 2
-    restorer.committed(guest.replica)
-    until(lambda: restorer.status().applied_epoch == guest.epoch, "not warm again")
-    restorer.start(INFO, guest.replica)
-    assert_restored(xen, guest)
+    promote(xen, guest, restorer)
 
 
-@pytest.mark.parametrize(
-    ("target", "error"),
-    [
-        ("os.eventfd", OSError(errno.EMFILE, "Too many open files")),
-        ("threading.Thread.start", RuntimeError("can't start new thread")),
-    ],
-)
-def test_feed_start_failure_does_not_fail_commit(
-    xen: FakeDomains,
-    guest: Guest,
-    make: Callable[..., XlRestorer],
-    monkeypatch: pytest.MonkeyPatch,
-    target: str,
-    error: Exception,
+@pytest.mark.parametrize("extents", [1, 9])
+def test_secondary_vm_replaces_the_domain_until_it_is_closed(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, extents: int
 ) -> None:
-    clock = Clock()
-    restorer = make(clock=clock)
-    guest.run()
+    """`extents`: how many are moved to dom0 before the VM is interrupted."""
+    with closing(restorer.secondary_vm(INFO, None)) as vm:
+        with suppress(HypervisorError):
+            vm._move_replica(Mock(side_effect=[False] * extents + [True]))
+        guest.run()
+        maintain(restorer, guest)
+        assert (xen.get(UUID), restorer.is_preparing) == (None, False)
+        assert restorer._opened._memory.size_in_xen == max(0, 3 - extents) << 21
+    maintain(restorer, guest)
+    assert restorer.domid == promote(xen, guest, restorer)
 
-    with monkeypatch.context() as patch:
-        patch.setattr(target, Mock(side_effect=error))
-        restorer.committed(guest.replica)
-    assert str(error) in str(restorer.alarm)
-    clock.now += RESTART
-    restorer.committed(guest.replica)
-    until(lambda: restorer.status().applied_epoch == 1, "not applied")
 
-
-@pytest.mark.parametrize("fault", ["die-at-epoch", "stop-at-epoch"])
-@pytest.mark.parametrize("epoch", [1, 2])
-def test_start_with_lost_xl_rebuilds_from_image(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], fault: str, epoch: int
+def test_secondary_vm_without_memory_in_dom0_keeps_the_domain(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    restorer = make(SHORT_STALL)
-    xen.inject(fault, str(epoch))
-    guest.run()
-    restorer.committed(guest.replica)
-    feed = restorer._feed
-    assert feed is not None
-
-    def met(count: int) -> bool:
-        """The domain of a dead xl disappears, so its epoch count may never be observed."""
-        return (xen.get(UUID) or {}).get("epochs") == count or not feed.alive
-
-    until(lambda: met(1), "not applied")
-    guest.run()
-    if epoch == 2:
-        restorer.committed(guest.replica)
-        until(lambda: met(2), "not applied")
-    first = (xen.get(UUID) or {}).get("xl")
-    (xen.folder / "faults" / fault).unlink()
-    restorer._limits = PATIENT  # for the next xl
-    restorer.start(INFO, guest.replica)
-    domain = xen.the(UUID)
-    assert domain["xl"] != first
-    assert runs(xen)
-    assert_restored(xen, guest)
+    monkeypatch.setattr(replica_domain, "available_memory", lambda: 5 << 20)
+    with closing(restorer.secondary_vm(INFO, None)) as vm, pytest.raises(HypervisorError, match="dom0_mem"):
+        vm._move_replica(lambda: False)
+    assert restorer.domid == promote(xen, guest, restorer)
 
 
-def test_xl_that_does_not_finish_is_replaced(xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer]) -> None:
+# ---------------------------------------------------------------- xl fails or hangs
+
+
+@pytest.mark.parametrize("faults", [["bad-device"], ["no-finish"], ["no-finish", "no-destroy"]], ids=str)
+def test_failed_promotion_keeps_the_replica(
+    xen: FakeDomains, make: Callable[..., XlRestorer], faults: list[str]
+) -> None:
     restorer = make(SHORT_EXIT)
-    xen.inject("no-finish")
-    warm_up(restorer, guest)
-    with pytest.raises(HypervisorError, match=r"did not finish the domain within 2 s"):
+    guest = guest_of(restorer)
+    guest.run()
+    for fault in faults:
+        xen.inject(fault)
+    with pytest.raises(HypervisorError):
         restorer.start(INFO, guest.replica)
-    assert xen.get(UUID) is None
-    (xen.folder / "faults" / "no-finish").unlink()
+    assert not runs(xen)
+    for fault in faults:
+        xen.repair(fault)
     restorer._limits = PATIENT
-    restorer.start(INFO, guest.replica)
-    assert_restored(xen, guest)
+    promote(xen, guest, restorer)
+
+
+@pytest.mark.parametrize("fails", [True, False])
+def test_domain_unpaused_during_promotion_is_never_started_twice(
+    xen: FakeDomains, guest: Guest, restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch, *, fails: bool
+) -> None:
+    finish = XlReceiver.finish
+
+    def finish_and_unpause(receiver: XlReceiver, context: bytes, devices: bytes) -> None:
+        finish(receiver, context, devices)
+        xen.add_pauses(UUID, -1)
+        if fails:
+            raise HypervisorError("xl has failed")
+
+    monkeypatch.setattr(XlReceiver, "finish", finish_and_unpause)
+    if fails:
+        for _ in range(2):
+            with pytest.raises(HypervisorError, match="memory has changed"):
+                restorer.start(INFO, guest.replica)
+        assert "memory has changed" in str(restorer.prepare(guest.replica))
+    else:
+        promote(xen, guest, restorer)
+    assert len(xen.ran) == 1
+
+
+@pytest.mark.parametrize("step", ["create", "finish"])
+def test_failure_of_preferred_domain_falls_back_to_xl(
+    xen: FakeDomains, restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    failing = Mock(side_effect=HypervisorError("no such bridge"))
+
+    def candidates(_info: DomainInfo) -> list[XlReceiver]:
+        both = [XlReceiver(xen, UUID, limits=PATIENT) for _ in range(2)]
+        setattr(both[0], step, failing)
+        return both
+
+    monkeypatch.setattr(restorer, "candidates", candidates)
+    guest = guest_of(restorer)
+    guest.run()
+    promote(xen, guest, restorer)
+    failing.assert_called_once()
 
 
 @pytest.mark.parametrize(
-    ("fault", "text", "message"),
-    [
-        ("fail", "failed to free memory for the domain", "(exited|closed its pipe).*failed to free memory"),
-        ("mute", "", "did not become ready within"),
-        ("no-domain", "", "created no domain within"),
-    ],
+    ("fault", "message"),
+    [("fail", "exited.*failed to free memory"), ("bad-policy", "CPUID policy"), ("no-domain", "created no domain")],
 )
 def test_xl_startup_failure_is_reported(
-    xen: FakeDomains, guest: Guest, make: Callable[..., XlRestorer], fault: str, text: str, message: str
+    xen: FakeDomains, make: Callable[..., XlRestorer], fault: str, message: str
 ) -> None:
-    xen.inject(fault, text)
-    guest.run()
-    limits = {"mute": SHORT_BANNER, "no-domain": SHORT_DOMAIN}.get(fault, PATIENT)
+    xen.inject(fault, "failed to free memory for the domain")
     with pytest.raises(HypervisorError, match=message):
-        make(limits).start(INFO, guest.replica)
+        guest_of(make(SHORT_DOMAIN if fault == "no-domain" else PATIENT))
     assert xen.get(UUID) is None
+    assert not list((xen.folder / "incoming").iterdir())
 
 
-def test_start_without_xl_names_package(
-    guest: Guest, make: Callable[..., XlRestorer], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_xl_names_package(restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
-    guest.run()
     with pytest.raises(HypervisorError, match="Install xen-utils"):
-        make().start(INFO, guest.replica)
+        guest_of(restorer)
+
+
+def test_restorer_setting_not_allowed_never_reaches_xl(xen: FakeDomains, restorer: XlRestorer) -> None:
+    info = replace(INFO, config={"xl": f'{{"c_info":{{"uuid":"{UUID}"}},"nics":[{{"script":"/tmp/x"}}]}}'})
+    assert restorer.unverified(info) == ["hotplug script /tmp/x connects vif 0"]
+    with pytest.raises(HypervisorError, match="script=/tmp/x"):
+        guest_of(restorer, info)
+    assert not (xen.folder / "created").exists()

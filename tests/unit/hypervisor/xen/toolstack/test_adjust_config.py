@@ -3,24 +3,13 @@
 from __future__ import annotations
 
 import json
-import threading
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.hypervisor.xen.restore.feed import Feed
-from checkpointd.hypervisor.xen.restore.receiver import InterruptedFeedError, XlTimeouts
-from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
-from checkpointd.native import Bitmap
-from checkpointd.wire.stream.records import DomainType, RecordType
-from checkpointd.wire.stream.writer import headers, record
-from tests.support.fakes.xl_guest import RESERVATION
+from checkpointd.hypervisor.xen.toolstack.adjust_config import balloon_target, page_limit, with_memory_for
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 MIB = 256  # pages
-STATIC = headers(DomainType.HVM) + record(RecordType.STATIC_DATA_END)
 
 
 def config(**build: object) -> str:
@@ -57,28 +46,9 @@ def test_malformed_configuration_is_unchanged(text: str) -> None:
     assert with_memory_for(text, 1000) == text
 
 
-def test_feed_sends_adjusted_configuration() -> None:
-    fed: list[bytes] = []
-
-    class Receive:
-        identity = domid = None
-
-        def start(self) -> None: ...
-
-        def feed(self, part: Any) -> None:
-            fed.append(bytes(part))
-
-        def hold(self) -> None:
-            raise InterruptedFeedError
-
-    populated = Bitmap(1000)
-    populated.add(0, 900)
-    replica: Any = SimpleNamespace(nr_pfns=1000, populated=populated, lock=threading.Lock(), changed=None)
-    text = config(max_memkb=4000, target_memkb=400)
-    info = DomainInfo(UUID, 4, "shop", 1000, 100, "xen", HostIdentity("b", 0, 0), {"xl": text})
-    receiver: Any = Receive()
-    feed = Feed(lambda _: receiver, RESERVATION, info, STATIC, replica, XlTimeouts())
-    feed._thread.join()
-    feed.close()
-    assert feed.error is None
-    assert b'"target_memkb":3600' in b"".join(fed)
+@pytest.mark.parametrize(
+    ("size", "target", "wanted"), [(160, 152, 152), (156, 152, 152), (100, 152, 92), (160, 92, 152), (300, 92, 192)]
+)
+def test_balloon_target_excludes_video_memory(size: int, target: int, wanted: int) -> None:
+    """In MiB, with 8 of video memory and a maximum of 200."""
+    assert balloon_target(size * 1024 + 300, target * 1024, 8 * 1024, 200 * 1024) == wanted * 1024

@@ -1,0 +1,210 @@
+"""Maps a paused domain's memory at a fixed address, so that epochs are committed directly into it.
+
+Memory is allocated and mapped in entire extents of 2 MiB. The guest then gets superpages, and a mapping never has to be
+split, which privcmd does not support. trim() frees the excess before the guest runs.
+
+A mapping holds a reference to its frames. They keep their content when the domain is destroyed, and Xen frees them when
+they are unmapped. So the pages can move to another domain without needing memory twice.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl
+from checkpointd.native import Bitmap
+from checkpointd.util.errors import HypervisorError
+
+DOM0: Final = 0  # for attach(): this process's own memory
+# On Intel CPUs, Xen puts its APIC access page here when a domain is first unpaused. It must not be replaced or freed.
+APIC_PFN: Final = 0xFEE00
+INTERIM_EXTENTS: Final = 64  # 128 MiB of dom0's memory by which a replica may grow while its domain is replaced
+MAX_MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
+SPARE_MAPPINGS: Final = 8192  # left for the process's libraries, thread stacks and buffers
+
+_instances: weakref.WeakSet[MappedMemory] = weakref.WeakSet()  # they share the process's limit of mappings
+_instances_lock = threading.Lock()
+
+
+class MappedMemory:
+    """The memory of one guest: pfn p is at `address` + p * PAGE_SIZE. Extents that are not reserved read as zeros.
+
+    If several threads use it, every method and every access to a page needs `lock`. Methods raise HypervisorError
+    unless noted otherwise.
+    """
+
+    def __init__(self, domains: DomainControl, nr_pfns: int) -> None:
+        self.lock = threading.Lock()
+        self.lost_pages = False  # in a move, for lack of memory in dom0
+        self._domains = domains
+        self._nr_pfns = nr_pfns
+        self._domid: int | None = None
+        self._private: list[int] = []  # pfns that never get a frame of the domain
+        self._extents: dict[int, int] = {}  # those that are reserved, with the domid of their frames
+        self._elsewhere: dict[int, None] = {}  # those of them that move() has yet to move, in reverse order
+        self._used = Bitmap(nr_pfns)  # the pfns at which the attached domain may have frames
+        self._saved = ffi.new("char[]", EXTENT_PAGES * PAGE_SIZE)  # the extent that is being moved
+        self.address = _map_zeros(0, nr_pfns, lib.XEN_ZEROS_READ_ONLY)
+        with _instances_lock:
+            _instances.add(self)
+
+    @property
+    def nr_extents(self) -> int:
+        """The number of reserved extents. Needs no lock."""
+        return len(self._extents)
+
+    @property
+    def size_in_xen(self) -> int:
+        """Bytes that are in a domain, and not in this process's own memory. Needs no lock."""
+        return sum(domid != DOM0 for domid in list(self._extents.values())) * EXTENT_PAGES * PAGE_SIZE
+
+    def attach(self, domid: int, rings: Collection[int] = ()) -> None:
+        """Take memory from this paused domain, or from DOM0, from now on. Existing pages stay where they are until
+        move(). `rings`: pfns that dom0's daemons have mapped; this process has private pages for them. A domain with
+        rings was built with memory, the rest of which is freed. Any other domain must be empty.
+        """
+        self.detach()
+        self._private = sorted({*rings, APIC_PFN})
+        self._used.clear()
+        if rings:
+            self._free(domid, range(self._domains.nr_pfns(domid)))
+        self._domid = domid
+
+    def detach(self) -> None:
+        """Stop using the domain, whose domid may be reused. The pages stay, and reserve() uses dom0's memory."""
+        self._domid = None
+        self._elsewhere = dict.fromkeys(sorted(self._extents, reverse=True))
+
+    def reserve(self, extent: int) -> None:
+        """See ReplicaMemory."""
+        assert extent not in self._extents, "its pages would be lost"
+        _require_mapping()
+        span = self._span(extent)
+        try:
+            self._allocate(extent)
+        except HypervisorError:
+            with suppress(HypervisorError):
+                self.release(extent)
+            raise
+        lib.xen_copy_differing(self._address(span), 0, len(span))  # Xen does not clear every frame
+
+    def release(self, extent: int) -> None:
+        """See ReplicaMemory."""
+        span = self._span(extent)
+        self._extents.pop(extent, None)
+        self._elsewhere.pop(extent, None)
+        _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_READ_ONLY)
+        if self._domid:
+            self._free(self._domid, span)
+
+    def move(self) -> bool:
+        """Move one extent to the attached domain. Returns False if none was left. After an error the extent is in this
+        process's memory, and is the next to be moved.
+        """
+        if not self._elsewhere:
+            return False
+        extent = next(reversed(self._elsewhere))
+        span = self._span(extent)
+        address, size = self._address(span), len(span) * PAGE_SIZE
+        ffi.memmove(self._saved, ffi.cast("char *", address), size)
+        saved = int(ffi.cast("uintptr_t", self._saved))
+        try:
+            self._allocate(extent)
+        except BaseException:
+            try:
+                _map_zeros(address, len(span), lib.XEN_ZEROS_ALLOCATED)
+            except HypervisorError:
+                self.lost_pages = True
+                raise
+            self._extents[extent] = DOM0
+            lib.xen_copy_differing(address, saved, len(span))
+            raise
+        lib.xen_copy_differing(address, saved, len(span))
+        self._elsewhere.popitem()
+        return True
+
+    def trim(self, populated: Bitmap) -> None:
+        """Remove the pages that are not `populated` from the domain: holes for devices, and ballooned pages. Xen frees
+        them when they are unmapped. This ends the use of the domain, like detach().
+        """
+        domid = self._domid
+        assert domid, "a domain is attached"
+        assert not self._elsewhere, "it has all pages"
+        self.detach()
+        self._domains.free_pages(domid, self._used - populated)
+
+    def close(self) -> None:
+        """Unmap the memory. The domain keeps its pages. Idempotent. Never raises."""
+        if not self.address:
+            return
+        # In steps, because each blocks the page faults of all other threads.
+        for extent in range(-(-self._nr_pfns // EXTENT_PAGES)):
+            span = self._span(extent)
+            lib.xen_unmap_range(self._address(span), len(span))
+        self.address = 0
+        self._extents.clear()
+        self.detach()
+
+    def _allocate(self, extent: int) -> None:
+        """Replace an extent's memory with new memory of unknown content. The old frames are freed first."""
+        if self._domid is None and list(self._extents.values()).count(DOM0) >= INTERIM_EXTENTS:
+            raise HypervisorError(
+                "The replica cannot grow while it has no domain. A new domain is created automatically. If this "
+                "persists, check `checkpointd status` on the secondary."
+            )
+        span = self._span(extent)
+        if not self._domid:
+            _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_ALLOCATED)
+        else:
+            _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_ON_DEMAND)
+            for run in self._runs(span):
+                self._used.add(run.start, len(run))
+                self._domains.populate(self._domid, run)
+                self._domains.map_pages(self._domid, run, self._address(run))
+        self._extents[extent] = self._domid or DOM0
+
+    def _free(self, domid: int, span: range) -> None:
+        pfns = Bitmap(span.stop)
+        for run in self._runs(span):
+            pfns.add(run.start, len(run))
+        self._domains.free_pages(domid, pfns)
+
+    def _runs(self, span: range) -> Iterator[range]:
+        """Yield the parts of `span` between the private pfns."""
+        first = span.start
+        for end in (*(pfn for pfn in self._private if pfn in span), span.stop):
+            if first < end:
+                yield range(first, end)
+            first = end + 1
+
+    def _span(self, extent: int) -> range:
+        return range(extent * EXTENT_PAGES, min((extent + 1) * EXTENT_PAGES, self._nr_pfns))
+
+    def _address(self, pfns: range) -> int:
+        assert self.address, "not closed"
+        return self.address + pfns.start * PAGE_SIZE
+
+
+def _require_mapping() -> None:
+    """Refuse to exhaust the process's mappings. Every allocation would fail then, also those of a failover."""
+    with _instances_lock:
+        needed = sum(memory.nr_extents for memory in _instances) + SPARE_MAPPINGS
+    with suppress(OSError):  # out of descriptors: the next call checks again
+        if needed >= (limit := int(MAX_MAP_COUNT.read_text(encoding="ascii"))):
+            raise HypervisorError(
+                f"The secondary needs more than {limit} memory mappings, one for each 2 MiB of its replicas. Run "
+                f"`sysctl vm.max_map_count={max(2 * needed, 1 << 20)}` on its host, and add that to /etc/sysctl.d."
+            )
+
+
+def _map_zeros(address: int, pages: int, mode: int) -> int:
+    result = ffi.new("uintptr_t *", address)
+    check(lib.xen_map_zeros(result, pages, mode), f"Cannot map {pages} pages for a replica")
+    return int(result[0])

@@ -1,0 +1,88 @@
+"""The interfaces of a paused domain that can become a guest, and of the operations on local domains."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from checkpointd.hypervisor.xen.core.migration_detect import SHELLS
+from checkpointd.native import Bitmap
+from checkpointd.util.proc import HostIdentity
+
+
+@dataclass(frozen=True, slots=True)
+class DomainEntry:
+    """A local domain."""
+
+    domid: int
+    name: str
+    paused: bool  # its pause count is above zero
+
+    @property
+    def is_shell(self) -> bool:
+        return self.name.endswith(SHELLS)
+
+    @property
+    def is_contained(self) -> bool:
+        """Whether it can reach neither the network nor a volume now, so that it may be only a copy of the guest."""
+        return self.paused or self.is_shell
+
+
+class DomainControl(Protocol):
+    """Operations on local domains. Implemented in domains.py, and by a fake in the tests."""
+
+    def all_of(self, uuid: str) -> Sequence[DomainEntry]: ...
+    def has_name(self, name: str) -> bool: ...
+    def pause(self, domid: int) -> None: ...
+    def unpause(self, domid: int) -> None: ...
+    def resume_device_model(self, domid: int) -> None: ...
+    def has_run(self, domid: int) -> bool: ...
+    def nr_pfns(self, domid: int) -> int: ...
+    def populate(self, domid: int, pfns: range) -> None: ...
+    def map_pages(self, domid: int, pfns: range, address: int) -> None: ...
+    def free_pages(self, domid: int, pfns: Bitmap) -> None: ...
+    def set_memory(self, domid: int, pages: int | None = None) -> None: ...
+    def destroy(self, domid: int, timeout: float) -> None: ...
+    def interfaces(self, domid: int) -> Mapping[str, str]: ...
+
+
+class PausedDomain(Protocol):
+    """A domain whose memory the caller fills (memory.py). It has no registers before finish(), so it executes nothing
+    even if it is unpaused. Only interrupt() is thread-safe. The other methods raise CheckpointdError and OSError, after
+    which only abort() is called.
+    """
+
+    @property
+    def domid(self) -> int | None:
+        """Set from create() until abort()."""
+        ...
+
+    @property
+    def rings(self) -> Collection[int]:
+        """The pfns that dom0's daemons have mapped before finish(). They must not be written or freed."""
+        ...
+
+    def create(self, config: str, static_records: bytes, started: Callable[[HostIdentity | None], None]) -> None:
+        """Create the domain NAME--incoming from `config`, libxl's JSON, with the guest's CPU policy. `started` is
+        called with the process that creates it, before that can do so.
+        """
+        ...
+
+    def check(self) -> None:
+        """Raise if finish() can no longer work although the domain exists. Never blocks."""
+        ...
+
+    def finish(self, context: bytes, devices: bytes) -> None:
+        """Load an epoch's tail records and device model state, and connect the devices. The domain stays paused. It is
+        renamed to NAME last, which proves to a later process that it is complete.
+        """
+        ...
+
+    def interrupt(self) -> None:
+        """Make a create() or finish() that is in progress, and any later one, fail soon."""
+        ...
+
+    def abort(self) -> None:
+        """Destroy the domain. Later calls do nothing."""
+        ...
