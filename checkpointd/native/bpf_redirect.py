@@ -38,6 +38,11 @@ def tap_egress_program() -> int:
     return _load(lib.ck_redirect_tap_egress)
 
 
+def to_host_program() -> int:
+    """Load the program that delivers frames for any MAC address to the local IP stack."""
+    return _load(lib.ck_redirect_to_host)
+
+
 def count_tcx_programs(guest: int) -> int:
     """Return the number of tcx programs that run before the filters of the interface `guest`. Raises OSError."""
     found = lib.ck_redirect_count_tcx(guest)

@@ -10,10 +10,14 @@ from __future__ import annotations
 
 import errno
 import socket
-from typing import Final
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.nbd_device import MARGIN, KernelNbd
+
+if TYPE_CHECKING:
+    from checkpointd.devices.block.overlay import DiskOverlay
 
 _PREFIX: Final = "ckpt-overlay-"  # of the NBD devices' names; the UUID and the disk follow
 
@@ -24,7 +28,7 @@ def guests() -> set[str]:
 
 
 class OverlayDevices:
-    """The overlay devices of one guest. Each method is idempotent, except attach(), and raises OSError."""
+    """The overlay devices of one guest. The methods raise OSError, and are idempotent unless they attach."""
 
     def __init__(self, uuid: str) -> None:
         self._uuid = uuid
@@ -37,6 +41,12 @@ class OverlayDevices:
         """
         index = self._nbd.connect_disk(server, size + 2 * MARGIN, sector, self._prefix + disk)
         dm.create(dm.device_name(self._uuid, disk), dm.linear(size, self._nbd.number(index), MARGIN))
+
+    def attach_all(self, overlay: DiskOverlay, disks: Iterable[str]) -> None:
+        """Call attach() for each of these disks of an overlay. Also raises StateError if that is closed."""
+        for disk in disks:
+            with overlay.connect(disk, margin=MARGIN) as server:
+                self.attach(disk, server, *overlay.geometry(disk))
 
     def disks(self) -> list[str]:
         """Return the disks whose device-mapper device is on the overlay."""

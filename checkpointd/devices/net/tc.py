@@ -135,6 +135,11 @@ def set_passthrough(index: int) -> None:
     _put(index, bpf_redirect.pass_program(), _PASS)
 
 
+def accept_any_mac(index: int) -> None:
+    """Deliver the frames that a promiscuous interface receives for other MAC addresses to the local IP stack."""
+    _put(index, bpf_redirect.to_host_program(), "host")
+
+
 def _put(index: int, program: int, where: str) -> None:
     with Netlink() as netlink:
         if not netlink.qdisc(index):

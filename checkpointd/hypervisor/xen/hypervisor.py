@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -33,9 +34,12 @@ from checkpointd.hypervisor.xen.core import libraries, migration_detect, version
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import disk_config
 from checkpointd.hypervisor.xen.domain import XenDomain
+from checkpointd.hypervisor.xen.drill.copy import XenDrills
+from checkpointd.hypervisor.xen.drill.state import CopyState
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import PAUSES_MAX, IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.paused_domain import PausedDomain
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
@@ -342,6 +346,18 @@ class XenHypervisor:
             allowed=self._allow.settings,
             context_check=ContextCheck(self._libs),
         )
+
+    @property
+    def drills(self) -> XenDrills:
+        domains = self._xl_domains()
+
+        def new_domain(info: DomainInfo, directory: Path) -> PausedDomain:
+            # With the copy's own directory, so that it reaches no record of a guest.
+            restorer = XlRestorer(domains, directory, FailoverLog(OwnershipStore(directory)))
+            return restorer.candidates(replace(info, uuid=directory.name))[0]
+
+        state_of = partial(CopyState, self._libs)
+        return XenDrills(domains, self._run_dir / "xen" / "drills", self._allow.settings, new_domain, state_of)
 
     def _xl_domains(self) -> LocalXenDomains:
         """Return the LocalXenDomains that all restorers share. Connects to xenstored on first use."""

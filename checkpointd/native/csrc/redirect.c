@@ -4,6 +4,7 @@
 
 #include <errno.h>
 #include <linux/bpf.h>
+#include <linux/if_packet.h>
 #include <linux/pkt_cls.h>
 #include <stddef.h>
 #include <string.h>
@@ -102,6 +103,20 @@ int ck_redirect_tap_egress(char *log, uint32_t log_size)
         SET(BPF_REG_0, TC_ACT_OK),
         RETURN,
         SET(BPF_REG_0, TC_ACT_STOLEN), /* dropped, and the sender gets no error */
+        RETURN,
+    };
+
+    return LOAD_PROGRAM(program, log, log_size);
+}
+
+int ck_redirect_to_host(char *log, uint32_t log_size)
+{
+    const struct bpf_insn program[] = {
+        LOAD(BPF_REG_2, pkt_type),
+        SKIP_UNLESS(BPF_REG_2, PACKET_OTHERHOST, 2),
+        SET(BPF_REG_2, PACKET_HOST),
+        CALL(BPF_FUNC_skb_change_type),
+        SET(BPF_REG_0, TC_ACT_OK),
         RETURN,
     };
 

@@ -30,6 +30,9 @@ int ck_redirect_return(uint32_t guest, char *log, uint32_t log_size);
  * every interface, and are dropped. Also for the egress of an isolated vif, where the secondary marks its frames. */
 int ck_redirect_tap_egress(char *log, uint32_t log_size);
 
+/* For the ingress of an isolated network's bridge: deliver frames for any MAC address to the local IP stack. */
+int ck_redirect_to_host(char *log, uint32_t log_size);
+
 /* Return the number of tcx programs (Linux 6.6 and later) that run before the ingress filters of the interface `guest`,
  * or a negative errno. */
 int ck_redirect_count_tcx(uint32_t guest);

@@ -24,11 +24,11 @@ from typing import Any
 
 import pytest
 
+from checkpointd.util import netns
 from checkpointd.util.closing import Closing
 from checkpointd.util.netlink import NetlinkSocket, attribute
 from tests.support.processes import until
 
-CLONE_NEWNET = 0x40000000  # <linux/sched.h>
 THIS_NAMESPACE = "/proc/thread-self/ns/net"
 ETH_P_ALL = 3  # <linux/if_ether.h>
 SO_RCVBUFFORCE = 33  # <asm-generic/socket.h>
@@ -54,24 +54,11 @@ def next_text(packets: socket.socket) -> bytes:
             return received[14:].rstrip(b"\0")
 
 
-def _libc(call: str, *arguments: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if getattr(libc, call)(*arguments):
-        number = ctypes.get_errno()
-        raise OSError(number, f"{call}: {os.strerror(number)}")
-
-
 class Host(Closing):
     """One network namespace, with its loopback up. Raises OSError with EPERM if this user may not make one."""
 
     def __init__(self) -> None:
-        outside = os.open(THIS_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            _libc("unshare", CLONE_NEWNET)
-            self.fd = os.open(THIS_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
-            _libc("setns", outside, CLONE_NEWNET)
-        finally:
-            os.close(outside)
+        self.fd = netns.create()
         self.ip("link set lo up")
 
     @property
@@ -86,10 +73,10 @@ class Host(Closing):
         """
         outside = os.open(THIS_NAMESPACE, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            _libc("setns", self.fd, CLONE_NEWNET)
+            netns.enter(self.fd)
             yield
         finally:
-            _libc("setns", outside, CLONE_NEWNET)
+            netns.enter(outside)
             os.close(outside)
 
     def run(self, *command: str) -> str:

@@ -16,7 +16,6 @@ from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net.isolated_port import IsolatedPort
 from checkpointd.devices.net.packets import Packet, parse_ethernet
@@ -183,9 +182,7 @@ class XenSecondaryVm:
         reservation.acquire()
         self._disks.remove()  # of an earlier VM
         if self._overlay is not None:
-            for disk in info.disks:
-                with self._overlay.connect(disk, margin=MARGIN) as server:
-                    self._disks.attach(disk, server, *self._overlay.geometry(disk))
+            self._disks.attach_all(self._overlay, info.disks)
         config = with_name(config, reservation.name(info.name) + SECONDARY_VM)
         self._domid = create_shell(self._host.libs, config, reservation.started, self._interrupted)
         reservation.started(None, self._domid)

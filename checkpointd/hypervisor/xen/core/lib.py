@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.hypervisor.base import EndReason
-from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.core import temporary, versions
 from checkpointd.native import check_up_to_date
 from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError
 
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
 __all__ = ["EMULATORS", "Xenstore", "check", "ffi", "lib", "open_libs"]
 
 EMULATORS = b"/var/run/xen"  # where libxl puts the sockets of device models
-# The start of the UUID of a scratch domain (scratch/domain.py). It is random, with the version digit 8 (custom).
-SCRATCH_PREFIX: Final = bytes.fromhex("c4ec6b01 5c7a 8c41")
 
 _SOURCES = Path(__file__).parents[1] / "csrc"
 _COMMON = _SOURCES.parents[2] / "native" / "csrc"
@@ -54,18 +52,25 @@ def check(rc: int, failure: str) -> int:
     return rc
 
 
-def each_domain(libs: Any, *, scratch: bool = False) -> Iterator[Any]:
-    """Yield the `struct xen_dominfo *` of each domain except dom0 and scratch domains; with `scratch`, of each scratch
-    domain. The buffer is reused between iterations. Raises HypervisorError.
+def each_domain(libs: Any, kind: temporary.Kind | None = None) -> Iterator[Any]:
+    """Yield the `struct xen_dominfo *` of each domain except dom0 and temporary domains; with `kind`, of each
+    temporary domain of that kind. The buffer is reused between iterations. Raises HypervisorError.
     """
     info = ffi.new("struct xen_dominfo *")
     first = 1
     while (rc := lib.xen_domain_next(libs, first, info)) == 0:
-        if ffi.buffer(info.handle)[:].startswith(SCRATCH_PREFIX) == scratch:
+        if temporary.kind_of(ffi.buffer(info.handle)[:]) is kind:
             yield info
         first = info.domain + 1
     if rc != -errno.ESRCH:
         check(rc, "Cannot list the Xen domains")
+
+
+def hvm_context(libs: Any, domid: int) -> bytes:
+    """Return the domain's current registers, as the body of HVM_CONTEXT. Raises HypervisorError."""
+    failure = f"Cannot read the registers of domain {domid}"
+    buffer = ffi.new("uint8_t[]", check(lib.xen_get_context(libs, domid, ffi.NULL, 0), failure))
+    return bytes(ffi.buffer(buffer, check(lib.xen_get_context(libs, domid, buffer, len(buffer)), failure)))
 
 
 def open_libs(*, directory: str = "") -> Any:

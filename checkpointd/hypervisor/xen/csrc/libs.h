@@ -31,6 +31,7 @@
 #define XEN_STATE_HVM      (1u << 1)
 #define XEN_STATE_SHUTDOWN (1u << 2)
 #define XEN_STATE_PAUSED   (1u << 3)
+#define XEN_STATE_BLOCKED  (1u << 4)
 
 /* xc_domaininfo_t of 4.16 to 4.20 (112 bytes). Domains are queried one at a time into a larger buffer, so that a longer
  * struct of another release cannot overflow it. */

@@ -25,6 +25,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
@@ -66,16 +67,16 @@ def attach(
     backend's directory, in order. `guest`: the domain's nodes `vm` and `name`; empty for a boot loader. Raises as add()
     does.
     """
-    if not stat.S_ISBLK(_mode_of(target)) and not stat.S_ISREG(_mode_of(target)):
+    records, uuid = OwnershipStore(state_dir), guest[0].removeprefix("/vm/") if guest else ""
+    if guest and (guest[1].endswith(SECONDARY_VM) or is_drill_copy(uuid)):
+        device = _overlay_device(uuid, guest[1], disk)
+    elif not stat.S_ISBLK(_mode_of(target)) and not stat.S_ISREG(_mode_of(target)):
         raise VolumeError(
             f"Cannot replicate {target}: it is neither a block device nor a raw file. Correct `target=` in the "
             "guest's disk configuration."
         )
-    records = OwnershipStore(state_dir)
-    if guest and guest[1].endswith(SECONDARY_VM):
-        device = _overlay_device(guest[0].removeprefix("/vm/"), guest[1], disk)
     elif guest:
-        uuid, name = guest[0].removeprefix("/vm/"), guest[1]
+        name = guest[1]
         device = dm.device_name(uuid, disk)
         stays = _is_protected(device, state_dir, run_dir)  # the guest is rebooting, and keeps its device
         if stays and not _maps(device, Path(target)):
@@ -107,14 +108,17 @@ def attach(
 
 
 def _overlay_device(uuid: str, name: str, disk: str) -> str:
-    """Return the device that the secondary has created for a disk of its secondary VM. That VM never gets the volume,
-    so it passes the start gate only at its promotion. Raises VolumeError.
+    """Return the device that the secondary has created for a disk of its secondary VM or of a drill's copy. Neither
+    gets the volume here, so neither passes the start gate. Raises VolumeError.
     """
     from checkpointd.devices.block.overlay_devices import OverlayDevices  # imported late: no failover waits for this
 
     if disk not in OverlayDevices(uuid).disks():
         raise VolumeError(
-            f"Cannot start {name}: the suffix {SECONDARY_VM} is reserved for COLO's secondary VMs. Rename the guest."
+            f"Cannot start {name}: its drill has ended. No action is needed."
+            if is_drill_copy(uuid)
+            else f"Cannot start {name}: the suffix {SECONDARY_VM} is reserved for COLO's secondary VMs. Rename the "
+            "guest."
         )
     return dm.device_name(uuid, disk)
 

@@ -14,6 +14,7 @@ from typing import Any
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core import temporary
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, each_domain, ffi, lib
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
 from checkpointd.hypervisor.xen.devices.attached import interfaces_of
@@ -44,7 +45,7 @@ class LocalXenDomains:
         handle = uuids.UUID(uuid).bytes
         return [
             DomainEntry(info.domain, self._name(info), bool(info.flags & lib.XEN_STATE_PAUSED))
-            for info in each_domain(self._libs)
+            for info in each_domain(self._libs, temporary.kind_of(handle))
             if bytes(ffi.buffer(info.handle)) == handle and not info.flags & lib.XEN_STATE_DYING
         ]
 

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from itertools import groupby
 from pathlib import Path
 from typing import Final
 
@@ -103,6 +104,19 @@ class MappedMemory:
         _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_READ_ONLY)
         if self._domid:
             self._free(self._domid, span)
+
+    def write(self, pfns: Sequence[int], data: bytes) -> None:
+        """Reserve what these pages need, and copy PAGE_SIZE bytes of `data` to each."""
+        assert len(data) == len(pfns) * PAGE_SIZE, "a page for each pfn"
+        assert max(pfns, default=0) < self._nr_pfns, "they are the guest's"
+        source = int(ffi.cast("uintptr_t", ffi.from_buffer(data)))
+        for extent in sorted({pfn // EXTENT_PAGES for pfn in pfns}):
+            if extent not in self._extents:
+                self.reserve(extent)
+        # One call for each run of consecutive pages, because a call gives up the interpreter lock.
+        for _, run in groupby(enumerate(pfns), lambda page: page[1] - page[0]):
+            (index, first), *rest = run
+            lib.xen_copy_differing(self.address + first * PAGE_SIZE, source + index * PAGE_SIZE, 1 + len(rest))
 
     def move(self) -> bool:
         """Move one extent to the attached domain. Returns False if none was left. After an error the extent is in this

@@ -1,19 +1,14 @@
 """Scratch domains: small, short-lived domains without disks or NICs, on which checkpointd tests this host's Xen.
 
 A shell runs `xl create`, waits for the end of its input, and runs `xl destroy`. So the domain is also destroyed if its
-owner is killed. If the shell is killed too, the creation of the next scratch domain destroys it.
-
-The UUID marks the domain from its first moment, before it has a name, so that it is never listed as a guest
-(lib.each_domain()). It also identifies the owner.
+owner is killed. If the shell is killed too, the creation of the next scratch domain destroys it. Its UUID
+identifies the owner (core/temporary.py).
 """
 
 from __future__ import annotations
 
-import itertools
-import os
 import select
 import shlex
-import struct
 import subprocess
 import tempfile
 import threading
@@ -23,20 +18,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
-from checkpointd.hypervisor.xen.core.lib import SCRATCH_PREFIX, each_domain, ffi
+from checkpointd.hypervisor.xen.core import temporary
+from checkpointd.hypervisor.xen.core.lib import each_domain, ffi
 from checkpointd.hypervisor.xen.toolstack.lifecycle import AS_UNIT
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.proc import start_time
 
 MEMORY: Final = 16  # MiB; enough for libxl's builder and for the program of the self-test
 TIMEOUT: Final = 60.0  # s for xl to create or destroy the domain; it takes under a second, and longer on a busy host
-# What follows SCRATCH_PREFIX in the UUID: the owner's pid, the low bits of its start time, and a serial number.
-_OWNER: Final = struct.Struct(">IHH")
 _CREATED: Final = "created"
 # Logs that have the domain's name, and would therefore accumulate.
 _LOGS: Final = ("/var/log/xen/qemu-dm-{}.log", "/var/log/xen/qemu-probe-{}.log", "/var/log/xen/console/guest-{}.log")
-
-_serials = itertools.count()
 
 
 class ScratchDomain:
@@ -48,8 +39,8 @@ class ScratchDomain:
         systemd unit. Raises HypervisorError.
         """
         self._libs = libs
-        pid, serial = os.getpid(), next(_serials) & 0xFFFF
-        self.handle = SCRATCH_PREFIX + _OWNER.pack(pid, _started(pid) or 0, serial)  # the UUID
+        self.handle = temporary.new_handle(temporary.Kind.SCRATCH)  # the UUID
+        pid, _, serial = temporary.owner_of(self.handle)
         self._name = f"checkpointd-scratch-{pid}-{serial}"
         self._deadline = time.monotonic() + TIMEOUT
         try:
@@ -94,13 +85,11 @@ class ScratchDomain:
 
     def _orphans(self) -> Iterator[int]:
         """Yield the domid of each scratch domain whose owner has exited."""
-        for domid, handle in self._all():
-            pid, started, _ = _OWNER.unpack(handle.removeprefix(SCRATCH_PREFIX))
-            if _started(pid) != started:
-                yield domid
+        return (domid for domid, handle in self._all() if temporary.is_orphan(handle))
 
     def _all(self) -> Iterator[tuple[int, bytes]]:
-        return ((int(info.domain), bytes(ffi.buffer(info.handle))) for info in each_domain(self._libs, scratch=True))
+        for info in each_domain(self._libs, temporary.Kind.SCRATCH):
+            yield int(info.domain), bytes(ffi.buffer(info.handle))
 
     def wait(self) -> int:
         """Wait until the domain exists, and return its domid. Call this once. Raises HypervisorError, at the latest
@@ -130,9 +119,3 @@ class ScratchDomain:
                 self._shell.wait(TIMEOUT)
         if self._shell.poll() is None:
             threading.Thread(target=self._shell.wait, name="reaper", daemon=True).start()
-
-
-def _started(pid: int) -> int | None:
-    """Return the bits of a process's start time that fit into the UUID; None: it has exited."""
-    started = start_time(pid)
-    return None if started is None else started & 0xFFFF

@@ -7,7 +7,7 @@ from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.xen.core.context import CheckpointContext, cpu_policy, with_msrs_cleared
-from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, lib
+from checkpointd.hypervisor.xen.core.lib import Xenstore, check, ffi, hvm_context, lib
 from checkpointd.hypervisor.xen.toolstack.adjust_config import SLACK
 
 STORE_PFN, CONSOLE_PFN = 1, 17  # HVM parameters, public/hvm/params.h
@@ -47,9 +47,7 @@ class ContextLoader:
         self._check(lib.xen_set_tsc(libs, domid, tsc.mode, tsc.khz, tsc.nsec, tsc.incarnation), "set the TSC")
         for param, value in context.params.items():
             self._check(lib.xen_set_param(libs, domid, param, value), f"set HVM parameter {param}")
-        current = ffi.new("uint8_t[]", self._check(lib.xen_get_context(libs, domid, ffi.NULL, 0), "read the registers"))
-        length = self._check(lib.xen_get_context(libs, domid, current, len(current)), "read the registers")
-        hvm = with_msrs_cleared(context.hvm, bytes(ffi.buffer(current, length)))
+        hvm = with_msrs_cleared(context.hvm, hvm_context(libs, domid))
         self._check(lib.xen_set_context(libs, domid, ffi.from_buffer("uint8_t[]", hvm), len(hvm)), "load the registers")
 
     def follow_balloon(self, store: Xenstore) -> None:

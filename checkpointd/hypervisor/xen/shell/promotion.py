@@ -19,6 +19,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
 from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.hypervisor.xen.devices.attached import devices_of, interfaces
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
@@ -155,7 +156,7 @@ class ShellHost:
 
     def destroy_orphans(self, with_shell: set[str]) -> None:
         """See Hypervisor.destroy_orphaned_vms(). `with_shell`: the UUIDs of all shells and incoming domains."""
-        for uuid in sorted(with_shell | overlay_devices.guests()):
+        for uuid in sorted(with_shell | {each for each in overlay_devices.guests() if not is_drill_copy(each)}):
             try:
                 record = self.failover_log.load(uuid)
                 if uuid not in with_shell:  # a paused domain with this UUID may be the promoted guest

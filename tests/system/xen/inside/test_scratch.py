@@ -21,6 +21,7 @@ from checkpointd.hypervisor.xen import self_test
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.context import entries
 from checkpointd.hypervisor.xen.core.lib import Xenstore, each_domain, lib, open_libs
+from checkpointd.hypervisor.xen.core.temporary import Kind
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import installation
@@ -83,7 +84,7 @@ def until(condition: Callable[[], object], what: str) -> None:
 
 
 def scratch_domains() -> list[int]:
-    return [info.domain for info in each_domain(open_libs(), scratch=True)]
+    return [info.domain for info in each_domain(open_libs(), Kind.SCRATCH)]
 
 
 @pytest.fixture(autouse=True)

@@ -328,3 +328,12 @@ def test_script_reports_missing_checkpointd_in_xenstore(dom0: Dom0) -> None:
     )
     assert ended.returncode == 1
     assert "checkpointd" in (dom0.store.read("hotplug-error") or "")
+
+
+def test_copy_of_a_drill_never_gets_a_volume(dom0: Dom0) -> None:
+    dom0.guest("web--drill--incoming")
+    dom0.store.write("/local/domain/4/vm", "/vm/d2111c09-7e35-8b6a-0000-000100020003")
+    with pytest.raises(VolumeError, match="its drill has ended"):
+        dom0.add()
+    assert not dom0.mapper.devices
+    assert not dom0.state_dir.exists()

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from checkpointd.hypervisor.xen.core import lib as xen
+from checkpointd.hypervisor.xen.core.temporary import Kind
 from checkpointd.hypervisor.xen.scratch import domain
 from checkpointd.hypervisor.xen.scratch.domain import ScratchDomain
 from checkpointd.util.errors import HypervisorError
@@ -36,7 +37,7 @@ def calls(tmp_path: Path) -> list[str]:
 
 def test_creation_destroys_orphans_but_not_domains_of_live_owners(listed: dict[int, bytes], tmp_path: Path) -> None:
     first = ScratchDomain(None, b"", {"type": "pvh"})
-    listed.update({7: first.handle, 8: xen.SCRATCH_PREFIX + struct.pack(">IHH", NO_PID, 0, 0)})
+    listed.update({7: first.handle, 8: Kind.SCRATCH.value + struct.pack(">IHH", NO_PID, 0, 0)})
     assert first.wait() == 7
     second = ScratchDomain(None, b"", {"type": "pvh"})
     listed[9] = second.handle
@@ -64,7 +65,7 @@ def test_failed_creation_raises_with_the_message_of_xl(tmp_path: Path) -> None:
 
 
 def test_each_domain_separates_scratch_domains_from_guests(monkeypatch: pytest.MonkeyPatch) -> None:
-    handles = {1: bytes(16), 2: xen.SCRATCH_PREFIX + bytes(8), 3: bytes(range(16))}
+    handles = {1: bytes(16), 2: Kind.SCRATCH.value + bytes(8), 3: bytes(range(16))}
 
     def domain_next(_: object, first: int, info: SimpleNamespace) -> int:
         if first not in handles:
@@ -74,4 +75,4 @@ def test_each_domain_separates_scratch_domains_from_guests(monkeypatch: pytest.M
 
     monkeypatch.setattr(xen, "lib", SimpleNamespace(xen_domain_next=domain_next))
     assert [info.domain for info in xen.each_domain(None)] == [1, 3]
-    assert [info.domain for info in xen.each_domain(None, scratch=True)] == [2]
+    assert [info.domain for info in xen.each_domain(None, Kind.SCRATCH)] == [2]

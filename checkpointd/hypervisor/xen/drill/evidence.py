@@ -1,0 +1,57 @@
+"""Decides from samples of a copy's state whether the guest has resumed in it (pure).
+
+CPU time alone is no evidence, because a kernel that has panicked spins. But it neither runs processes nor wakes up and
+becomes idle again. Frames are no evidence either, because QEMU announces an emulated NIC by itself.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from checkpointd.hypervisor.xen.core.context import CPU_RECORD, entries
+
+SAMPLES: Final = 5  # with progress; more than one, because the first may still show the checkpoint's own state
+_CODE_SELECTOR: Final = struct.Struct("<736xI")  # cs_sel of struct hvm_hw_cpu (Xen, public/arch-x86/hvm/save.h)
+_USER: Final = 3  # the privilege level, in the two low bits of that selector
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The state of a running copy at one moment."""
+
+    cpu_time: int  # ns, of all vCPUs
+    outside_kernel: bool  # all vCPUs are idle, or one is in user mode
+    has_drivers: bool  # the guest has PV drivers
+    connected: Mapping[str, bool]  # whether both ends of each disk and vif are connected, by its name
+
+
+class Evidence:
+    """Accumulates the samples of one copy."""
+
+    def __init__(self) -> None:
+        self.summary = "it has not been sampled"  # a clause: the evidence, or what is missing
+        self._progress: set[int] = set()  # the CPU times of the samples that count
+
+    def add(self, sample: Sample) -> bool:
+        """Return whether the guest has resumed, and update `summary`."""
+        devices = sample.connected if sample.has_drivers else {}
+        if missing := [name for name, connected in devices.items() if not connected]:
+            self._progress.clear()
+            self.summary = f"it has not reconnected {', '.join(missing)}"
+            return False
+        if sample.outside_kernel:
+            self._progress.add(sample.cpu_time)
+        if len(self._progress) < SAMPLES:
+            self.summary = "its kernel hangs, or runs no process" if sample.cpu_time else "no vCPU has run"
+            return False
+        self.summary = "its kernel runs" + (f", and has reconnected {', '.join(devices)}" if devices else "")
+        return True
+
+
+def is_in_user_mode(context: bytes) -> bool:
+    """Return whether a vCPU of this HVM context runs a process. Raises HypervisorError if the context is malformed."""
+    vcpus = (body for kind, _, body in entries(context) if kind == CPU_RECORD)
+    return any(_CODE_SELECTOR.unpack_from(body)[0] & _USER == _USER for body in vcpus)
