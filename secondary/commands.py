@@ -13,19 +13,29 @@ from functools import partial, wraps
 from typing import Any
 
 from checkpointd.daemon.dispatch import Handlers
+from checkpointd.daemon.drill import DrillSettings
 from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha import permits, requests
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import TermRecord
 from checkpointd.secondary.disk import quiesce
+from checkpointd.secondary.drill.driver import DrillDriver
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, OwnershipError, StateError, VolumeError
+from checkpointd.util.domain_info import ArbiterKind, HostIdentity
+from checkpointd.util.errors import (
+    CheckpointdError,
+    DaemonError,
+    DrillAbortedError,
+    FenceError,
+    OwnershipError,
+    StateError,
+    VolumeError,
+)
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import sentence
 
@@ -43,6 +53,7 @@ GuestRequest = (
     | requests.Quiesce
     | requests.RenewQuiesce
     | requests.Unquiesce
+    | requests.StartDrill
 )
 
 
@@ -58,11 +69,12 @@ class Command:
 class CommandHandler:
     """The public methods block, and are for the control thread. They raise DaemonError after COMMAND_TIMEOUT."""
 
-    def __init__(self, host: Host, guests: GuestTable) -> None:
+    def __init__(self, host: Host, guests: GuestTable, drills: DrillDriver) -> None:
         self.busy = False  # the control thread waits for the server thread, which must not exit meanwhile
         self._records = host.records
         self._run_dir = host.options.run_dir
         self._guests = guests
+        self._drills = drills
         self._events = EventQueue[Command](host.server, self._on_command)
 
     def handlers(self) -> Handlers:
@@ -90,8 +102,9 @@ class CommandHandler:
             requests.Quiesce: self.quiesce,
             requests.RenewQuiesce: self.renew_quiesce,
             requests.Unquiesce: self.unquiesce,
+            requests.StartDrill: self.start_drill,
         }
-        return {kind: reported(handler) for kind, handler in handlers.items()}
+        return {requests.PollDrill: self._drills.poll, **{kind: reported(each) for kind, each in handlers.items()}}
 
     def failover(self, guest: str) -> None:
         """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
@@ -161,6 +174,10 @@ class CommandHandler:
         """See VolumeQuiescer.unquiesce()."""
         self._run(requests.Unquiesce(guest, token))
 
+    def start_drill(self, guest: str, client: HostIdentity, settings: DrillSettings) -> None:
+        """See DrillDriver.start()."""
+        self._run(requests.StartDrill(guest, client, settings))
+
     def _drop(self, request: GuestRequest, timeout: float) -> bool:
         """Run a request that drops the replica. Return whether its volumes are closed within `timeout` seconds."""
         self.busy = True  # the replica may have been all that delays the exit
@@ -226,6 +243,8 @@ class CommandHandler:
                 self._driver(guest, StateError).quiescer.renew(request.token)
             case requests.Unquiesce():
                 self._driver(guest, StateError).quiescer.unquiesce(request.token)
+            case requests.StartDrill():
+                self._drills.start(self._driver(guest, DrillAbortedError), request.client, request.settings)
         return None
 
     def _driver(self, guest: str, error: type[CheckpointdError]) -> GuestDriver:

@@ -24,6 +24,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.drill.results import DrillResults
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
 from checkpointd.secondary.guest.fencer import fence_scope
 from checkpointd.secondary.guest.host import Host
@@ -64,6 +65,7 @@ class GuestTable:
         self._metrics = metrics
         self._on_change = on_change
         self._exporter = ImageExporter(options.keep_images) if options.keep_images else None
+        self.drill_results = DrillResults(host.records.host_dir)
         self.drivers: dict[str, GuestDriver] = {}  # by UUID
         self.quarantined: dict[str, Quarantine] = {}  # by UUID; these guests have no driver
         self._snapshots: dict[str, StatusSnapshot[ReplicaStatus]] = {}  # by UUID, of the guests in those two
@@ -210,7 +212,8 @@ class GuestTable:
         with self.reporting(uuid):
             snapshot = published.read(self._clock(), self._metrics.domain(uuid).alarms)
             json.dumps(codec.encode(snapshot.status))  # one invalid field would fail the reply for all guests
-            return replace(snapshot, status=replace(snapshot.status, internal_error=self._internal_errors.get(uuid)))
+            last_error, last_drill = self._internal_errors.get(uuid), self.drill_results.get(uuid)
+            return replace(snapshot, status=replace(snapshot.status, internal_error=last_error, last_drill=last_drill))
         error = self._internal_errors[uuid]
         essential = {name: getattr(published.status, name) for name in ESSENTIAL_FIELDS}
         return replace(published, status=ReplicaStatus(**essential, not_ready=error, internal_error=error))

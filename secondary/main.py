@@ -10,7 +10,7 @@ from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import SecondaryOptions
-from checkpointd.daemon.history import HistoryWriter, StateChange
+from checkpointd.daemon.history import DRILL_ROLE, HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
 from checkpointd.ha import requests
 from checkpointd.ha.store import DaemonLock
@@ -82,7 +82,8 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
 
         def on_state(change: StateChange) -> None:
             history.add(change)
-            systemd.notify(systemd.status(f"{change.uuid} {change.state}"))
+            if change.role != DRILL_ROLE:
+                systemd.notify(systemd.status(f"{change.uuid} {change.state}"))
 
         service.on_ready, service.on_state = on_ready, on_state
         try:

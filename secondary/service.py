@@ -34,6 +34,7 @@ from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary import preflight
 from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.drill.driver import DrillDriver
 from checkpointd.secondary.guest.admission import AdmissionError, LocalDomains, refusal_code, refuse_clone
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.driver import GuestDriver
@@ -171,7 +172,8 @@ class SecondaryService:
             clock=clock,
         )
         self._guests = GuestTable(host, metrics, self._on_state_change)
-        self.commands = CommandHandler(host, self._guests)
+        self._drills = DrillDriver(host, self._guests)
+        self.commands = CommandHandler(host, self._guests, self._drills)
         with ExitStack() as undo:
             undo.callback(self.close)
             self._guests.load()
@@ -204,6 +206,7 @@ class SecondaryService:
             stack.callback(self._state_probe.close)
             stack.callback(self._records.close)
             stack.callback(self._guests.close)
+            stack.callback(self._drills.close)
             stack.callback(self._server.close)
 
     # ------------------------------------------------------------ queries, from other threads
@@ -427,6 +430,8 @@ class SecondaryService:
                 return  # the next process answers
             admitted = failed_over or (driver is not None and driver.ram_pages >= info.ram_pages)
             problem = self._readiness.problem_without_blocking(info, admitted=admitted)
+            if problem and problem.code == "insufficient-memory" and self._drills.release_memory(info.name):
+                return  # the engine repeats it
             # The primary of an earlier session may have blocked output. It must unblock that and retry, not exit.
             if problem and not (problem.code == "insufficient-memory" and record.is_standby and idle):
                 raise AdmissionError(problem)
@@ -453,6 +458,7 @@ class SecondaryService:
     def _on_state_change(self, change: StateChange) -> None:
         if self.on_state:
             self.on_state(change)
+        self._drills.on_state_change(change)
 
     def _runs_other_domain(self, uuid: str, requester: str = "", *, quiet: bool = False) -> bool | None:
         driver = self._guests.drivers.get(uuid)
@@ -470,5 +476,6 @@ class SecondaryService:
             with self._guests.isolating(uuid):
                 self._on_hello(peer, hello)
         self._guests.tick()
+        self._drills.tick()
         self._metrics.receive_buffer(self._budget.used)
         self._metrics.auth_failures(self._server.denied)

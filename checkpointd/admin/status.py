@@ -62,7 +62,7 @@ class Status:
     protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
     problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
     link_problems: tuple[Problem, ...] = ()  # the redundant links that have failed
-    warnings: tuple[Problem, ...] = ()  # what may become a fault: `certificate-expiring`, `no-spare-capacity`
+    warnings: tuple[Problem, ...] = ()  # risks: `certificate-expiring`, `no-spare-capacity`, `drill-failed`
     etcd: EtcdSummary | None  # null unless this host is a member of a cluster
     hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
     guests: tuple[GuestSummary, ...]  # by name
@@ -132,6 +132,7 @@ def status_of(
     link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
     warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
     warnings += tuple(each.problem for each in shortages if any(guest.uuid in each.guests for guest in guests))
+    warnings += tuple(_failed_drills(guests))
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
@@ -191,6 +192,16 @@ def _link_problems(hosts: Sequence[HostSummary], guests: Sequence[GuestSummary])
     for source, target in failed:
         message = f"The link from {source} to {target} is down. Another link is in use."
         yield Problem("link-down", message, "See `checkpointd runbook link-down`.")
+
+
+def _failed_drills(guests: Sequence[GuestSummary]) -> Iterator[Problem]:
+    """Yield each last drill that has failed on a guest's present standby."""
+    for guest in guests:
+        drill = guest.replica.failed_drill if guest.replica else None
+        if drill and (problem := drill.problem):
+            yield replace(
+                problem, message=f"The drill of {guest.name} at {utc(drill.time)} has failed. {problem.message}"
+            )
 
 
 def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:

@@ -108,6 +108,7 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
             wanted = True
         elif event.role != "agent":
             wanted = bool(event.duration_ns) or event.state in ("protected", "failed", *history.COLO_STATES)
+            wanted |= event.role == history.DRILL_ROLE
         elif event.uuid:
             wanted = True
         else:

@@ -33,6 +33,7 @@ GROUPS = {
         "unprotect": "take a guest out of the cluster",
         "start": "boot a stopped guest of the cluster",
         "switchover": "move a running guest to its standby host",
+        "drill": "test a failover with an isolated copy of a guest's replica",
         "disk": "list, assign and manage the volumes of guests",
         "history": "show the state changes of the guests, and who ran which command",
     },

@@ -174,6 +174,8 @@ def _replica_details(replica: ReplicaStatus) -> Iterator[Field]:
     if disks := replica.disks:
         journal = "" if disks.journal_used is None else f", journal {disks.journal_used:.0%} used"
         yield "  Disks", disks.state + journal
+    if drill := replica.last_drill:
+        yield "  Drill", f"{drill.outcome} at {utc(drill.time)}{', with a probe' * drill.probed}"
     if vm := replica.secondary_vm:
         rollback = f", rolled back to epoch {vm.base} in {duration(vm.rollback_ns)}" if vm.base else ""
         yield "  VM", vm.state + rollback

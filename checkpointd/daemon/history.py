@@ -34,6 +34,7 @@ FILE_LIMIT = 1 << 20
 TEXT_LIMIT = 600  # characters of a reason, and of a name
 QUEUE_LIMIT = 1000  # events queued while the disk is blocked; further events are dropped
 CLOSE_TIMEOUT = 2.0  # s; how long a blocked disk may delay a daemon's exit
+DRILL_ROLE = "drill"  # of the event that has the outcome of a drill as its state
 # In the events of a primary with --mode colo: the mode in effect, or the window after the loss of a secondary VM.
 COLO_STATES = ("colo", "remus", "vm-lost")
 _COMMANDS = "commands.jsonl"
@@ -55,7 +56,7 @@ class Command:
 class StateChange:
     """A history event: a guest's primary or secondary changed from the state `before` to `state`."""
 
-    role: str  # the daemon that recorded the event: `primary`, `secondary` or `agent`; or `command`
+    role: str  # the daemon that recorded the event: `primary`, `secondary` or `agent`; or `command` or `drill`
     guest: str  # the guest's name; empty if unknown
     uuid: str  # the guest's UUID
     before: str  # the previous state

@@ -611,6 +611,17 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
             "How long memory has been unprotected because the secondary VM has ended.",
             (vm.lost_ns or 0) / NS if vm else 0,
         )
+        drill = status.last_drill if status else None
+        yield _gauge_of(
+            "drill_failed",
+            "1 if this host has the replica, and its last drill has failed.",
+            bool(status and status.failed_drill),
+        )
+        yield _gauge_of(
+            "drill_timestamp_seconds",
+            "Time of the last drill that has passed or failed on this host; 0 before the first.",
+            drill.time if drill else 0,
+        )
         yield _gauge_of("replica_bytes", "Size of the memory replica.", status.replica_bytes if status else 0)
         yield from self._collect_disks(status.disks if status and status.disks else ReplicaDiskStatus(state="unknown"))
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Final, Literal, cast
 
+from checkpointd.daemon.drill import DrillResult
 from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.daemon.units import MINUTE, SECOND, format_duration
@@ -361,6 +362,13 @@ class ReplicaStatus(GuestStatus):
     copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` of a lost VM; null without a replica
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
+    last_drill: DrillResult | None = None  # the last one that has passed or failed on this host
+
+    @property
+    def failed_drill(self) -> DrillResult | None:
+        """The last drill if it has failed, unless this host no longer has a replica with which one could pass."""
+        drill = self.last_drill
+        return drill if drill and drill.problem and self.state is SecondaryState.STANDBY else None
 
     def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
         return self.peer_fitness, self.fitness

@@ -11,12 +11,13 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from checkpointd.daemon.dispatch import Request
+from checkpointd.daemon.drill import DrillProgress, DrillSettings
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import OptionsStatus
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import ArbiterKind, DomainInfo
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
 
 METRICS_TIMEOUT: Final = 3.0  # s; a daemon that hangs must not fail the scrape of its host, which may take 5 s
@@ -168,6 +169,23 @@ class Unquiesce(Request[None]):
 
     guest: str
     token: str
+
+
+@dataclass(frozen=True)
+class StartDrill(Request[None]):
+    """Begin a drill. It is aborted if the process `client` exits."""
+
+    guest: str
+    client: HostIdentity
+    settings: DrillSettings
+
+
+@dataclass(frozen=True)
+class PollDrill(Request[DrillProgress]):
+    """Return the progress of the last drill that `client` has started."""
+
+    client: HostIdentity
+    probe_status: int | None = None  # the probe's exit status, once it has exited
 
 
 # -------------------------------------------------------------------- to an agent's port

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from checkpointd.ha.ownership import FailoverRecord
     from checkpointd.ha.store import OwnershipStore
     from checkpointd.hypervisor.domain_facts import DomainFacts
+    from checkpointd.hypervisor.drill import DrillBackend
     from checkpointd.native import Bitmap
     from checkpointd.native.write_log import WriteLog
     from checkpointd.util.check_result import CheckResult
@@ -481,6 +482,11 @@ class Hypervisor(Protocol):
         ...
 
     # ------------------------------------------------------------ replicas
+
+    @property
+    def drills(self) -> DrillBackend:
+        """Creates the copies for `checkpointd drill`."""
+        ...
 
     def require_secondary_host(self) -> None:
         """Raise UsageError if this host's configuration is unsuitable for a secondary, and HypervisorError if its

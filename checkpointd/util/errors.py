@@ -194,6 +194,20 @@ class WrongHostError(CheckpointdError):
         )
 
 
+class DrillFailedError(CheckpointdError):
+    """The drill has failed: a failover of the guest may not work."""
+
+    exit_code = 23
+    problem_code = "drill-failed"
+
+
+class DrillAbortedError(CheckpointdError):
+    """The drill was refused or aborted, so it has no result."""
+
+    exit_code = 24
+    problem_code = "drill-aborted"
+
+
 class EngineStalledError(CheckpointdError):
     """The primary stalled and exited so that the guest can resume. The guest's output remains blocked."""
 

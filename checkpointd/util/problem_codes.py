@@ -68,6 +68,8 @@ ProblemCode: TypeAlias = (
         "fencing", "fence-failed", "replica-stale", "replica-suspect", "promotion-failed", "claiming", "claim-failed",
         "override-expired",
     ], "Failover failed"]
+    | Annotated[Literal["drill-failed"], "Drill has failed"]
+    | Annotated[Literal["drill-aborted"], "Drill was refused or aborted"]
     | Annotated[Literal["secondary-vm-lost"], "Secondary VM was lost"]
     | Annotated[Literal["failover-interrupted"], "Failover was interrupted"]
     | Annotated[Literal["failover-epoch-lost"], "Failover lost the epoch"]

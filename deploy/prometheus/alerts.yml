@@ -585,6 +585,15 @@ groups:
             etcd has lost records, probably by a restore. Guests keep running, but none can fail over. Run `checkpointd
             cluster rebuild`.
 
+      - alert: CheckpointdDrillFailed
+        expr: max by (domain, uuid) (checkpointd_drill_failed) > 0
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#drill-has-failed"
+          summary: "The last drill of {{ $labels.domain }} has failed"
+          description: >-
+            The guest may not survive a failover. Run `checkpointd status {{ $labels.domain }}` for the cause.
+
       - alert: CheckpointdGuestCrashed
         # The second part is for a pair. In a cluster, a former standby keeps that gauge after the guest has booted.
         expr: >-

@@ -288,6 +288,11 @@ class GuestDisks:
         return store.stored if store and (store.mismatch or store.state is not DiskState.UNKNOWN) else None
 
     @property
+    def store(self) -> DiskStore | None:
+        """For a snapshot. None: nothing is open."""
+        return self._store
+
+    @property
     def are_open(self) -> bool:
         return self._store is not None
 

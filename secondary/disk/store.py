@@ -49,6 +49,7 @@ from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of
 from checkpointd.secondary.disk.overlay_log import OverlayLog
+from checkpointd.secondary.disk.snapshot import DiskSnapshot
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
@@ -145,6 +146,7 @@ class DiskStore:
         self._resume_before: ResumePoint | None = None
         self._resume_stored: ResumePoint | None = None  # the one in the last superblock
         self._resync_failed = False  # an error may have lost resync data, so this store accepts no further resync
+        self._snapshot: DiskSnapshot | None = None  # the last one that was taken
         self._slot = 0  # of the last superblock
         self._closed = False  # set by close()
         self._samples = VolumeFingerprint(dict.fromkeys(volumes, ()))  # of the volumes without `_batch`
@@ -355,6 +357,16 @@ class DiskStore:
             written = [extent for writes in pending for extent in writes.within(disk, offset, offset + length)]
         with _errors_of(self._volumes[disk]):
             return apply_extents(bytearray(self._volumes[disk].read(offset, length)), offset, written)
+
+    def new_snapshot(self, limit: int) -> DiskSnapshot:
+        """Return a snapshot of at most `limit` bytes, for take_snapshot()."""
+        return DiskSnapshot(self._volumes, self.sizes, limit)
+
+    def take_snapshot(self, snapshot: DiskSnapshot) -> None:
+        """Keep the committed epoch in `snapshot` until that is closed, or the next one is taken. Thread-safe."""
+        with self._memory:  # as in read_committed()
+            snapshot.take([*([batch.writes] if (batch := self._batch) else []), self._committed])
+            self._snapshot = snapshot
 
     def merge(self, overlay: DiskOverlay, will_merge: Callable[[list[WriteSet]], None]) -> None:
         """Move the writes of an overlay() to the volumes, in one batch for each layer, and discard the admitted ones.
@@ -730,6 +742,8 @@ class DiskStore:
             self._mark.write(self.name, number)
 
     def _write_volumes(self, writes: WriteSet) -> None:
+        if self._snapshot:
+            self._snapshot.preserve(writes)
         for disk, volume in self._volumes.items():
             groups = writes.grouped(disk)
             if (first := next(groups, None)) is None:

@@ -55,6 +55,7 @@ from checkpointd.secondary.guest.receiver import (
     PartRejected,
 )
 from checkpointd.secondary.guest.record_writer import store_conflict, store_mode
+from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -165,6 +166,10 @@ class GuestDriver:
     @property
     def is_idle(self) -> bool:
         return self.machine.is_idle
+
+    @property
+    def waits_for_sync(self) -> bool:
+        return self._receiver.waits_for_sync
 
     @property
     def may_promote(self) -> bool:
@@ -798,6 +803,9 @@ class GuestDriver:
             threads[0].put_when_done(JobsDone(closed, threads[1:]))
         else:
             closed.set_result(not self._worker.disks.are_open)
+
+    def attach_snapshot(self, snapshot: ReplicaSnapshot) -> None:
+        self._jobs.replica.submit(self._worker.attach_snapshot, snapshot)
 
     def scan_disks(self, record: Ownership) -> None:
         """Read the state in which an earlier process left the guest's volumes, for status."""

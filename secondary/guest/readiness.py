@@ -90,11 +90,9 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     """
     options, ram, own = host.options, guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
     others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
-    # Xen has the pages of a replica, and dom0 only their mappings.
-    page_cost = capacity.mapping_cost if capacity.xen else PAGE_SIZE
-    needed = max(0, ram - (own.replica_bytes if own else 0)) // PAGE_SIZE * page_cost
+    needed = _local_cost(ram - (own.replica_bytes if own else 0), capacity)
     needed += 0 if own else PER_PFN * guest.nr_pfns
-    reserved = sum(max(0, each.reserved_bytes - each.replica_bytes) for each in others) // PAGE_SIZE * page_cost
+    reserved = _reserved(others, capacity)
     free = max(0, capacity.memory_free - reserved)
     place = "in the secondary's dom0" if capacity.xen else "on the secondary"
     message = f"The replica needs another {mib(needed)} {place}, where {mib(free)} are available."
@@ -109,8 +107,7 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
         domain = _domain_growth(ram, guest.vcpus, capacity.domains.get(guest.uuid))
         if is_startable and own and own.replica_domid is not None:
             domain = 0  # the guest may have ballooned down since its HELLO
-        promised = sum(_domain_growth(each.reserved_bytes, 1, capacity.domains.get(each.uuid)) for each in others)
-        unassigned = max(0, capacity.guest_memory_free - promised)
+        unassigned = _unassigned(others, capacity)
         message += f" Its domain needs another {mib(domain)} from Xen, which has {mib(unassigned)} available."
         if domain > unassigned:
             hint = "Stop a guest on that host, reduce its dom0_mem, or add memory to it."
@@ -134,6 +131,35 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
         f"Add {mib(needed + buffers + vm - free)} to that host (with Xen, to dom0), or reduce its --receive-buffer"
         + (" or --disk-journal." if colo else "."),
     )
+
+
+def drill_shortage(guest: DomainInfo, buffers: int, capacity: Capacity, replicas: list[ReplicaStatus]) -> str | None:
+    """Return why a copy of the guest and `buffers` bytes do not fit beside what the `replicas` have yet to allocate."""
+    # The guest may have ballooned up since its HELLO.
+    ram = max([guest.ram_pages * PAGE_SIZE, *(each.replica_bytes for each in replicas if each.uuid == guest.uuid)])
+    needed, free = _domain_growth(ram, guest.vcpus, None), _unassigned(replicas, capacity)
+    if capacity.xen and needed > free:
+        return f"The copy needs {mib(needed)} from Xen, which has {mib(free)} available. Move a guest off the standby."
+    needed, free = buffers + _local_cost(ram, capacity), max(0, capacity.memory_free - _reserved(replicas, capacity))
+    if needed > free:
+        return f"The secondary needs {mib(needed)}, and {mib(free)} are available. Free memory, or reduce --buffer."
+    return None
+
+
+def _local_cost(ram: int, capacity: Capacity) -> int:
+    """Return what `ram` bytes of a guest take from `memory_free`. Xen has the pages, and dom0 only their mappings."""
+    return max(0, ram) // PAGE_SIZE * (capacity.mapping_cost if capacity.xen else PAGE_SIZE)
+
+
+def _reserved(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
+    """Return the bytes of `memory_free` that these replicas have yet to allocate."""
+    return sum(_local_cost(each.reserved_bytes - each.replica_bytes, capacity) for each in replicas)
+
+
+def _unassigned(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
+    """Return the bytes that Xen has left once the domains of these replicas are complete."""
+    promised = sum(_domain_growth(each.reserved_bytes, 1, capacity.domains.get(each.uuid)) for each in replicas)
+    return max(0, capacity.guest_memory_free - promised)
 
 
 def _domain_growth(ram: int, vcpus: int, allocated: int | None) -> int:
@@ -259,6 +285,11 @@ class ReadinessCheck:
             f"The secondary's host has {max(left, 0) >> 20} MiB of memory beside its replicas, and its guests in COLO "
             f"mode need {needed >> 20} MiB. Add memory to that host (with Xen, to dom0), or reduce its --disk-journal."
         )
+
+    def drill_shortage(self, guest: DomainInfo, buffers: int) -> str | None:
+        """Return why a drill does not fit into this host. Never blocks. Raises HypervisorError."""
+        replicas = [each for each in self._replicas() if each.reserved_bytes]
+        return drill_shortage(guest, buffers, self._hypervisor.capacity(), replicas)
 
     def _configured(self, guest: DomainInfo) -> HostFacts:
         """Return the facts that do not change while this process runs."""

@@ -21,6 +21,7 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
 from checkpointd.secondary.machine.events import (
     CommitDone,
     CommitFailed,
@@ -91,6 +92,7 @@ class ReplicaWorker:
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # from the start of a session
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
+        self._snapshot: ReplicaSnapshot | None = None  # of the last drill
         self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
         self._intact = True  # no commit or audit of the replica has failed
         self._damage: Problem | None = None  # why the restorer no longer trusts the pages
@@ -122,6 +124,7 @@ class ReplicaWorker:
         """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
         its description once the replica has no epoch of an earlier session.
         """
+        self._detach_snapshot()
         self._session, self._memory_lost = hello.session, None
         self._described = GuestDescription(hello.info, hello.static_records)
         # Not shared with the server thread, which has a key object for frames.
@@ -257,6 +260,20 @@ class ReplicaWorker:
             self._vm.close()
             self._vm = None
 
+    def attach_snapshot(self, snapshot: ReplicaSnapshot) -> None:
+        """Let a drill read the replica, for as long as only this session's commits change it."""
+        self._detach_snapshot()
+        self._snapshot, replica, guest = snapshot, self._replica, self._committed
+        if replica is not None and guest is not None and guest == self._described:
+            snapshot.attach(guest.info, guest.static_records, replica, self.disks.store)
+        else:
+            self._detach_snapshot()
+
+    def _detach_snapshot(self) -> None:
+        snapshot, self._snapshot = self._snapshot, None
+        if snapshot is not None:
+            snapshot.detach("The replica is being resynced, dropped or promoted, which takes precedence.")
+
     def digests(self, first: int, count: int) -> bytes:
         """See Image.digests()."""
         assert self._key is not None, "a session has started"
@@ -264,6 +281,7 @@ class ReplicaWorker:
 
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see events.DropReplica."""
+        self._detach_snapshot()
         self._close_vm()
         if keep_pages:
             if self._replica is not None:
@@ -320,6 +338,7 @@ class ReplicaWorker:
 
     def start(self, term: int, *, secondary_vm: bool = False, may_boot: bool = True) -> GuestStarted | StartFailed:
         """Start the guest in the failover's `term`. For the last two arguments, see events.StartGuest."""
+        self._detach_snapshot()
         self._restorer.cancel_context_check()  # of a session that has not completed an epoch
         try:
             if self._replica is None or self._committed is None:
@@ -443,6 +462,7 @@ class ReplicaWorker:
 
     def _close_replica(self) -> None:
         self._close_vm()
+        self._detach_snapshot()
         replica, self._replica = self._replica, None  # first: after an error, it must not be started again
         self._intact, self._damage = True, None
         try:

@@ -159,7 +159,7 @@ def words_with_memory(part: Part) -> Iterator[BytesLike]:
     yield from part[ZERO]
 
 
-def runs(pfns: native.Bitmap) -> Iterator[tuple[int, int]]:
+def runs(pfns: Iterable[int]) -> Iterator[tuple[int, int]]:
     """Yield the first pfn and the length of each run of successive pfns."""
     first = length = 0
     for pfn in pfns:

@@ -61,6 +61,7 @@ class Replica(Image):
         self.context = b""  # its tail records: registers and platform devices
         self.devices = b""  # its device model state; empty if the guest has no device model
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: not tracked
+        self.changed_for_snapshot: native.Bitmap | None = None  # the same for a drill, beside a secondary VM
         self._budget = budget
         self._decompressor = Decompressor()
         self._precopy: PrecopyBuffer | None = None
@@ -136,7 +137,9 @@ class Replica(Image):
             apply_part(part, self.address, self.nr_pfns, self.populated)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
-            self._mark_changed(part)
+            for changed in (self.changed, self.changed_for_snapshot):
+                if changed is not None:
+                    self._mark_changed(changed, part)
             self.state = ImageState.COMPLETE
             commit_disks()
         self.discard_precopy()
@@ -175,10 +178,8 @@ class Replica(Image):
         with self.lock:
             return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
 
-    def _mark_changed(self, part: Part) -> None:
-        if self.changed is None:
-            return
+    def _mark_changed(self, changed: native.Bitmap, part: Part) -> None:
         if self._precopy:
-            self._precopy.add_to(self.changed)
+            self._precopy.add_to(changed)
         for words in (*words_with_memory(part), *part[UNPOPULATED]):
-            native.mark(self.changed, words)
+            native.mark(changed, words)

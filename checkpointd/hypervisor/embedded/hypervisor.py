@@ -40,6 +40,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
     read_domains,
     read_last_domains,
 )
+from checkpointd.hypervisor.embedded.drill import EmbeddedDrills
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
@@ -359,6 +360,10 @@ class EmbeddedHypervisor:
 
     def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
         """An embedded secondary VM ends with its secondary."""
+
+    @property
+    def drills(self) -> EmbeddedDrills:
+        return EmbeddedDrills()
 
     def require_secondary_host(self) -> None:
         """Do nothing: any host can be the secondary for embedded guests."""

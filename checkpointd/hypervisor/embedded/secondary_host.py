@@ -100,6 +100,24 @@ class SecondaryGuest:
             return address + bytes(ffi.buffer(self._result.reply, self._result.reply_bytes))
         return None
 
+    def serve(self, datagram: bytes) -> list[bytes]:
+        """Run the guest without a primary VM, as a drill does: execute a request, and return its replies. The disk
+        writes before and after it are completed. Raises HypervisorError, also if the guest has ended.
+        """
+        self._complete_writes()  # their replies are for the clients of the checkpoint
+        replies = [self._step(lib.STEP_DATAGRAM, _with_random(datagram)), *self._complete_writes()]
+        return [reply for reply in replies if reply]
+
+    def _complete_writes(self) -> list[bytes]:
+        written = filter(self._write_block, range(lib.DISK_SLOTS))
+        return [self._step(lib.STEP_DISK_DONE, slot.to_bytes(4, sys.byteorder)) for slot in written]
+
+    def _step(self, kind: int, data: bytes) -> bytes:
+        check(lib.guest_step(self._machine, kind, data, len(data), self._result), "The copy cannot run")
+        if self._result.end:
+            raise HypervisorError("The copy has shut down or crashed. Check what the probe has sent to it.")
+        return bytes(ffi.buffer(self._result.reply, self._result.reply_bytes))
+
     def _write_block(self, slot: int) -> bool:
         """Write the request in this slot to the overlay, before the guest receives its completion. Until then the
         request is in RAM, and a promoted guest reissues it. Returns False if the write has failed.

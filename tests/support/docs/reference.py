@@ -17,6 +17,7 @@ from checkpointd.cluster import summary
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import options, registry, status
 from checkpointd.daemon.config import AgentOptions, CommonOptions, DaemonOptions, PrimaryOptions, SecondaryOptions
+from checkpointd.daemon.drill import DrillResult
 from checkpointd.daemon.history import Command, StateChange
 from checkpointd.daemon.metrics import Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
@@ -98,6 +99,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "Guest on its secondary": (status.ReplicaStatus,),
     "`disks` on the secondary": (status.ReplicaDiskStatus,),
     "`secondary_vm`": (status.SecondaryVmStatus,),
+    "`last_drill`": (DrillResult,),
 }
 
 

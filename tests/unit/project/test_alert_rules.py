@@ -292,6 +292,10 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | series("guest_crashed", SECONDARY, (2, 0), (15, 1)),
         {1: set(), 3: {"GuestCrashed"}, 14: set()},
     ),
+    "a drill fails, and a later one passes": (
+        series("drill_failed", SECONDARY, (2, 0), (5, 1), (5, 0)),
+        {1: set(), 5: {"DrillFailed"}, 10: set()},
+    ),
     "a guest crashes, and is restarted": (
         series("guest_crashed", SECONDARY, (2, 0), (0.5, 1), (15, 0)),
         {1: set(), 5: {"GuestCrashed"}, 14: set()},

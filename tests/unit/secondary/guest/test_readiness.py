@@ -14,7 +14,7 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.capacity import pvh_mapping_cost
-from checkpointd.secondary.guest.readiness import HostFacts, ReadinessCheck, assess
+from checkpointd.secondary.guest.readiness import HostFacts, ReadinessCheck, assess, drill_shortage
 from checkpointd.util.check_result import MIB, Verdict, first_refusal
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
@@ -186,3 +186,12 @@ def test_failed_measurement_is_not_ready_but_refuses_no_session(xen: Mock) -> No
     xen.capacity.side_effect = HypervisorError("No memory for a hypercall.")
     check = ReadinessCheck(HOST.options, xen, list)
     assert (str(check.problem(GUEST)), check.problem_without_blocking(GUEST)) == ("No memory for a hypercall.", None)
+
+
+def test_drill_needs_a_second_domain_and_its_buffers_beside_a_sync() -> None:
+    replicas = [*with_replica(UUID, RAM).replicas.values(), *with_replica("other", 0).replicas.values()]
+    mappings = 2 * GUEST.ram_pages * CAPACITY.mapping_cost
+    enough = replace(CAPACITY, memory_free=MIB + mappings, guest_memory_free=2 * DOMAIN, domains={UUID: RAM})
+    assert drill_shortage(GUEST, MIB, enough, replicas) is None
+    assert "--buffer" in str(drill_shortage(GUEST, MIB + 1, enough, replicas))
+    assert "from Xen" in str(drill_shortage(GUEST, MIB, replace(enough, guest_memory_free=2 * DOMAIN - 1), replicas))

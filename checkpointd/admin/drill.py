@@ -1,0 +1,137 @@
+"""The command `drill`, on the guest's standby. The secondary runs the drill, and this process runs the probe.
+
+No request contains the probe, so neither a daemon nor another host can be made to execute one (SECURITY.md).
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from checkpointd.admin import daemons
+from checkpointd.daemon import paths
+from checkpointd.daemon.control import send_command
+from checkpointd.daemon.drill import DrillPhase, DrillProgress, DrillResult, DrillSettings
+from checkpointd.daemon.registry import DaemonEntry
+from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.daemon.waiting import Output
+from checkpointd.ha import requests
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import DaemonError, DrillAbortedError, NoSuchDomainError, UsageError
+from checkpointd.util.proc import identify
+
+POLL: Final = 0.1  # s
+OUTPUT_TAIL: Final = 4096  # bytes of the probe's output that are shown
+_PROGRESS: Final = {
+    DrillPhase.CHECKING: "Waiting for the readiness check.",
+    DrillPhase.COPYING: "Copying the replica: {percent}%.",
+    DrillPhase.RESUMING: "Resuming the copy.",
+    DrillPhase.PROBING: "Running the probe.",
+    DrillPhase.CONFIRMING: "Checking the copy and the volumes.",
+}
+
+
+def find_replica(run_dir: Path, guest: str) -> tuple[DaemonEntry, ReplicaStatus]:
+    """Return this host's secondary, and its status of `guest`. Raises NoSuchDomainError, DaemonError, UsageError."""
+    if found := daemons.find(run_dir, ReplicaStatus, guest):
+        return found
+    raise NoSuchDomainError(
+        f"No secondary on this host has a replica of {guest}. Nothing was changed. Run this command on the standby "
+        "that `checkpointd status` shows."
+    )
+
+
+def installed_probe(name: str) -> str:
+    """Return the probe that this host's administrator has installed for a guest, as a shell command; "": there is none.
+    Raises UsageError if it is not executable, or if another user could change it.
+    """
+    directory = (paths.config_file() or paths.CONFIG_FILE).absolute().parent / "checkpointd" / "probes"
+    path = directory / name
+    if "/" in name or not name.strip(".") or not os.path.lexists(path):  # the name is from the primary
+        return ""
+    shared = any(
+        each.st_uid not in (0, os.geteuid()) or each.st_mode & 0o022 for each in map(os.stat, (directory, path))
+    )
+    if shared or not os.access(path, os.X_OK):
+        raise UsageError(
+            f"The probe {path} is not executable, or other users can change it. The drill was not started. Run `chown "
+            "root` and `chmod 755` on it and on its directory."
+        )
+    return shlex.quote(str(path))
+
+
+def drill(
+    secondary: DaemonEntry, guest: ReplicaStatus, settings: DrillSettings, command: str, output: Output
+) -> DrillResult:
+    """Run a drill, with the shell `command` as its probe if `settings` has one. The copy is removed on return, or else
+    after this process has exited. Raises DrillAbortedError if the drill is refused or the secondary fails.
+    """
+    client, factor = identify(), daemons.tolerant_timeout_factor()
+    send_command(secondary, requests.StartDrill(guest.uuid, client, settings), factor)
+    probe: Probe | None = None
+    with ExitStack() as probing:
+        while True:
+            try:
+                progress = send_command(secondary, requests.PollDrill(client, probe.status if probe else None), factor)
+            except DaemonError as error:
+                raise DrillAbortedError(f"The drill was aborted. {error}") from error
+            if progress.phase is DrillPhase.PROBING:
+                probe = probe or probing.enter_context(Probe(command, guest, progress))
+            elif probe:
+                for line in probe.output():
+                    output.line(f"probe: {line}")
+                probing.close()
+                probe = None
+            if progress.result:
+                return progress.result
+            step = _PROGRESS.get(progress.phase, "Removing the copy.").format(percent=progress.copied_percent)
+            output.progress(f"{guest.name}: {step}")
+            time.sleep(POLL)
+
+
+class Probe(Closing):
+    """A running probe. Its process group is killed by close(), and also if this process is killed."""
+
+    def __init__(self, command: str, guest: ReplicaStatus, access: DrillProgress) -> None:
+        """Raises OSError."""
+        enter = ("nsenter", f"--net={access.namespace}") if access.namespace else ()
+        variables = {"CHECKPOINTD_DRILL_GUEST": guest.name, "CHECKPOINTD_DRILL_UUID": guest.uuid, **access.environment}
+        with ExitStack() as stack:
+            self._output = stack.enter_context(tempfile.TemporaryFile())
+            # The group's leader reads the end of its input when this process closes the pipe or exits.
+            script = "trap '' HUP INT TERM; read line; kill -KILL 0"
+            leader = subprocess.Popen(("/bin/sh", "-c", script), stdin=subprocess.PIPE, process_group=0)
+            stack.enter_context(leader)
+            self._process = subprocess.Popen(
+                (*enter, "/bin/sh", "-c", command),
+                stdin=subprocess.DEVNULL,
+                stdout=self._output,
+                stderr=self._output,
+                env={**os.environ, **variables},
+                process_group=leader.pid,
+            )
+            stack.callback(self._process.wait)
+            stack.callback(self._process.kill)
+            self._resources = stack.pop_all()
+
+    @property
+    def status(self) -> int | None:
+        """The exit status as a shell reports it; None: the probe is running."""
+        code = self._process.poll()
+        return code if code is None or code >= 0 else 128 - code
+
+    def output(self) -> list[str]:
+        """Return the last lines of its standard output and error."""
+        fd = self._output.fileno()
+        return (
+            os.pread(fd, OUTPUT_TAIL, max(0, os.fstat(fd).st_size - OUTPUT_TAIL)).decode(errors="replace").splitlines()
+        )
+
+    def close(self) -> None:
+        self._resources.close()

@@ -1,0 +1,133 @@
+"""Reads the memory and the disks of one committed epoch while later epochs are committed (docs/design/drill.md)."""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo
+from checkpointd.hypervisor.drill import EpochState
+from checkpointd.native import Bitmap
+from checkpointd.secondary.disk.snapshot import DiskSnapshot
+from checkpointd.secondary.disk.store import DiskStore
+from checkpointd.secondary.replica.image import runs
+from checkpointd.secondary.replica.replica import Replica
+from checkpointd.util.errors import StateError
+
+LOCKED_PAGES: Final = 2048  # 8 MiB; a last round of this size delays a commit by a few milliseconds
+MAX_ROUNDS: Final = 10  # later rounds shrink no further, because the guest's working set remains
+
+
+class ReplicaSnapshot:
+    """One reader's access to a replica, which the replica thread grants with attach() and revokes with detach().
+
+    Pages are read only under the replica's lock, and never after end(). The lock is never held while the reader's code
+    runs, so no commit or failover waits for that.
+    """
+
+    info: DomainInfo  # these three are valid after wait_attached()
+    static_records: bytes
+    pages: int  # that were populated at attach()
+
+    def __init__(self, limit: int) -> None:
+        """`limit`: the bytes for the last round of pages, and again for overwritten sectors."""
+        self.ended = ""  # why it can no longer be read, as a sentence
+        self.disks: DiskSnapshot | None = None  # None: the guest has none
+        self._limit = limit
+        self._decided = threading.Event()  # attached or ended
+        self._replica: Replica | None = None
+        self._store: DiskStore | None = None
+
+    # ------------------------------------------------------------ on the replica thread
+
+    def attach(self, info: DomainInfo, static_records: bytes, replica: Replica, store: DiskStore | None) -> None:
+        """Let the reader use a complete replica, and the store of its disks."""
+        self.info, self.static_records, self.pages = info, static_records, replica.populated.count()
+        self._replica, self._store = replica, store
+        self.disks = store.new_snapshot(self._limit) if store else None
+        self._decided.set()
+
+    def detach(self, reason: str) -> None:
+        """Like end(), and wait until no page is being read. That takes the time to copy 2 MiB at most."""
+        self.end(reason)
+        if self._replica is not None:
+            with self._replica.lock:
+                self._replica.changed_for_snapshot = None
+
+    # ------------------------------------------------------------ on any thread
+
+    def end(self, reason: str) -> None:
+        """Fail all further reads, and stop preserving sectors. The first reason is kept. Never blocks."""
+        self.ended = self.ended or reason
+        if self.disks:
+            self.disks.close()
+        self._decided.set()
+
+    # ------------------------------------------------------------ on the reader's thread
+
+    def wait_attached(self) -> None:
+        """Block until attach(). Raises StateError after end()."""
+        self._decided.wait()
+        self._require_open()
+
+    def copy(self, write: Callable[[Sequence[int], bytes], None]) -> EpochState:
+        """Pass all pages to `write` (see DrillCopy), then in rounds those that commits have changed. Return the epoch
+        that the written pages and `disks` then have. Raises StateError with `ended` set, and what `write` raises.
+        """
+        replica = self._replica
+        assert replica is not None, "wait_attached() has returned"
+        try:
+            state, last_round = self._converge(replica, write)
+        finally:
+            with replica.lock:
+                replica.changed_for_snapshot = None
+        while last_round:
+            write(*last_round.popleft())
+        return state
+
+    def _converge(
+        self, replica: Replica, write: Callable[[Sequence[int], bytes], None]
+    ) -> tuple[EpochState, deque[tuple[list[int], bytes]]]:
+        changed, previous = replica.populated, 2 * replica.nr_pfns
+        for remaining in reversed(range(MAX_ROUNDS)):
+            with replica.lock:
+                stale = changed & replica.populated
+                count = stale.count()
+                is_last = count <= LOCKED_PAGES or 2 * count > previous or not remaining
+                if is_last and count * PAGE_SIZE <= self._limit:
+                    pages = deque(self._read(replica, batch) for batch in stale.batches(EXTENT_PAGES))
+                    return self._take(replica), pages
+                changed = replica.changed_for_snapshot = Bitmap(replica.nr_pfns)
+            for batch in stale.batches(EXTENT_PAGES) if remaining else ():
+                with replica.lock:
+                    pfns, data = self._read(replica, batch)
+                if pfns:
+                    write(pfns, data)
+            previous = count
+        self.end(f"The guest changes {count * PAGE_SIZE >> 20} MiB of memory while that is copied. Increase --buffer.")
+        raise StateError(self.ended)
+
+    def _read(self, replica: Replica, batch: Iterable[int]) -> tuple[list[int], bytes]:
+        """Return those pages that are still populated, and their content. The caller holds the lock."""
+        self._require_open()
+        pfns = [pfn for pfn in batch if pfn in replica.populated]
+        pieces = (ctypes.string_at(replica.address + first * PAGE_SIZE, nr * PAGE_SIZE) for first, nr in runs(pfns))
+        return pfns, b"".join(pieces)
+
+    def _take(self, replica: Replica) -> EpochState:
+        """Fix the epoch. The caller holds the lock, under which a commit also advances the disks."""
+        if not replica.is_complete:
+            self.end("The replica has no complete checkpoint.")
+        self._require_open()
+        assert replica.epoch is not None, "it is complete"
+        if self._store and self.disks:
+            self._store.take_snapshot(self.disks)
+        populated = Bitmap.from_bytes(replica.nr_pfns, bytes(replica.populated))
+        return EpochState(replica.epoch, replica.context, replica.devices, populated)
+
+    def _require_open(self) -> None:
+        if self.ended:
+            raise StateError(self.ended)

@@ -1,0 +1,33 @@
+"""Which installed file may run as a drill's probe."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from checkpointd.admin.drill import installed_probe
+from checkpointd.daemon.paths import CONFIG_VARIABLE
+from checkpointd.util.errors import UsageError
+
+
+@pytest.fixture
+def probe(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv(CONFIG_VARIABLE, str(tmp_path / "checkpointd.toml"))
+    probe = tmp_path / "checkpointd" / "probes" / "a;b"
+    probe.parent.mkdir(0o755, parents=True)
+    probe.touch(0o755)
+    return probe
+
+
+def test_name_of_a_guest_selects_no_other_program(probe: Path) -> None:
+    assert installed_probe("a;b") == f"'{probe}'"
+    assert not any(map(installed_probe, ("web", "/bin/sh", "../probes/a;b", "..", "")))
+
+
+@pytest.mark.parametrize(("directory", "file"), [(0o755, 0o644), (0o755, 0o775), (0o757, 0o755)])
+def test_unusable_probe_is_refused_and_not_skipped(probe: Path, directory: int, file: int) -> None:
+    probe.parent.chmod(directory)
+    probe.chmod(file)
+    with pytest.raises(UsageError, match="chmod 755"):
+        installed_probe(probe.name)
