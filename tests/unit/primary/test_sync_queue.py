@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from unittest.mock import Mock
 from uuid import UUID
 
 import pytest
@@ -31,7 +30,7 @@ class Guest:
         self.uuid = str(UUID(int=len(world.guests)))
         self.fault = ""
         self.changed = PART  # of each part of memory; the secondary has the rest
-        self.machine: Any = SimpleNamespace(state=PrimaryState.SYNCING, sync_may_wait=True)
+        self.machine = Mock(state=PrimaryState.SYNCING, sync_may_wait=True)
         self.sync = FullSync()
         self.sync.start(memory * PAGES, peer_empty=True)
         (run_dir := world.directory / route[0]).mkdir(exist_ok=True)
