@@ -47,6 +47,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
         hypervisor.destroy_orphaned_vms(failover_log)
+        hypervisor.drills.remove_orphans()
         context = new_context()
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(SecondaryState))

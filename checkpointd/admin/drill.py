@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import signal
 import subprocess
 import tempfile
 import time
@@ -105,9 +106,10 @@ class Probe(Closing):
         with ExitStack() as stack:
             self._output = stack.enter_context(tempfile.TemporaryFile())
             # The group's leader reads the end of its input when this process closes the pipe or exits.
-            script = "trap '' HUP INT TERM; read line; kill -KILL 0"
+            script = "trap '' HUP INT TERM TTIN TTOU; read line; kill -KILL 0"
             leader = subprocess.Popen(("/bin/sh", "-c", script), stdin=subprocess.PIPE, process_group=0)
             stack.enter_context(leader)
+            stack.callback(os.killpg, leader.pid, signal.SIGKILL)  # a password prompt may have stopped the group
             self._process = subprocess.Popen(
                 (*enter, "/bin/sh", "-c", command),
                 stdin=subprocess.DEVNULL,

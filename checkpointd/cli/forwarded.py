@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import redirect_stdout
 
-from checkpointd.cli import main
+from checkpointd.cli.main import configure, execute, exit_code_of, parse
 from checkpointd.cli.result import Result
 from checkpointd.ha.requests import CommandResult
 from checkpointd.util import codec
@@ -22,16 +22,20 @@ def run(words: Sequence[str]) -> CommandResult:
     result = Result(as_json=True)
 
     def command() -> int:
-        args = main.parse(words, result)
+        args = parse(words, result)
         if args.unknown or not args.declaration.may_forward(args):
             raise WrongHostError("Another host may not request this command. Nothing was changed. Run it on this host.")
-        main.configure(args)
-        return main.execute(args)
+        configure(args)
+        return execute(args)
 
     with redirect_stdout(sys.stderr):
-        code = main.exit_code_of(command, result)
+        code = exit_code_of(command, result)
     return CommandResult(code, result.changed, result.data, tuple(result.lines), tuple(result.warnings), result.error)
 
 
+def main(argv: Sequence[str]) -> None:
+    sys.stdout.buffer.write(codec.dumps(run(argv)))
+
+
 if __name__ == "__main__":
-    sys.stdout.buffer.write(codec.dumps(run(sys.argv[1:])))
+    main(sys.argv[1:])

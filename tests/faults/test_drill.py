@@ -108,7 +108,7 @@ def test_killed_command_or_secondary_leaves_nothing_behind(site: Installation, s
     secondary = protect(site, faults=f"drill.{step}=stop,drill.removing>drill.{step}=kill")
     command = drill(site)
     assert wait_stopped(secondary.pid)
-    assert processes(site)
+    assert processes(site) or step == "removing"  # the interrupt before that step has killed the copy
     command.kill()
     resume(secondary.pid)
     assert outcomes(site, 1) != ["failed"]

@@ -1,14 +1,17 @@
-"""Which installed file may run as a drill's probe."""
+"""Which installed file may run as a drill's probe, and how a probe ends."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.admin.drill import installed_probe
+from checkpointd.admin.drill import Probe, installed_probe
+from checkpointd.daemon.drill import DrillPhase, DrillProgress
 from checkpointd.daemon.paths import CONFIG_VARIABLE
 from checkpointd.util.errors import UsageError
+from tests.support.processes import wait_stopped
 
 
 @pytest.fixture
@@ -31,3 +34,12 @@ def test_unusable_probe_is_refused_and_not_skipped(probe: Path, directory: int, 
     probe.chmod(file)
     with pytest.raises(UsageError, match="chmod 755"):
         installed_probe(probe.name)
+
+
+def test_probe_whose_process_group_is_stopped_is_killed() -> None:
+    guest = Mock(uuid="uuid")
+    guest.name = "web"
+    with Probe("echo Password:; kill -STOP 0", guest, DrillProgress(phase=DrillPhase.PROBING)) as running:
+        assert wait_stopped(running._process.pid)
+        assert running.output() == ["Password:"]
+    assert running.status == 137
