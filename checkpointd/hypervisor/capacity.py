@@ -27,7 +27,7 @@ _UNPOPULATED_PAGE: Final = 64 + 8 + 8
 
 @cache
 def pvh_mapping_cost(kernel_config: Path) -> int:
-    """Return Capacity.mapping_cost of a PVH dom0, which needs one of its own pfns for each mapped page. Linux balloons
+    """Return Capacity.mapping_cost of a PVH dom0, which needs a separate pfn for each mapped page. Linux balloons
     a page out for it, unless it can use an unpopulated range (drivers/xen/unpopulated-alloc.c).
     """
     with suppress(OSError):

@@ -69,11 +69,14 @@ def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, pyt
     secondary.expire(guest, "active")
 
 
-def test_prepared_host_process_is_replaced_after_a_kill(pair: Pair, python: Path) -> None:
+def test_prepared_host_process_is_replaced_after_a_kill(
+    pair: Pair, python: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.hypervisor.embedded.hypervisor.RESPAWN", 0)
     guest, secondary = protected(pair)
 
     def waiting() -> int:
-        incoming = secondary.driver(guest)._worker._restorer._incoming  # type: ignore[attr-defined]  # an EmbeddedRestorer
+        incoming = secondary.driver(guest)._worker._restorer._memory.incoming  # type: ignore[attr-defined]  # an EmbeddedRestorer
         return int(incoming._process.pid) if incoming is not None else 0
 
     until(waiting, "the prepared host process")

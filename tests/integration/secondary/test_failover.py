@@ -51,7 +51,7 @@ def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
     assert (domain["committed_epoch"], domain["term"]) == (2, 2)
     assert lab.secondary.fence.calls == ["probe", "fence"]
     ((info, memory, context),) = lab.secondary.hypervisor.started
-    assert (info, context) == (INFO, TAIL)
+    assert (info, context) == (INFO.in_term(2), TAIL)
     assert page_of(memory, 1) == page_of(memory, 2) == b"\3" * 4096
     assert page_of(memory, 0) == bytes(4096)
     assert lab.secondary.records.load(INFO.uuid).promoted

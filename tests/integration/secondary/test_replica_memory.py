@@ -61,7 +61,7 @@ def test_session_without_a_domain_is_refused_and_can_be_retried(
 def test_replica_that_cannot_grow_ends_the_session(
     lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, final: bool
 ) -> None:
-    """Otherwise the output of a guest that balloons up would be blocked until somebody frees memory."""
+    """Otherwise the output of a guest that balloons up would be blocked until an operator frees memory."""
     engine = lab.engine().protect()
     with monkeypatch.context() as patch:
         patch.setattr(EmbeddedMemory, "reserve", full := Mock(side_effect=OSError(errno.ENOMEM, "No memory")))

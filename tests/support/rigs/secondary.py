@@ -155,7 +155,7 @@ class FakeHypervisor:
                     raise hypervisor.start_error
                 memory = os.pread(fd, NR_PFNS * 4096, 0)
                 os.close(fd)
-                hypervisor.started.append((info, memory, context))
+                hypervisor.started.append((info.in_term(term), memory, context))
                 return info
 
             def discard(self) -> None:
