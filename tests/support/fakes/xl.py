@@ -117,7 +117,9 @@ class FakeDomains:
     def find(self, uuid: str) -> DomainEntry | None:
         """Return the domain that the fake xl has created."""
         domain = self.get(uuid)
-        return DomainEntry(domain["domid"], domain["name"], domain["pauses"] > 0) if domain else None
+        return (
+            DomainEntry(domain["domid"], domain["name"], domain["pauses"] > 0, "shutdown" in domain) if domain else None
+        )
 
     # ------------------------------------------------------------ DomainControl
 

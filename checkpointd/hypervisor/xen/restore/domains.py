@@ -44,7 +44,12 @@ class LocalXenDomains:
         """
         handle = uuids.UUID(uuid).bytes
         return [
-            DomainEntry(info.domain, self._name(info), bool(info.flags & lib.XEN_STATE_PAUSED))
+            DomainEntry(
+                info.domain,
+                self._name(info),
+                bool(info.flags & lib.XEN_STATE_PAUSED),
+                bool(info.flags & lib.XEN_STATE_SHUTDOWN),
+            )
             for info in each_domain(self._libs, temporary.kind_of(handle))
             if bytes(ffi.buffer(info.handle)) == handle and not info.flags & lib.XEN_STATE_DYING
         ]

@@ -18,6 +18,7 @@ class DomainEntry:
     domid: int
     name: str
     paused: bool  # its pause count is above zero
+    shut_down: bool = False  # or suspended; it would not run if it were unpaused
 
     @property
     def is_shell(self) -> bool:

@@ -200,6 +200,8 @@ class ReplicaDomain:
         found = next((each for each in self._domains.all_of(self._uuid) if each.domid == domid), None)
         if found is None:
             raise HypervisorError(f"Domain {domid} was destroyed. To remove a replica, end the guest's protection.")
+        if found.shut_down:
+            raise HypervisorError(f"Domain {domid} was shut down or suspended. Do not save or migrate a replica.")
         if not found.paused:
             log.warning(
                 "%s: Domain %d, which holds the replica, was unpaused. It has executed nothing, and is paused again. "

@@ -60,6 +60,10 @@ def destroy(xen: FakeDomains) -> None:
     xen.destroy(xen.the(UUID)["domid"], PATIENCE)
 
 
+def suspend(xen: FakeDomains) -> None:
+    xen.put(UUID, shutdown="suspend")
+
+
 def kill_xl(xen: FakeDomains) -> None:
     os.kill(pid := xen.the(UUID)["xl"], signal.SIGKILL)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
@@ -208,7 +212,7 @@ def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: 
 # ---------------------------------------------------------------- the domain is lost, unpaused or paused
 
 
-@pytest.mark.parametrize("lose", [destroy, kill_xl])
+@pytest.mark.parametrize("lose", [destroy, suspend, kill_xl])
 @pytest.mark.parametrize("noticed", [True, False])
 def test_replica_outlives_its_domain(
     xen: FakeDomains, guest: Guest, restorer: XlRestorer, lose: Callable[[FakeDomains], None], *, noticed: bool
