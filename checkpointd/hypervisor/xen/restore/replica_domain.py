@@ -64,7 +64,7 @@ class ReplicaDomain:
         self._memory = MappedMemory(domains, description.info.nr_pfns)
         self.address, self.lock = self._memory.address, self._memory.lock
         self.domid: int | None = None  # of the domain, while it is usable and has all pages
-        self.failure: Problem | None = None  # why the last replacement has failed
+        self.failure: Problem | None = None  # from the loss of a domain until it has been replaced
         self.closed = False
         self._domains = domains
         self._reservation = reservation
@@ -186,12 +186,12 @@ class ReplicaDomain:
             self._require_paused(self.domid)
             self._domain.check()
         except (CheckpointdError, OSError) as error:
-            log.warning(
-                "%s: The replica's domain is unusable. The replica is intact, and is moved to a new domain "
-                "automatically. %s",
-                self._uuid,
-                error,
+            self.failure = Problem(
+                "restore-failing",
+                "The replica's domain is unusable, so a failover would take longer or fail. The replica is intact, and "
+                f"is moved to a new domain automatically. {error}",
             )
+            log.warning("%s: %s", self._uuid, self.failure)
             self._detach()
             return False
         return True

@@ -261,7 +261,7 @@ def test_close_interrupts_a_replacement(xen: FakeDomains, guest: Guest, restorer
     destroy(xen)
     xen.inject("no-domain")
     restorer.prepare(guest.replica)
-    assert restorer.is_preparing
+    assert "was destroyed" in str(restorer.problem())
     guest.replica.close()
     assert not list((xen.folder / "incoming").iterdir())
 
