@@ -46,7 +46,7 @@ def test_guests_without_room(free: list[int], guests: str, expected: list[tuple[
     assert [each.guests for each in shortages(*cluster(free, guests))] == expected
 
 
-def test_drained_host_has_no_room_and_stopped_guest_needs_none() -> None:
+def test_drained_host_offers_no_memory_and_stopped_guest_needs_none() -> None:
     state, reports = cluster([0, 0, 0, 9], "ab4")
     assert not shortages(state, reports)
     state = replace(state, hosts={**state.hosts, HOSTS["d"].id: replace(HOSTS["d"], drain=Drain.OPERATOR)})
