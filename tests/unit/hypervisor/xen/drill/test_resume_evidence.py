@@ -27,7 +27,7 @@ NO_VIF = {"xvda": True, "vif0": False}
 )
 def test_samples_decide(changes: dict[str, Any], summary: str, *, resumed: bool) -> None:
     evidence = Evidence()
-    results = [evidence.add(replace(HEALTHY, **({"cpu_time": time + 1} | changes))) for time in range(SAMPLES)]
+    results = [evidence.add(replace(replace(HEALTHY, cpu_time=time + 1), **changes)) for time in range(SAMPLES)]
     assert (results, evidence.summary) == ([False] * (SAMPLES - 1) + [resumed], summary)
 
 
