@@ -47,7 +47,7 @@ class IsolatedNetwork(Closing):
         """
         ports = [*interfaces]
         _batch(f"link set dev {port} netns {self.path}" for port in ports)
-        # Without an address of its own, the bridge would take that of a vif, which is the same for all.
+        # Without a fixed address, the bridge would take that of a vif, which is the same for all.
         commands = ["link set dev lo up", f"link add name {BRIDGE} address 02:00:00:00:00:01 type bridge"]
         for port in ports:
             commands += [

@@ -71,7 +71,7 @@ def copy_config(config: str, name: str, uuid: str, spice_port: int) -> str:
 def _disconnect_consoles(settings: dict[str, Any], spice_port: int) -> None:
     """Keep QEMU from opening the guest's ports, windows and log files."""
     settings["vnc"] = settings["sdl"] = {"enable": "False"}
-    if spice := settings.get("spice"):  # without it, QEMU would lack the devices of SPICE's agent
+    if spice := settings.get("spice"):  # without it, QEMU would omit the devices of SPICE's agent
         spice |= {"host": "127.0.0.1", "port": spice_port, "tls_port": 0}
     if settings.get("serial"):
         settings["serial"] = _serial(settings["serial"])

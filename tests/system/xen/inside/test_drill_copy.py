@@ -38,7 +38,7 @@ LIMIT = 600.0  # s for the boot of an emulated guest, which is the slowest step
 HUNG = 20.0  # s after which a damaged copy counts as hung
 NR_PFNS = 1 << 20  # a small guest has its last pages just below 4 GiB
 SIZE = 16 << 20  # bytes of the disk
-GUEST = Guest("drilled", pages=64, rate=5, network=True, service=True, beacons=False, store=True, requests=4)
+GUEST = Guest("drilled", pages=64, rate=5, network=True, service=True, store=True, requests=4)
 _AS_HVM = 'type="hvm"\nvncunused=0\n'  # with a direct kernel boot, which is faster than the firmware's
 CONFIGS = {
     "pvh": GUEST.config(),
@@ -179,14 +179,28 @@ def test_damaged_copy_gives_no_evidence(saved: Saved) -> None:
         copy.verify(HUNG)
 
 
-@pytest.mark.parametrize("point", ["drill.created", *COPY_POINTS, "drill.verified"])
-def test_copy_of_a_killed_process_is_removed(saved: Saved, point: str) -> None:
-    variables = {failpoints.ENVIRONMENT: f"{point}=kill", "PYTHONPATH": os.pathsep.join(sys.path)}
+def run_killed(saved: Saved, fault: str) -> None:
+    variables = {failpoints.ENVIRONMENT: fault, "PYTHONPATH": os.pathsep.join(sys.path)}
     done = subprocess.run((sys.executable, __file__, saved.folder), env=os.environ | variables, timeout=LIMIT)
     assert done.returncode == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("point", ["drill.created", *COPY_POINTS, "drill.verified"])
+def test_copy_of_a_killed_process_is_removed(saved: Saved, point: str) -> None:
+    run_killed(saved, f"{point}=kill")
+
+
+def test_orphan_stays_isolated_until_the_next_process_removes_it(saved: Saved) -> None:
+    run_killed(saved, "drill.verified=kill-watchdog+kill")
+    vif = Path(f"/sys/class/net/vif{int(shell(f'xl domid {GUEST.name}--drill'))}.0")
+    until(vif.exists)
+    assert (vif / "operstate").read_text() == "down\n"
+    assert not (vif / "master").exists()
+    hypervisor().drills.remove_orphans()
 
 
 if __name__ == "__main__":
     with Saved(Path(sys.argv[1])).started() as (running, _):
         running.verify(LIMIT)
+        failpoints.register_target("watchdog", int(shell(f"pgrep -P {os.getpid()} -f 'drill[.]removal'")))
         failpoints.point("drill.verified")
