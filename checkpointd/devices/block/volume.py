@@ -125,7 +125,7 @@ def _writing_process(path: Path, status: os.stat_result, root: Path) -> str | No
     name, is_device = os.path.realpath(path), stat.S_ISBLK(status.st_mode)
     for process in (root / "proc").glob("[0-9]*"):
         with suppress(OSError):  # the process has exited
-            for fd in (process / "fd").iterdir():
+            for fd in list(os.scandir(f"{process}/fd")):  # a failover waits for this, and Path objects are slow
                 with suppress(OSError):  # the descriptor was closed
                     target = os.readlink(fd)
                     same = target == name or (is_device and target.startswith("/dev/") and _is_device(fd, status))
@@ -134,7 +134,7 @@ def _writing_process(path: Path, status: os.stat_result, root: Path) -> str | No
     return None
 
 
-def _is_device(fd: Path, device: os.stat_result) -> bool:
+def _is_device(fd: os.DirEntry[str], device: os.stat_result) -> bool:
     status = fd.stat()
     return stat.S_ISBLK(status.st_mode) and status.st_rdev == device.st_rdev
 

@@ -44,6 +44,7 @@ from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
+from checkpointd.hypervisor.xen.shell.replica import ReplicaShell
 from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
@@ -345,6 +346,7 @@ class XenHypervisor:
             failover_log,
             allowed=self._allow.settings,
             context_check=ContextCheck(self._libs),
+            shell=ReplicaShell,
         )
 
     @property
@@ -353,7 +355,7 @@ class XenHypervisor:
 
         def new_domain(info: DomainInfo, directory: Path) -> PausedDomain:
             # With the copy's own directory, so that it reaches no record of a guest.
-            restorer = XlRestorer(domains, directory, FailoverLog(OwnershipStore(directory)))
+            restorer = XlRestorer(domains, directory, FailoverLog(OwnershipStore(directory)), shell=ReplicaShell)
             return restorer.candidates(replace(info, uuid=directory.name))[0]
 
         state_of = partial(CopyState, self._libs)

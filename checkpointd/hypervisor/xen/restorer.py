@@ -23,6 +23,7 @@ from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirements
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
+from checkpointd.hypervisor.xen.toolstack.shell import can_have_shell
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
@@ -56,13 +57,16 @@ class XlRestorer:
         clock: Callable[[], float] = time.monotonic,
         allowed: Sequence[str] = (),
         context_check: ContextCheck | None = None,
+        shell: Callable[[ShellHost, str], PausedDomain] | None = None,
     ) -> None:
         """`incoming_files`: RUN_DIR/xen, which is emptied at boot. `allowed`: the secondary's allow-guest-settings.
-        `context_check`: None accepts every context.
+        `context_check`: None accepts every context. `shell` gets the UUID of a guest that can have one; None: xl
+        receives every guest.
         """
         self._domains = domains
         self._vm_host = ShellHost(domains, incoming_files, failover_log)
         self._vm: XenSecondaryVm | None = None  # the last one; the replica has no domain until it is closed
+        self._shell = shell
         self._allowed = allowed
         self._context_check = context_check
         self._incoming_files = IncomingFiles(incoming_files)
@@ -86,7 +90,10 @@ class XlRestorer:
 
     def candidates(self, info: DomainInfo) -> list[PausedDomain]:
         """Return the kinds of domain that can hold the guest, not yet created, the fastest to promote first."""
-        return [XlReceiver(self._domains, info.uuid, limits=self._limits)]
+        receiver = XlReceiver(self._domains, info.uuid, limits=self._limits)
+        if self._shell is not None and can_have_shell(str(info.config["xl"])):
+            return [self._shell(self._vm_host, info.uuid), receiver]
+        return [receiver]
 
     def open_memory(self, info: DomainInfo, static_records: bytes) -> ReplicaDomain:
         description = Description(info, static_records)
@@ -214,4 +221,5 @@ class XlRestorer:
             raise
         memory.hand_over()
         failpoints.point("xl.after-unpause")
+        self._vm_host.start_monitor(uuid, domid)
         return replace(info, domid=domid)

@@ -32,7 +32,7 @@ PEER_TIMEOUT = "15s"
 # The primary's timeouts, which would otherwise cause repeated resyncs with a slow secondary.
 RELAXED_TIMEOUTS = {
     "peer-timeout": "20s",
-    "ack-timeout": "60s",
+    "ack-timeout": "120s",  # the first ack waits for the hotplug scripts of a shell
     "suspend-timeout": "30s",
     "max-output-delay": "60s",
     "stall-timeout": "10m",
@@ -260,7 +260,7 @@ class Rig(Closing):
             pass
         else:
             raise AssertionError(f"the guest runs on host b:\n{there.text}")
-        for name in (running.guest.name, f"{running.guest.name}--incoming"):
+        for name in (running.guest.name, f"{running.guest.name}--incoming", f"{running.guest.name}--replica-shell"):
             state = self.state(self.b, name)
             assert not state or "p" in state, f"{name} on host b is {state}"
 

@@ -63,6 +63,11 @@ class Engine:
         self.cursor = 0
         self.pending.fill()
 
+    def static_records(self) -> bytes:
+        version, buffer = versions.running(), ffi.new("uint8_t[]", 1 << 16)
+        size = check(lib.xen_static_records(self.domain, version.major, version.minor, buffer, len(buffer)), "static")
+        return bytes(ffi.buffer(buffer, size))
+
     def precopy(self) -> CaptureResult:
         outcome = native.precopy(self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor)
         self.cursor = outcome.cursor

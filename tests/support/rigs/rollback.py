@@ -176,11 +176,6 @@ class ReplicatingEngine(Engine):
         super().__init__(domid)
         self.replica = local_replica(f"rollback-{domid}", self.nr_pfns, Budget(2 * MEMORY * MIB))
 
-    def static_records(self) -> bytes:
-        version, buffer = versions.running(), ffi.new("uint8_t[]", 1 << 16)
-        size = check(lib.xen_static_records(self.domain, version.major, version.minor, buffer, len(buffer)), "static")
-        return bytes(ffi.buffer(buffer, size))
-
     def _apply(self, outcome: CaptureResult) -> CaptureResult:
         if outcome.status == 0:
             arena = self.arena

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import struct
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache
@@ -270,6 +270,7 @@ class ScriptedEngine:
         generations: tuple[str, ...] = ("first",),
         first_epoch: int = 1,
         answers_content: bool = True,
+        heartbeat_s: float = 0.02,
     ) -> None:
         """`static`: the records at the start of its stream. `tail`: those at the end of each epoch."""
         endpoint = Endpoint("127.0.0.1", keys.trusted().get("beta", keys.own().public), *ports)
@@ -282,7 +283,7 @@ class ScriptedEngine:
             context,
             endpoint,
             keys.own(),
-            heartbeat_s=0.02,
+            heartbeat_s=heartbeat_s,
             deliver=self._deliver,
             on_error=self.fatal.append,
             on_fatal=self.fatal.append,
@@ -321,6 +322,7 @@ class ScriptedEngine:
         final: bool = True,
         audit: bytes = b"",
         writes: bytes = b"",
+        more: Sequence[tuple[Kind, bytes]] = (),
     ) -> list[tuple[Header, bytes]]:
         """The frames of a part. `pages`: the byte that fills each page, by pfn. `writes`: a WRITES payload."""
         body = struct.pack("<II", len(pages), 0) + struct.pack(f"<{len(pages)}Q", *pages)
@@ -330,6 +332,7 @@ class ScriptedEngine:
         content += [(Kind.AUDIT, audit)] if audit else []
         content += [(Kind.RESYNC, RESYNC_ENTRY.pack(0, 0, 0))] if self._has_disks else []  # no region differs
         content += [(Kind.WRITES, writes)] if writes else []
+        content += more
         nbytes = sum(len(payload) for _, payload in content)
         content.append((Kind.PART_END, PartEnd(len(content), final, nbytes).pack()))
         frames = []

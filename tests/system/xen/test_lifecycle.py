@@ -27,7 +27,7 @@ def check_dropped_on_b(rig: Rig, running: RunningGuest, secondary: Daemon) -> No
     """Check that host b has not started the guest, and has no domain for it."""
     rig.check_not_started_on_b(running)
     assert secondary.alive(), secondary.read_log()
-    for name in (running.guest.name, f"{running.guest.name}--incoming"):
+    for name in (running.guest.name, f"{running.guest.name}--incoming", f"{running.guest.name}--replica-shell"):
         assert not rig.state(rig.b, name), f"{name} is still there"
 
 

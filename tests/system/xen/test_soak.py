@@ -1,6 +1,6 @@
 """Half an hour of protection at 100 ms: memory, mappings, descriptors and threads stay flat on both hosts.
 
-The test samples the daemons, their helpers (the supervisor, and xl with its helper), and the services that they use:
+The test samples the daemons, the supervisor, and the services that they use:
 xenstored, an HVM guest's device model, dom0's kernel, and Xen.
 """
 
@@ -30,9 +30,9 @@ GUESTS = {"pvh": STEADY, "hvm": replace(STEADY, pages=256, rate=50, hvm=True, st
 INTERVAL = "100ms"
 SECONDS = 1800.0
 SAMPLE_EVERY = 30.0  # s; each sample starts processes in dom0, which is slow under emulation
-WARM_UP = 0.3  # share of the run in which arenas, allocators and xl are still growing
+WARM_UP = 0.3  # share of the run in which arenas and allocators are still growing
 # From the middle to the end. This run has only some hundred epochs, so per-epoch leaks are left to the 10,000 of
-# tests/campaign/test_soak.py. It targets memory that Xen's libraries, xl and the kernel retain.
+# tests/campaign/test_soak.py. It targets memory that Xen's libraries and the kernel retain.
 GROWTH_MAX_KIB = 1024
 # The same for a host, whose kernel also serves the test's sampling.
 HOST_GROWTH_MAX_KIB = 4096
@@ -83,11 +83,9 @@ class Process:
 
 
 def processes(rig: Rig, running: RunningGuest, primary: Daemon, secondary: Daemon) -> dict[str, Process]:
-    """Return the sampled processes by their names in the report, once xl has applied an epoch."""
+    """Return the sampled processes by their names in the report, once the replica has a domain."""
     rig.warm()
     state = json.loads(rig.a.ssh(f"cat /run/checkpointd/xen/{running.domid}.json").out)
-    xl = int(rig.b.ssh("pgrep -o -f '[x]l migrate-receive'").out)  # Debian's xl runs under its full path
-    helper = int(rig.b.ssh("pgrep -f '[l]ibxl-save-helper'").out)
     stores = {
         f"xenstored on {host.name}": Process(host, int(host.ssh("pgrep -o xenstored").out)) for host in (rig.a, rig.b)
     }
@@ -95,8 +93,6 @@ def processes(rig: Rig, running: RunningGuest, primary: Daemon, secondary: Daemo
         "primary": Process(rig.a, primary.pid),
         "its supervisor": Process(rig.a, state["supervisor_pid"]),
         "secondary": Process(rig.b, secondary.pid),
-        "its xl": Process(rig.b, xl),
-        "xl's helper": Process(rig.b, helper),
         **stores,
     }
     if running.guest.hvm:

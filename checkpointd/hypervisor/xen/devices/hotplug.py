@@ -85,7 +85,9 @@ def attach(
                 "then start the guest again."
             )
         # A device left by the guest's previous domain does not count as a user of the volume: it is removed below.
-        _admit(records, run_dir, domid, uuid, name, {disk: Path(target)}, exclusive=not _exists(device))
+        # A failover has already recorded the volume as the guest's, so the check in _create() is early enough.
+        exclusive = not _exists(device) and not name.endswith(INCOMING)
+        _admit(records, run_dir, domid, uuid, name, {disk: Path(target)}, exclusive=exclusive)
         if stays:
             _grow(uuid, run_dir)
         elif name.endswith(INCOMING):  # keep the size that the guest had: this host's volume may be larger

@@ -65,8 +65,8 @@ class PausedDomain(Protocol):
         ...
 
     def create(self, config: str, static_records: bytes, started: Callable[[HostIdentity | None], None]) -> None:
-        """Create the domain NAME--incoming from `config`, libxl's JSON, with the guest's CPU policy. `started` is
-        called with the process that creates it, before that can do so.
+        """Create the domain from `config`, libxl's JSON, with a suffix after NAME and with the guest's CPU policy.
+        `started` is called with the process that creates it, before that can do so.
         """
         ...
 

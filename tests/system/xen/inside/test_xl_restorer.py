@@ -21,8 +21,9 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
-from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
+from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.shell.replica import ReplicaShell
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
@@ -105,9 +106,8 @@ class Recorded:
         self.info = DomainInfo(uuid, 1, NAME, NR_PFNS, 24576, "xen", host, {"xl": self.config})
         self.domains = LocalXenDomains(open_libs())
         self.activations = FailoverLog(OwnershipStore(notes.parent))
-        self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits)
-        if not shell:  # the path of HVM guests, with a guest that boots faster
-            self.restorer.candidates = lambda info: [XlReceiver(self.domains, uuid, limits=limits)]  # type: ignore[method-assign]
+        kind = ReplicaShell if shell else None  # None: the path of HVM guests, with a guest that boots faster
+        self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits, shell=kind)
         self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY), self.restorer.open_memory(self.info, self.static))
         self._commit(first)
 

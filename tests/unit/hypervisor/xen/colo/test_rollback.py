@@ -28,50 +28,23 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED
 from checkpointd.util.errors import HypervisorError, StateError
-from checkpointd.wire.stream.bodies import HvmParams, TscInfo, page_data_head
-from checkpointd.wire.stream.records import HEADERS_SIZE, TYPE_SHIFT, PageType, RecordType
-from checkpointd.wire.stream.writer import record_header
+from checkpointd.wire.stream.bodies import page_data_head
+from checkpointd.wire.stream.records import TYPE_SHIFT, PageType, RecordType
+from checkpointd.wire.stream.writer import record
 from tests.support.fakes.dom0 import RAM, Dom0
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
+from tests.support.fakes.pvh_checkpoint import CONSOLE, END, FIRST, STATIC, STORE, entry, hvm_context, msrs, tail
 
 NR_PFNS = 800  # of the image; the shell has memory beyond it
-STORE, CONSOLE, SHARED_INFO = 798, 799, 3
+SHARED_INFO = 3
 GUEST_PFNS = [pfn for pfn in range(700) if pfn != SHARED_INFO]
 FRONTEND, BACKEND = f"/local/domain/{DOMID}/device/vbd/51712", f"/local/domain/0/backend/vbd/{DOMID}/51712"
 TARGET = f"/local/domain/{DOMID}/memory/target"
 HEADER = struct.Struct("<4I")  # of a xenstore message
 WRITE, WATCH_EVENT, RESET_WATCHES = 11, 15, 21
 MAPPED = 0x19  # a grant's flags: GTF_permit_access, GTF_reading, GTF_writing
-
-
-def record(kind: RecordType, body: bytes) -> bytes:
-    return record_header(kind, len(body)) + body + bytes(-len(body) % 8)
-
-
-def entry(kind: int, vcpu: int, body: bytes) -> bytes:
-    return struct.pack("<HHI", kind, vcpu, len(body)) + body
-
-
-def msrs(vcpu: int, values: dict[int, int]) -> bytes:
-    return entry(20, vcpu, struct.pack("<Q", len(values)) + b"".join(struct.pack("<QQ", *v) for v in values.items()))
-
-
-FIRST, END = entry(1, 0, b"h" * 24), entry(0, 0, b"")
-STATIC = bytes(HEADERS_SIZE) + record(RecordType.X86_CPUID_POLICY, bytes(48)) + record(RecordType.STATIC_DATA_END, b"")
-
-
-def hvm_context(epoch: int) -> bytes:
-    return FIRST + entry(2, 0, struct.pack("<Q", epoch)) + END
-
-
-def tail(epoch: int, store: int = STORE) -> bytes:
-    return (
-        record(RecordType.X86_TSC_INFO, TscInfo(0, 1000, epoch, 1).pack())
-        + record(RecordType.HVM_CONTEXT, hvm_context(epoch))
-        + record(RecordType.HVM_PARAMS, HvmParams(((STORE_PFN, store), (CONSOLE_PFN, CONSOLE), (12, 4096))).pack())
-    )
 
 
 class Xenstored:

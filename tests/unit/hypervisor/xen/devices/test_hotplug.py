@@ -236,6 +236,19 @@ def test_add_replica_is_refused(dom0: Dom0) -> None:
     assert dom0.store.read("hotplug-status") is None
 
 
+def test_add_for_the_shell_of_a_replica_attaches_nothing(dom0: Dom0) -> None:
+    dom0.guest("web--replica-shell")
+    dom0.stand_by()
+    before = dom0.records.load(WEB)
+    dom0.add()
+    assert (dom0.store.read("hotplug-status"), dom0.store.read("physical-device")) == ("connected", None)
+    assert not dom0.mapper.devices
+    assert dom0.records.load(WEB) == before
+    dom0.mapper.devices[DEVICE] = "linear", "/dev/vg/web"  # of another domain of the guest
+    dom0.remove()
+    assert DEVICE in dom0.mapper.devices
+
+
 def test_add_for_incoming_domain_requires_failover(dom0: Dom0) -> None:
     """xl migrates a guest without its disks, and would start it here on whatever the volume contains."""
     dom0.guest("web--incoming")
