@@ -111,7 +111,9 @@ def test_snapshot_during_a_sync_has_that_batch(standby: Standby, monkeypatch: py
     snapshot, disks = standby.attach()
     expected = []
     with monkeypatch.context() as patch:
-        patch.setattr(failpoints, "point", lambda name: name == point and expected.append(standby.copy(snapshot)))
+        patch.setattr(
+            failpoints, "point", lambda name: expected.append(standby.copy(snapshot)) if name == point else None
+        )
         standby.sync()
     assert [disks.read_committed("xvda", 0, SIZE)] == expected
 
