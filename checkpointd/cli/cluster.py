@@ -230,14 +230,19 @@ def _join(args: argparse.Namespace) -> int:
     if args.no_start:
         return 0
     if _has_unit(args.state_dir):
-        action = "restart" if args.result.changed else "start"
-        args.result.changed |= registry.agent(paths.run_dir()) is None
+        args.result.changed |= not _agent_is_current(args.state_dir)
         _systemctl("enable")
-        _systemctl(action)  # a running agent has to read a changed membership again
+        _systemctl("restart" if args.result.changed else "start")
         args.result.line(f"{AGENT_UNIT} is running.")
     elif args.result.changed:
         args.result.line("Start or restart `checkpointd agent` on this host.")
     return 0
+
+
+def _agent_is_current(state_dir: Path) -> bool:
+    """Return whether the agent has started after the last change of the membership, which it reads only once."""
+    agent, membership = registry.agent(paths.run_dir()), Membership.require(state_dir)
+    return agent is not None and Path(agent.control_socket).stat().st_mtime > membership.path.stat().st_mtime
 
 
 def _report_rebuild(args: argparse.Namespace, plan: rebuild.Plan | None) -> int:

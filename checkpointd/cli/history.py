@@ -144,7 +144,7 @@ def _outcome(command: history.Command) -> str:
 def _describe(event: StateChange) -> str:
     if command := event.command:
         where = f" on {command.forwarded_to}" if command.forwarded_to else ""
-        ran = f"{command.user} ran `checkpointd {shlex.join(command.arguments)}`{where}"
+        ran = f'{command.user} ran "{shlex.join(command.arguments)}"{where}'
         return " ".join([f"{ran}: {_outcome(command)}.", *event.reason.split()])
     took = f" after {event.duration_ns / SECOND:.2f} s" if event.duration_ns else ""
     change = f"{event.before} -> {event.state}{took}"

@@ -56,6 +56,10 @@ class Membership:
     def directory(self) -> Path:
         return directory_of(self.state_dir)
 
+    @property
+    def path(self) -> Path:
+        return self.directory / _FILE
+
     @classmethod
     def load(cls, state_dir: Path) -> Membership | None:
         """Return the membership, or None if this host is in no cluster. Raises StateError."""

@@ -303,6 +303,7 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     assert sample in own.text()
     assert "unprotected" in site.checkpointd(*standalone).stdout
     assert sample not in own.text()
+    assert "Nothing was changed" in site.checkpointd(*standalone).stdout
     assert site.client("after").set("key", "alone").version == 1
 
 

@@ -12,7 +12,7 @@ from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
-from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
+from checkpointd.util.errors import OwnershipError, UsageError, WrongHostError
 from checkpointd.util.proc import boot_id
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
@@ -47,13 +47,16 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
                 client.save("n")
             if turn == 1:
                 assert source.command("switchover", NAME, "--to", "192.0.2.1")[0] == UsageError.exit_code
-                assert target.command("switchover", NAME)[0] == NoSuchDomainError.exit_code
+                assert target.command("switchover", NAME)[0] == WrongHostError.exit_code
             other_directory = ("--state-dir", str(tmp_path / "unused")) if turn == 1 else ()
             code, output = source.command("switchover", NAME, "--to", "localhost", *other_directory)
             assert (code, primary.wait()) == (0, 0)
             assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
             assert "(paused for " in output
             assert f"checkpointd primary {NAME} --secondary " in output
+            if turn == 1:
+                repeated = source.command("switchover", NAME, "--to", "localhost")
+                assert (repeated[0], "already on localhost" in repeated[1]) == (0, True), repeated
             assert source.domain is None
             assert target.runs_guest
             assert (source.record.copy, source.handover) == (Copy.STALE, None)

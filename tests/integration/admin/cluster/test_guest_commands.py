@@ -537,7 +537,7 @@ def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> 
         StateChange("secondary", "web", WEB.uuid, "promoting", "active", "", 103, duration_ns=2_600_000_000),
     ]
     *changes, command = protected.run("history")[1].splitlines()
-    assert re.search(r"  gamma  \S+ ran `checkpointd protect web --standby beta .*`: changed\.$", command)
+    assert re.search(r'  gamma  \S+ ran "protect web --standby beta .*": changed\.$', command)
     assert changes == [
         "1970-01-01 00:01:40Z  alpha  delta is unreachable.",
         "1970-01-01 00:01:43Z  beta   web: Running again after 2.60 s.",

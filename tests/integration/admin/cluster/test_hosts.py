@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import os
 import shutil
 import socket
 from collections.abc import Iterator
@@ -17,6 +19,7 @@ from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import paths
+from checkpointd.daemon.registry import Registration
 from checkpointd.ha import permits
 from checkpointd.ha.ownership import Copy
 from checkpointd.ha.schema import Desired, Drain, Host
@@ -154,6 +157,7 @@ def test_join_and_leave_control_unit_under_systemd(site: Site, monkeypatch: pyte
     (site.directory / "systemctl").chmod(0o755)
     monkeypatch.setenv("PATH", str(site.directory))
     monkeypatch.delenv(paths.STATE_VARIABLE, raising=False)
+    monkeypatch.setenv(paths.RUN_VARIABLE, str(site.directory / "run"))
     monkeypatch.setattr(command, "_SYSTEMD", site.directory)
     monkeypatch.setattr(paths, "state_dir", lambda: site.directory / "beta")
     with monkeypatch.context() as root:
@@ -161,9 +165,15 @@ def test_join_and_leave_control_unit_under_systemd(site: Site, monkeypatch: pyte
         site.join("alpha")
         site.join("beta", "--no-start")
         assert "checkpointd.service is running" in site.join("beta")[1]
+        socket_path = site.directory / "agent.sock"
+        socket_path.touch()
+        with Registration(paths.run_dir(), "agent", "host", domid=None, http=None, control_socket=str(socket_path)):
+            for started in (0, 2**32):  # before and after the membership was stored
+                os.utime(socket_path, (started, started))
+                site.run("beta", "join", "--etcd", site.server.endpoints)
         site.run("beta", "leave")
     calls = (site.directory / "calls").read_text().replace(" checkpointd.service", "").splitlines()
-    assert calls == ["enable", "restart", "disable --now"]
+    assert calls == ["enable", "restart"] * 2 + ["enable", "start", "disable --now"]
 
 
 def test_leave_removes_entry_membership_and_cluster_records(site: Site) -> None:
@@ -184,17 +194,22 @@ def test_leave_removes_entry_membership_and_cluster_records(site: Site) -> None:
         ("beta", ["leave"], "beta is the standby of web1"),
         ("beta", ["remove", "alpha"], "failover GUEST --force"),
         ("beta", ["remove", "beta"], "cluster leave"),
-        ("beta", ["remove", "delta"], "Its hosts are alpha, beta"),
-        ("delta", ["leave"], "not a member"),
     ],
 )
-def test_host_with_role_or_unknown_host_is_not_removed(
-    site: Site, host: str, arguments: list[str], advice: str
-) -> None:
+def test_host_with_role_is_not_removed(site: Site, host: str, arguments: list[str], advice: str) -> None:
     site.add_guest("alpha", "beta")
     before = site.values()
     code, output = site.run(host, *arguments)
     assert (code != 0, advice in output, site.values()) == (True, True, before), output
+
+
+def test_repeated_membership_commands_change_nothing(site: Site) -> None:
+    join = ("join", "--etcd", site.server.endpoints, "--agent-port", "7")
+    for host, words in (("beta", join), ("alpha", ("remove", "beta")), ("beta", ("leave",))):
+        assert json.loads(site.run(host, *words, "--json")[1])["changed"]
+        before = site.values()
+        code, output = site.run(host, *words, "--json")
+        assert (code, json.loads(output)["changed"], site.values()) == (0, False, before)
 
 
 def test_removed_dead_standby_cannot_fail_over_and_can_leave(site: Site) -> None:
