@@ -26,7 +26,6 @@ from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.ha.term import Cause
 from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.primary.switchover_client import POLL, Handover
 from checkpointd.util import selector
@@ -93,8 +92,9 @@ def _is_owned_by(run_dir: Path, state_dir: Path, guest: str, host: str) -> bool:
     if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
         return _is_same_host(host, standby[1].peer or "")
     records = [each for store in OwnershipStore.all_in(state_dir) for each in store.records()]
+    last_codes = {uuid: event.code for uuid, event in history.last_of("primary", state_dir).items()}
     return any(
-        not each.is_owner and each.cause is Cause.SWITCHOVER
+        not each.is_owner and last_codes.get(each.uuid) == problems.switched_over(None).code
         for each in records
         if each.peer and selector.matches(guest, each) and _is_same_host(host, each.peer.host)
     )

@@ -42,10 +42,12 @@ def fitted(text: str, file: TextIO) -> str:
         return text
     lines = []
     for line in text.split("\n"):
-        if len(line) <= columns or line.lstrip().startswith("checkpointd "):  # a command must stay one line
+        start = max((gap.end() for gap in re.finditer(r"  +", line[: WIDTH // 2])), default=0)
+        has_long_path = any(len(word) > WIDTH - (start or 2) for word in line.split())
+        # A command or a path must stay on one line, so that it can be copied.
+        if len(line) <= columns or has_long_path or line.lstrip().startswith("checkpointd "):
             lines.append(line)
         else:
-            start = max((gap.end() for gap in re.finditer(r"  +", line[: WIDTH // 2])), default=0)
             lines += wrapped(line[start:], line[:start], start or 2)
     return "\n".join(lines)
 
