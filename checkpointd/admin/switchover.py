@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from checkpointd.admin import daemons
-from checkpointd.admin.cluster.client import ClusterClient
+from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient
 from checkpointd.admin.cluster.guest_commands import Operations
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
@@ -30,7 +30,14 @@ from checkpointd.primary.machine import PrimaryState, problems
 from checkpointd.primary.switchover_client import POLL, Handover
 from checkpointd.util import selector
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import ClusterError, DaemonError, NoSuchDomainError, UsageError, WrongHostError
+from checkpointd.util.errors import (
+    CheckpointdError,
+    ClusterError,
+    DaemonError,
+    NoSuchDomainError,
+    UsageError,
+    WrongHostError,
+)
 
 # ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a paused
 # domain, in which the toolstack reads all of the guest's memory.
@@ -74,7 +81,24 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     else:
         with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
             deadline = Deadline(timeout)
-            _follow(_AgentMove(client, guest, to, output, deadline), output, deadline)
+            _follow(_AgentMove(Operations(client, output, deadline), guest, to), output, deadline)
+
+
+def return_guests(cluster: Operations, host: str, output: Output, deadline: Deadline) -> None:
+    """Undrain a host, and move back the guests that its drain has moved away. They move one at a time, so that only one
+    is unprotected. Raises ClusterError if any has not moved, and ProtectionLostError at the `deadline` of `cluster`.
+    """
+    failures = []
+    for uuid in cluster.undrain(host, returning=True):
+        try:
+            cluster.await_movable(uuid)
+            _follow(_AgentMove(cluster, uuid, host), output, deadline)
+        except CheckpointdError as error:
+            if deadline.has_expired:
+                raise
+            failures.append(str(error).replace(f" {UNCHANGED}", ""))
+    if failures:
+        raise ClusterError("\n  ".join([f"Not all guests have returned to {host}. Repeat this command.", *failures]))
 
 
 def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
@@ -201,8 +225,8 @@ class _UnfitOwnerMove:
 class _AgentMove:
     """The owner's agent starts the Handover, on a request in etcd. The result is in the record and the reports."""
 
-    def __init__(self, client: ClusterClient, guest: str, to: str | None, output: Output, deadline: Deadline) -> None:
-        self._client, self._cluster = client, Operations(client, output, deadline)
+    def __init__(self, cluster: Operations, guest: str, to: str | None) -> None:
+        self._cluster = cluster
         info, self._owner, self._target = self._cluster.request_move(guest, to)
         self.name, self._uuid, self.interval = info.name, info.uuid, self._cluster.interval
 
@@ -217,7 +241,9 @@ class _AgentMove:
             return _Moved(f"{self.name} now runs on {target.name}{self._cluster.pause_of(target, uuid)}.")
         ended = stored.spec.move_to is None and stored.record.owner != target.id
         if ended or self._cluster.is_stuck(survey, uuid):
-            latest = self._client.survey()  # the owner's report may be older than the spec
+            # The owner's report may be older than the spec.
+            latest = self._cluster.poll(f"{self.name} has not moved yet") or survey
+            self._cluster.withdraw_move(latest, uuid, target)
             reason = latest.report(self._owner.id, uuid).problem or now.detail or "See `checkpointd history`."
             raise ClusterError(f"{self.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
         return now.detail.message if now.detail else None

@@ -1,4 +1,4 @@
-"""checkpointd cluster: add and remove hosts, create etcd's certificates, and rebuild a restored etcd."""
+"""checkpointd cluster: add and remove hosts, shut the cluster down and start it, and set up or rebuild its etcd."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Final
 from checkpointd.admin import daemons
 from checkpointd.admin.cluster import hosts, rebuild
 from checkpointd.admin.cluster.client import ClusterClient
-from checkpointd.cli import arguments
+from checkpointd.cli import arguments, cluster_commands
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.stdio import printable
 from checkpointd.cluster import etcd, rpc
@@ -21,6 +21,7 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import paths, registry
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
+from checkpointd.daemon.units import parse_duration
 from checkpointd.ha.schema import Desired
 from checkpointd.util.errors import ClusterError, DaemonError
 
@@ -71,6 +72,18 @@ restored or rebuilt, or after `failover --force` or `standalone --force` without
 A guest whose owner or standby does not reply stays frozen, and the exit code is 1. Repeat the command when that host is
 back."""
 
+_SHUTDOWN: Final = """\
+Shut down all guests of the cluster, as `checkpointd stop` does. The hosts can then be powered off in any order, and no
+guest moves or fails over. The guests stay stopped until `checkpointd cluster start`. Run this on any host."""
+
+_START: Final = """\
+Boot the guests that `checkpointd cluster shutdown` has stopped, and wait until they are protected or cannot be. Each
+keeps its host and its standby, so only changed disk regions are copied. Run this on any host.
+
+After --host-timeout, a guest starts without its standby. A guest whose own host is down stays stopped, and the command
+fails: repeat it when that host is back."""
+
+_HOST_TIMEOUT: Final = "5m"  # the firmware of one server may take minutes longer than that of another
 _SYSTEMD: Final = Path("/run/systemd/system")  # exists if systemd is running: sd_booted(3)
 
 
@@ -119,6 +132,20 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     for each in (certificates, join, leave, remove, rebuild):
         declare(each, Kind.CHANGE)
 
+    shutdown = commands.add_parser("shutdown", help="stop all guests, to power the hosts off", description=_SHUTDOWN)
+    shutdown.add_argument("--force", action="store_true", help="destroy the guests, which lose their unsaved data")
+    start = commands.add_parser("start", help="boot the guests after `cluster shutdown`", description=_START)
+    start.add_argument(
+        "--host-timeout",
+        type=parse_duration,
+        default=_HOST_TIMEOUT,
+        metavar="TIME",
+        help=f"how long to wait for etcd and the hosts (default: {_HOST_TIMEOUT})",
+    )
+    for each in (shutdown, start):
+        cluster_commands.add_arguments(each)
+        declare(each, Kind.CHANGE, dry_run=True)
+
 
 def _port(text: str) -> int:
     if not (text.isascii() and text.isdigit() and 0 < int(text) < 1 << 16):
@@ -131,6 +158,13 @@ def run(args: argparse.Namespace) -> int:
         return _certificates(args)
     if args.cluster_command == "join":
         return _join(args)
+    if args.cluster_command in ("shutdown", "start"):
+        with cluster_commands.lifecycle(args) as lifecycle:
+            if args.cluster_command == "shutdown":
+                lifecycle.shut_down_cluster(force=args.force)
+            else:
+                lifecycle.start_cluster(args.host_timeout)
+        return 0
     if args.cluster_command == "leave":
         return _leave(args)
     with ClusterClient(Membership.require(args.state_dir), patience=COMMAND_PATIENCE) as client:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, TypeVar
 
 from checkpointd.cli import arguments
 from checkpointd.daemon.units import parse_duration
@@ -13,6 +13,10 @@ from checkpointd.daemon.waiting import Deadline
 
 if TYPE_CHECKING:
     from checkpointd.admin.cluster.guest_commands import Operations
+    from checkpointd.admin.cluster.lifecycle_commands import Lifecycle
+    from checkpointd.admin.cluster.procedure import Procedure
+
+_Procedure = TypeVar("_Procedure", bound="Procedure")
 
 
 def add_arguments(parser: argparse.ArgumentParser, default_timeout: str = "no limit") -> None:
@@ -25,16 +29,28 @@ def add_arguments(parser: argparse.ArgumentParser, default_timeout: str = "no li
     arguments.add_state_dir(parser)
 
 
+def operations(args: argparse.Namespace) -> AbstractContextManager[Operations]:
+    """See _connected()."""
+    from checkpointd.admin.cluster.guest_commands import Operations
+
+    return _connected(args, Operations)
+
+
+def lifecycle(args: argparse.Namespace) -> AbstractContextManager[Lifecycle]:
+    """See _connected()."""
+    from checkpointd.admin.cluster.lifecycle_commands import Lifecycle
+
+    return _connected(args, Lifecycle)
+
+
 @contextmanager
-def operations(args: argparse.Namespace) -> Iterator[Operations]:
+def _connected(args: argparse.Namespace, kind: type[_Procedure]) -> Iterator[_Procedure]:
     """Connect to the cluster for one command. Raises UsageError if this host is not a member."""
     from checkpointd.cluster.membership import Membership
 
     membership = Membership.require(args.state_dir)
-    # Imported late, because only a member needs the etcd client.
     from checkpointd.admin.cluster.client import ClusterClient
-    from checkpointd.admin.cluster.guest_commands import Operations
     from checkpointd.cluster.store import COMMAND_PATIENCE
 
     with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
-        yield Operations(client, args.result, Deadline(args.timeout))
+        yield kind(client, args.result, Deadline(args.timeout))

@@ -31,6 +31,8 @@ GROUPS = {
         "protect": "protect a guest with the cluster, or change its options",
         "reload": "apply changed options to a running primary",
         "unprotect": "take a guest out of the cluster",
+        "configure": "change the memory, disks or networks of a guest of the cluster",
+        "stop": "shut down a guest of the cluster",
         "start": "boot a stopped guest of the cluster",
         "switchover": "move a running guest to its standby host",
         "drill": "test a failover with an isolated copy of a guest's replica",
@@ -38,7 +40,7 @@ GROUPS = {
         "history": "show the state changes of the guests, and who ran which command",
     },
     "hosts": {
-        "cluster": "add or remove hosts, and set up or rebuild the cluster's etcd",
+        "cluster": "add or remove hosts, shut down or start the cluster, manage etcd",
         "drain": "move all guests and replicas off a host of the cluster",
         "undrain": "let a drained host be a standby again",
         "keys": "manage the keys with which hosts authenticate each other",

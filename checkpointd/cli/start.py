@@ -9,7 +9,9 @@ from checkpointd.cli.declaration import Kind, declare
 
 DESCRIPTION = """\
 Boot a guest of the cluster that was shut down or destroyed, and wait until it is protected. It boots from its disks on
-the host on which it last ran. Run this on any host."""
+the host on which it last ran. If the boot fails, it stays stopped. Run this on any host.
+
+The guest boots from its stored definition. To apply an edited xl file, use `checkpointd configure`."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -19,6 +21,6 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    with cluster_commands.operations(args) as operations:
-        operations.start(args.guest)
+    with cluster_commands.lifecycle(args) as lifecycle:
+        lifecycle.start(args.guest)
     return 0

@@ -220,7 +220,7 @@ def _general_notes(status: Status) -> Iterator[str]:
 def _guest_notes(guest: GuestSummary) -> Iterator[str]:
     if guest.detail:
         yield str(guest.detail)
-    for problem in (guest.split_brain, guest.start_refusal):
+    for problem in (guest.split_brain, guest.start_refusal, guest.edited_file):
         if problem and problem.message not in str(guest.detail):
             yield f"On this host: {problem}" if guest.arbiter is ArbiterKind.PAIR else str(problem)
     if primary := guest.primary:

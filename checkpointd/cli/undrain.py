@@ -6,20 +6,31 @@ import argparse
 
 from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
+from checkpointd.daemon.waiting import Deadline
 
 DESCRIPTION = """\
-Let a drained host be a standby again. Unprotected guests are copied to it. No guest moves back by itself: use
-`checkpointd switchover`. Run this on any host."""
+Let a drained host be a standby again. Unprotected guests are copied to it. Run this on any host.
+
+With --return-guests, the guests that its drain or its reboot has moved away switch over to it, one at a time."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("host", help="the host's name")
+    parser.add_argument("--return-guests", action="store_true", help="move its former guests back to it")
     parser.add_argument("--wait", action="store_true", help="wait until all guests are protected")
     cluster_commands.add_arguments(parser)
     declare(parser, Kind.CHANGE, dry_run=True)
 
 
 def run(args: argparse.Namespace) -> int:
+    from checkpointd.admin.switchover import return_guests
+
+    deadline = Deadline(args.timeout)
     with cluster_commands.operations(args) as operations:
-        operations.undrain(args.host, wait=args.wait)
+        if args.return_guests:
+            return_guests(operations, args.host, args.result, deadline)
+        else:
+            operations.undrain(args.host)
+        if args.wait:
+            operations.await_all_protected()
     return 0

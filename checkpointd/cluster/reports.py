@@ -165,6 +165,7 @@ class HostReport:
     certificates: Mapping[str, int] = field(default_factory=dict)  # the Unix time of each one's expiry, by description
     guests: Mapping[str, GuestReport] = field(default_factory=dict)  # by UUID
     other_guests: tuple[str, ...] = ()  # the names of the domains that run here outside the cluster, without a primary
+    edited_files: Mapping[str, Problem] = field(default_factory=dict)  # as from Hypervisor.edited_files()
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
     etcd_problem: Problem | None = None  # why its last write to etcd has failed
     state_problem: Problem | None = None  # why its secondary cannot write to the state directory

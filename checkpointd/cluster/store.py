@@ -293,9 +293,12 @@ class ClusterStore(Closing):
             raise EtcdError(self._refusal(uuid))
         return found
 
-    def update_spec(self, uuid: str, old: GuestSpec, new: GuestSpec) -> GuestSpec:
-        """Replace the guest's spec if it equals `old`. Return the spec that is now in etcd."""
-        return self._replace(spec_key(uuid), old, new)
+    def update_spec(self, uuid: str, old: GuestSpec, new: GuestSpec, record: TermRecord | None = None) -> GuestSpec:
+        """Replace the guest's spec if it equals `old`, and its record equals `record` if that is given. Return the spec
+        that is now in etcd.
+        """
+        conditions = [etcd.equals(record_key(uuid), codec.dumps(record))] if record else []
+        return self._replace(spec_key(uuid), old, new, conditions)
 
     def update_host(self, old: Host, new: Host) -> Host:
         """Replace a host's entry if it equals `old`. Return the entry that is now in etcd."""

@@ -80,6 +80,7 @@ class GuestSummary:
     state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked`, `stopped` or `unknown`
     detail: Problem | None = None  # why it is in that state, and what to do; usually null if it is protected
     split_brain: Problem | None = None  # how a host's copy has diverged; the guest may be protected elsewhere
+    edited_file: Problem | None = None  # how a host's xl configuration file differs from what the cluster boots
     start_refusal: Problem | None = None  # why a guest of a pair that has no daemon here must not boot here
     host: str  # the name of its owner, or `unknown`
     standby: str | None = None  # the name of its standby
@@ -299,6 +300,7 @@ class _GuestView:
             state=state,
             detail=detail,
             split_brain=next(self._split_brains(), None),
+            edited_file=next(self._edited_files(), None),
             host=self._owner_name,
             standby=self._standby_name,
             term=self.record.term,
@@ -314,6 +316,19 @@ class _GuestView:
         for name, report in ((self._owner_name, self._owner), (self._standby_name, self._standby)):
             if name and report and report.obstacle:
                 yield on_host(name, report.obstacle)
+
+    def _edited_files(self) -> Iterator[Problem]:
+        for host, report in sorted(self._reports.items(), key=lambda item: (item[0] != self.record.owner, item[0])):
+            if problem := report.edited_files.get(self._uuid):
+                yield on_host(host_name(self._state, host), problem)
+
+    def _stopped(self) -> Problem:
+        spec = self._spec
+        command = "cluster start" if spec.starts_with_cluster else f"start {shlex.quote(spec.name)}"
+        message = "Shut down with the cluster." if spec.starts_with_cluster else "Shut down."
+        if spec.change:
+            message += " Its next boot uses a new definition."
+        return Problem("guest-stopped", message, f"To boot it, run `checkpointd {command}`.")
 
     def _split_brains(self) -> Iterator[Problem]:
         for host, report in self._reports.items():
@@ -336,8 +351,7 @@ class _GuestView:
         if self.record.owner not in self._state.hosts and not (replica and replica.state in _TAKING_OVER):
             return GuestState.BLOCKED, owner_replaced(self._owner_name, self._spec.name)
         if self._spec.desired is Desired.STOPPED and (owner is None or owner.domain is not DomainState.RUNNING):
-            hint = f"To boot it, run `checkpointd start {shlex.quote(self._spec.name)}`."
-            return GuestState.STOPPED, Problem("guest-stopped", "Shut down.", hint)
+            return GuestState.STOPPED, self._stopped()
         if owner is None:
             return self._without_owner()
         if owner.engine and owner.engine.state is EngineState.HANDED_OVER:
@@ -388,6 +402,8 @@ class _GuestView:
         if owner.domain is DomainState.UNKNOWN and owner.output_blocked:  # a domain that boots has no output buffer yet
             message = f"The domain on {name} does not respond."
             return GuestState.UNKNOWN, Problem("no-evidence", message, "Check the storage and the load of that host.")
+        if self._spec.shutdown:
+            return self._pending("guest-stopping", f"Shutting down on {name}.", self.record.owner)
         return self._pending("booting", f"Booting on {name}.", self.record.owner)
 
     def _running(self, owner: GuestReport) -> Verdict:
@@ -440,6 +456,8 @@ class _GuestView:
             return verdict
         if self._spec.move_to == self.record.standby:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
+        if self._spec.shutdown:
+            return GuestState.PROTECTED, Problem("guest-stopping", f"Shutting down on {self._owner_name}.")
         return GuestState.PROTECTED, owner.problem  # such as a failed switchover
 
     def _failing_over(self, message: str) -> Verdict:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from typing import Protocol
+from typing import Any, Protocol
 
 from checkpointd.daemon.units import SECOND, format_duration
 from checkpointd.util.errors import ProtectionLostError
@@ -12,6 +12,7 @@ from checkpointd.util.errors import ProtectionLostError
 class Output(Protocol):
     """Where a command reports to the operator."""
 
+    data: dict[str, Any]  # further fields for --json
     changed: bool  # the command sets this as soon as it has changed something
 
     def plan(self, change: str | None) -> None:
@@ -19,6 +20,9 @@ class Output(Protocol):
 
     def line(self, text: str) -> None:
         """Report a result."""
+
+    def warn(self, text: str) -> None:
+        """Report something that needs attention, although the command succeeds."""
 
     def progress(self, text: str) -> None:
         """Report what the command is waiting for. Called at every poll."""
@@ -30,8 +34,12 @@ class Deadline:
     def __init__(self, timeout: int | None) -> None:
         self._timeout, self._started = timeout, time.monotonic()
 
+    @property
+    def has_expired(self) -> bool:
+        return self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND
+
     def sleep(self, seconds: float, consequence: str) -> None:
         """Sleep until the next poll. Raises ProtectionLostError with `consequence` if the timeout has expired."""
-        if self._timeout is not None and time.monotonic() - self._started >= self._timeout / SECOND:
+        if self._timeout is not None and self.has_expired:
             raise ProtectionLostError(f"Timed out after {format_duration(self._timeout)}. {consequence}")
         time.sleep(seconds)

@@ -17,6 +17,7 @@ from checkpointd.daemon.status import OptionsStatus
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
+from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
 
@@ -270,6 +271,24 @@ class DescribeGuest(Request[DomainInfo]):
 
     name: str  # or its UUID or domain ID
     timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class Redefine(Request[Definition]):
+    """Return a guest's definition after an edit. Fail if the host, its owner, could not boot it. Nothing changes."""
+
+    spec: GuestSpec
+    edit: Edit
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class OccupiedVolumes(Request[list[str]]):
+    """Return the paths at which the host has data, and at which a new definition adds a disk."""
+
+    old: DomainInfo
+    new: DomainInfo
+    timeout = PREPARE_TIMEOUT
 
 
 @dataclass(frozen=True)

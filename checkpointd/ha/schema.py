@@ -66,6 +66,22 @@ class Desired(StrEnum):
     UNMANAGED = "unmanaged"  # nothing, since `checkpointd unprotect`. Its record stays, so that no term is reused
 
 
+class Shutdown(StrEnum):
+    """A request to end a guest's domain (cluster/machine/lifecycle.py)."""
+
+    STOP = "stop"  # cleanly
+    DESTROY = "destroy"  # at once: `checkpointd stop --force`
+    RESTART = "restart"  # cleanly, and then boot the guest
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """The definition for a guest's next boot, from `checkpointd configure`."""
+
+    info: DomainInfo
+    host: HostId  # the owner that has checked it; no other host boots it
+
+
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GuestSpec:
@@ -80,10 +96,21 @@ class GuestSpec:
     # Why the guest was STOPPED. The owner keeps it until the next boot, to distinguish `checkpointd start` from a new
     # end.
     ended: EndReason | None = None
+    shutdown: Shutdown | None = None  # the owner clears this and `change` once they have completed or failed
+    change: Change | None = None
+    failure: Problem | None = None  # why the last of those requests has failed
+    next_standby: HostId | None = None  # has the current volumes of a guest that was shut down, so it is chosen first
+    starts_with_cluster: bool = False  # `cluster shutdown` has stopped it
+    drained_from: HostId | None = None  # where `undrain --return-guests` moves it
 
     @property
     def name(self) -> str:
         return self.info.name
+
+    @property
+    def first_standby(self) -> HostId | None:
+        """The first candidate for its standby."""
+        return self.next_standby or self.preferred_standby
 
 
 @serializable

@@ -11,7 +11,7 @@ marked `embedded_only`.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from checkpointd.daemon.waiting import Output
 from checkpointd.devices.net.uplink import Attachment
+from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import ArbiterKind, CpuPolicy
 
 # Re-exported for the users of this interface.
@@ -444,6 +445,22 @@ class Hypervisor(Protocol):
         """Return each guest that has a domain here, or has had one since this host booted, by UUID. A guest that is
         between two domains, as in a reboot, is UNKNOWN. Starts no process, and takes at most a fraction of a second.
         Thread-safe. Raises HypervisorError.
+        """
+        ...
+
+    def shut_down(self, info: DomainInfo) -> None:
+        """Request that a running guest powers itself off. Does not wait for that. Raises HypervisorError."""
+        ...
+
+    def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
+        """Return the definition of a guest after `edit`, for boot(). Changes nothing. Raises a CheckpointdError if the
+        edit is invalid, needs what this host does not have, or would leave the guest impossible to protect.
+        """
+        ...
+
+    def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
+        """Return by UUID how this host's configuration files differ from these definitions. Starts a process for each
+        file that has changed since the last call. Raises nothing.
         """
         ...
 

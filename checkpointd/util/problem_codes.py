@@ -14,6 +14,8 @@ ProblemCode: TypeAlias = (
         "standby-lost", "promotion-failed", "guest-paused", "stale-state", "no-permit", "not-a-member",
     ], "Cluster guest is blocked"]
     | Annotated[Literal["owner-unreachable", "owner-partitioned"], "Owner is unreachable"]
+    | Annotated[Literal["shutdown-failed"], "Guest does not shut down"]
+    | Annotated[Literal["config-not-applied", "change-failed"], "Changed definition is not in effect"]
     | Annotated[Literal["guest-crashed"], "Guest has crashed"]
     | Annotated[Literal["no-daemon", "no-evidence", "owner-not-ready"], "State is unknown"]
     | Annotated[Literal[
@@ -21,7 +23,7 @@ ProblemCode: TypeAlias = (
         "possible-replica", "foreign-secondary", "secondary-failed",
     ], "Cluster guest is unprotected"]
     | Annotated[Literal[
-        "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped",
+        "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped", "guest-stopping",
     ], "Cluster guest is switching or stopped"]
     | Annotated[Literal[
         "engine-restart-timeout", "claimed",

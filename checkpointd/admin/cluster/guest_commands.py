@@ -1,4 +1,4 @@
-"""The operator's commands for a cluster: protect, unprotect, start, drain, undrain, and the request of switchover.
+"""The operator's commands for a cluster: protect, unprotect, drain, undrain, and the request of switchover.
 
 A command validates its input, changes one spec or host in etcd, wakes the agents, and then watches their reports. The
 agents do the work, so interrupting a command changes nothing. An error that is raised before any change includes
@@ -9,18 +9,16 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Final, TypeAlias
+from typing import TypeAlias
 
-from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
-from checkpointd.cluster.machine import problems
-from checkpointd.cluster.machine.actions import View
-from checkpointd.cluster.machine.placement import Placement
+from checkpointd.admin.cluster.client import UNCHANGED, Survey
+from checkpointd.admin.cluster.procedure import Procedure
+from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import DomainState
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND
-from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha import requests
 from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
@@ -32,28 +30,15 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     OwnershipError,
     ProtectionLostError,
-    RefusedError,
     UnsupportedGuestError,
     UsageError,
 )
 
-POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
-# s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
-# problem from before the command takes as long to disappear.
-PATIENCE: Final = 10.0
-# The details of a guest that waits for its turn.
-_QUEUED: Final = ("awaiting-standby", problems.SYNC_QUEUED.code, problems.AWAITING_FAILOVER.code)
-
 Options: TypeAlias = Mapping[str, str]  # of a guest's primary, as in GuestSpec
 
 
-class Operations:
+class Operations(Procedure):
     """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
-
-    def __init__(self, client: ClusterClient, output: Output, deadline: Deadline) -> None:
-        self._client, self._output, self._deadline = client, output, deadline
-        self.interval = POLL * client.factor  # s between two polls
-        self._true_since: dict[str, float] = {}  # see _has_lasted()
 
     # ------------------------------------------------------------ protect
 
@@ -142,7 +127,7 @@ class Operations:
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
         if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
-            spec = replace(spec, preferred_standby=chosen.id)
+            spec = replace(spec, preferred_standby=chosen.id, next_standby=None)
         self._update(survey, uuid, spec, chosen)
         if wanted and guest.record.standby not in (None, wanted.id):
             self._output.line(f"{wanted.name} is preferred from the next choice of a standby. The present one stays.")
@@ -217,42 +202,7 @@ class Operations:
             term = max(term, pair.term)
         return term
 
-    def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, overwrite: bool) -> Host:
-        """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
-        view = View(
-            host=owner.id, cluster=survey.state, quorum=True, local=survey.reports[owner.id], peers=survey.reports
-        )
-        refusals = []
-        for host in [wanted] if wanted else Placement(view).candidates(spec.info.uuid):
-            try:
-                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner, overwrite))
-                if problem is None:
-                    self._output.changed |= overwrite
-                    return host
-                refusals.append(f"{host.name}: {problem}")
-            except CheckpointdError as error:
-                refusals.append(f"{host.name}: {error}")
-        if not refusals:
-            raise ClusterError(
-                f"No other host is up and ready to be the standby of {spec.name}. {UNCHANGED} Start or undrain one, or "
-                "run `checkpointd cluster join` on a new one."
-            )
-        who = f"{wanted.name} cannot" if wanted else "No host can"
-        raise RefusedError("\n  ".join([f"{who} be the standby of {spec.name}. {UNCHANGED}", *refusals]))
-
-    def _await_protection(self, uuid: str) -> str | None:
-        """Wait until the guest is protected. Return the reason if the agents cannot protect it."""
-        for survey in self._surveys("The guest is not protected yet"):
-            guest = survey.guest(uuid)
-            if guest.state is GuestState.PROTECTED:
-                self._output.line(f"{guest.name} is protected by {guest.standby}.")
-                break
-            if self.is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
-                return f"{guest.name} is {guest.state}. {guest.detail}"
-            self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
-        return None
-
-    # ------------------------------------------------------------ unprotect and start
+    # ------------------------------------------------------------ unprotect
 
     def unprotect(self, guest: str, *, purge: bool = False) -> None:
         """Take a guest out of the cluster. `purge`: remove its volumes on all hosts but its owner."""
@@ -270,7 +220,7 @@ class Operations:
         steps = [f"take {spec.name} out of the cluster"] * (spec.desired is not Desired.UNMANAGED)
         steps += [f"delete any replica volumes of {spec.name}"] * bool(purge and spec.info.disks)
         self._output.plan(", and ".join(steps) or None)
-        self._update(survey, uuid, replace(spec, desired=Desired.UNMANAGED, move_to=None))
+        self._update(survey, uuid, replace(lifecycle.without_requests(spec), desired=Desired.UNMANAGED))
         for survey in self._surveys(f"{spec.name} has not left the cluster yet"):
             holders = [host for host in survey.hosts_up if survey.report(host.id, uuid).stored]
             owner = survey.state.hosts.get(survey.state.guests[uuid].record.owner, owner)
@@ -278,9 +228,10 @@ class Operations:
                 break
             problem = next((each for host in holders if (each := survey.report(host.id, uuid).problem)), None)
             if self._has_lasted(uuid, bool(problem) or owner.id not in survey.reports):
-                raise ClusterError(
-                    f"{spec.name} has not left the cluster yet. {problem or f'{owner.name} is unreachable.'}"
-                )
+                left = self._modify(survey, uuid, lambda guest: lifecycle.withdraw_unprotect(guest, spec))
+                stays = left.desired is not Desired.UNMANAGED
+                outcome = "stays in the cluster" if stays else "has not left the cluster yet, and does so when it can"
+                raise ClusterError(f"{spec.name} {outcome}. {problem or f'{owner.name} is unreachable.'}")
             self._output.progress(f"Waiting for {', '.join(host.name for host in holders or [owner])}.")
         running = survey.report(owner.id, uuid).domain is not DomainState.ABSENT
         self._output.line(f"{spec.name} {'keeps running' if running else 'stays'} on {owner.name}, unprotected.")
@@ -317,27 +268,6 @@ class Operations:
         if failures:
             raise ClusterError("\n  ".join(["Volumes may remain on these hosts. Repeat the command later.", *failures]))
 
-    def start(self, guest: str) -> None:
-        """Boot a stopped guest on its owner, and wait until it is protected or cannot be."""
-        survey = self._begin()
-        uuid = self._select(survey, guest)
-        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
-        self._output.plan(None if spec.desired is Desired.RUNNING else f"boot {spec.name} on {owner.name}")
-        self._update(survey, uuid, replace(spec, desired=Desired.RUNNING))
-        for survey in self._surveys(f"{spec.name} is not running yet"):
-            now = survey.guest(uuid)
-            if survey.is_running(uuid):
-                self._output.line(f"{spec.name} runs on {now.host}.")
-                break
-            if self.is_stuck(survey, uuid) or now.state is GuestState.STOPPED:
-                raise ClusterError(f"{spec.name} has not started on {owner.name}. {now.detail}")
-        self.report_protection(uuid)
-
-    def report_protection(self, uuid: str) -> None:
-        """Wait until the guest is protected or cannot be, and report which."""
-        if problem := self._await_protection(uuid):
-            self._output.line(problem)
-
     # ------------------------------------------------------------ switchover and drain
 
     def request_move(self, guest: str, to: str | None) -> tuple[DomainInfo, Host, Host]:
@@ -361,6 +291,8 @@ class Operations:
             raise ProtectionLostError(
                 f"{spec.name} is {before.state}, and only a protected guest can move. {UNCHANGED} {before.detail}"
             )
+        if spec.shutdown:
+            raise ClusterError(f"{spec.name} is shutting down. {UNCHANGED} Retry when it runs again.")
         owner, target = survey.owner(uuid), target or survey.state.hosts[record.standby]
         self._require_available(survey, target, owner, spec.name)
         is_unfit = before.primary is not None and before.primary.fitness.fault is not None
@@ -371,8 +303,22 @@ class Operations:
             )
         self._output.plan(f"move {spec.name} from {owner.name} to {target.name}")
         prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
-        self._update(survey, uuid, replace(spec, move_to=target.id), prepared)
+        self._update(survey, uuid, lifecycle.move(spec, target.id), prepared)
         return spec.info, owner, target
+
+    def withdraw_move(self, survey: Survey, uuid: str, target: Host) -> None:
+        """Withdraw the request of request_move(). A handover that has begun is not affected."""
+        self._modify(
+            survey, uuid, lambda it: replace(it.spec, move_to=None) if it.spec.move_to == target.id else it.spec
+        )
+
+    def await_movable(self, uuid: str) -> None:
+        """Wait until a guest is protected or cannot be, and report nothing."""
+        for survey in self._surveys("The guest is not protected yet"):
+            guest = survey.guest(uuid)
+            if guest.can_move or guest.state is GuestState.STOPPED or self.is_stuck(survey, uuid):
+                return
+            self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
 
     def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
         """Return whether to wait for a guest that has a standby and is not protected. On a busy host, one late
@@ -442,14 +388,29 @@ class Operations:
         if len(survey.alternatives_to(host.id)) < 2 and any(map(survey.is_running, survey.state.guests)):
             self._output.line(f"No other standby is available. The guests are unprotected until {end}.")
 
-    def undrain(self, name: str, *, wait: bool = False) -> None:
-        """Let a host be a standby again. `wait`: until every guest that should run is protected."""
+    def undrain(self, name: str, *, returning: bool = False) -> list[str]:
+        """Let a host be a standby again. Return the UUIDs of the running guests that its drain has moved away.
+        `returning`: the caller moves them back.
+        """
         survey = self._begin()
         host = survey.host(name)
+        guests = sorted(survey.state.guests.values(), key=lambda each: each.spec.name)
+        away = {each.spec.info.uuid: each.spec.name for each in guests if lifecycle.returns_to(each, host.id)}
+        names = ", ".join(away.values())
+        if away and returning:
+            self._output.plan(f"undrain {host.name}, and move {names} to it")
         self._set_drain(survey, host, None)
-        self._output.line(f"{host.name} can be a standby again. No guest moves back by itself.")
-        if not wait:
-            return
+        self._output.line(f"{host.name} can be a standby again.")
+        if away and not returning:
+            self._output.line(f"To move {names} back, run `checkpointd undrain {host.name} --return-guests`.")
+        elif away:
+            self._await_secondaries(host.name)
+        elif returning:
+            self._output.line("No running guest has to move back.")
+        return list(away)
+
+    def await_all_protected(self) -> None:
+        """Wait until every guest that should run is protected."""
         for survey in self._surveys("Not all guests are protected yet"):
             pending = [
                 each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
@@ -469,23 +430,6 @@ class Operations:
         last = next((change.duration_ns for _, change in reversed(events) if change.role == "secondary"), None)
         return f" (resumed in {last / SECOND:.2f} s)" if last else ""
 
-    # ------------------------------------------------------------ changing etcd
-
-    def _begin(self) -> Survey:
-        """Return the current state. Raises ClusterError unless the agents can act on a change."""
-        survey = self._client.survey()
-        if not survey.summary.etcd.quorum:
-            raise ClusterError(f"{survey.summary.etcd.error} {UNCHANGED}")
-        if frozen := survey.state.frozen:
-            raise ClusterError(f"The cluster is frozen. {UNCHANGED} {frozen}")
-        return survey
-
-    def _select(self, survey: Survey, guest: str, *, unmanaged: bool = False) -> str:
-        uuid = survey.select(guest, unmanaged=unmanaged)
-        if frozen := survey.state.frozen_guests.get(uuid):
-            raise ClusterError(f"The record of {guest} is frozen. {UNCHANGED} {frozen}")
-        return uuid
-
     def _require_available(self, survey: Survey, host: Host, owner: Host, guest: str) -> None:
         if host.id == owner.id:
             raise UsageError(f"{guest} runs on {host.name} itself. {UNCHANGED} Choose another host.")
@@ -494,52 +438,8 @@ class Operations:
         if host.id not in survey.reports:
             raise ClusterError(f"{host.name} is unreachable. {UNCHANGED} Start it or its agent.")
 
-    def _update(self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None) -> None:
-        old = survey.state.guests[uuid].spec
-        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new) == new, prepared)
-        self._output.changed |= new != old
-
     def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
         new = replace(host, drain=drain)
         self._output.plan(None if new == host else f"{'drain' if drain else 'undrain'} {host.name}")
         self._commit(survey, new == host or self._client.store.update_host(host, new) == new)
         self._output.changed |= new != host
-
-    def _commit(self, survey: Survey, succeeded: bool, prepared: Host | None = None) -> None:
-        """Wake the agents after a write, or raise if it has lost. `prepared`: the host that _admit() has returned."""
-        if not succeeded:
-            effect = f"{prepared.name} keeps the volumes, if it has created any." if prepared else UNCHANGED
-            raise ClusterError(f"An agent or another command has just changed the same entry. {effect} Retry.")
-        self._client.wake(survey.hosts_up)
-
-    # ------------------------------------------------------------ waiting
-
-    def _surveys(self, incomplete: str) -> Iterator[Survey]:
-        """Yield the current state at every poll. Raises at the timeout, or if etcd is lost or frozen meanwhile."""
-        while True:
-            if survey := self.poll(incomplete):
-                yield survey
-            self._deadline.sleep(self.interval, f"{incomplete}. The agents continue. See `checkpointd status`.")
-
-    def poll(self, incomplete: str) -> Survey | None:
-        """Return the current state, or None while etcd is lost or frozen. After PATIENCE, that raises ClusterError with
-        the text `incomplete`.
-        """
-        survey = self._client.survey()
-        obstacle = survey.state.frozen or survey.summary.etcd.error
-        if self._has_lasted("etcd", bool(obstacle)):
-            raise ClusterError(f"{incomplete}. The agents continue when they can. {obstacle}")
-        return None if obstacle else survey
-
-    def is_stuck(self, survey: Survey, uuid: str) -> bool:
-        """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
-        guest = survey.guest(uuid)
-        has_problem = guest.detail is not None and guest.detail.code not in _QUEUED
-        return self._has_lasted(uuid, has_problem and not guest.is_progressing)
-
-    def _has_lasted(self, key: str, condition: bool) -> bool:
-        """Return whether `condition` has been true at every call with this key for PATIENCE."""
-        now = time.monotonic()
-        if not condition:
-            self._true_since.pop(key, None)
-        return condition and now - self._true_since.setdefault(key, now) >= PATIENCE * self._client.factor

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.cluster import etcd, rpc, store
+from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import GuestReport, HostReport
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.ha import requests
@@ -186,7 +187,7 @@ class _Decision:
         known = [self._copies[owner]] if owner in self._copies else []
         known += [*self._copies.values(), *([self._in_etcd] if self._in_etcd else [])]
         if known:
-            return replace(max(known, key=lambda guest: guest.record.term).spec, move_to=None)
+            return lifecycle.without_requests(max(known, key=lambda guest: guest.record.term).spec)
         info = self._reports[owner].info if owner in self._reports else None
         return GuestSpec(info=info) if info else None
 

@@ -27,7 +27,7 @@ from checkpointd.cluster.agent.heartbeat import HEARTBEAT_HELD, Conflict, Heartb
 from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.machine.placement import NO_REPORT
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
@@ -39,7 +39,7 @@ from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
 from checkpointd.ha import requests
 from checkpointd.ha.requests import AgentPoll
-from checkpointd.ha.schema import ClusterState, Drain, Host
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Host
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
@@ -62,6 +62,7 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL: Final = 2.0  # s; bounds the delay after a lost wake-up
 IDLE_POLL_RATE: Final = 1.5  # polls per second of all peers together; each takes about 1 ms of CPU time
 IDLE_POLL_INTERVAL_MAX: Final = 10.0  # s; reached with 16 hosts
+FILES_INTERVAL: Final = 10.0  # s between two reads of the guests' configuration files, which an operator edits
 ETCD_RETRY: Final = 0.25  # s between reads without quorum; a failover may be waiting for the end of an election
 PEER_TIMEOUT: Final = 2.0  # s until a peer counts as down; it replies within milliseconds
 # An observation or a reply from etcd counts for this long. An agent whose snapshot has no later observation hangs.
@@ -148,11 +149,13 @@ class Agent(Closing):
         self._unconfirmed: dict[a.Action, int] = {}  # see _confirmed()
         self._errors: dict[str, str] = {}  # see _log_once()
         self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
+        self._edited: Mapping[str, Problem] = {}  # see HostReport.edited_files
         self._trusted: Mapping[HostId, Host] | None = None  # the hosts whose keys are in the key directory
 
         self._etcd = Poller("etcd", self._read, self._fail)
         self._lease = Poller("lease", self._keep_alive, self._fail)
         self._certificates = Poller("certificates", self._check_certificates, self._fail)
+        self._files = Poller("files", self._check_files, self._fail)
         self._observer = Poller("observer", self._observe, self._fail)
         self._secondary = BackgroundCall("secondary")
         keys = self._keys.own()
@@ -173,7 +176,7 @@ class Agent(Closing):
 
     def close(self) -> None:
         """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
-        for poller in (self._etcd, self._lease, self._certificates, self._observer):
+        for poller in (self._etcd, self._lease, self._certificates, self._files, self._observer):
             poller.stop()
         for peer in self._peers.values():
             peer.close()
@@ -226,6 +229,7 @@ class Agent(Closing):
         """Handle a wake-up. `caller`: the ID of the agent whose report has changed; "": a command has changed etcd."""
         self._etcd.wake()
         if not caller:
+            self._files.wake()
             self._observer.wake()
         for host, peer in self._peers.items():
             if caller in ("", host):
@@ -257,6 +261,7 @@ class Agent(Closing):
         self._lease.start()
         self._observer.start()
         self._certificates.start()
+        self._files.start()
         poll = select.poll()
         poll.register(wakeups, select.POLLIN)
         poll.register(self._signal.fd, select.POLLIN)
@@ -311,15 +316,16 @@ class Agent(Closing):
             self._stopping = True
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
-        """Return the actions to start now. A Claim or a Freeze has to be decided again after a new read of etcd.
+        """Return the actions to start now. Three kinds have to be decided again after a new read of etcd.
 
         A claim without quorum would block the guest until etcd is back. A freeze needs an operator, and the record that
-        seems to be missing from etcd may have been written since the last read.
+        seems to be missing from etcd may have been written since the last read. Unmanage is final, and `unprotect` may
+        have withdrawn its request.
         """
         waiting: dict[a.Action, int] = {}
         ready = []
         for action in actions:
-            if isinstance(action, a.Claim | a.Freeze):
+            if isinstance(action, a.Claim | a.Freeze | a.Unmanage):
                 decided = self._unconfirmed.get(action) or self._tick()
                 if decided > self._read_began:
                     waiting[action] = decided
@@ -371,6 +377,7 @@ class Agent(Closing):
             failed_links=failed_links,
             guests=guests,
             certificates=self._expiries,
+            edited_files=self._edited,
             peers=tuple(sorted(self._reports)),
             etcd_problem=self._etcd_problem,
             secondary_problem=problems.SECONDARY_DOWN if self._clock() >= self._secondary_expires_ns else None,
@@ -515,6 +522,8 @@ class Agent(Closing):
         old = self._cache.state
         self._cache.read(state, began)
         self._events.state_changed(old, state)
+        if self._edited and state.guests != old.guests:
+            self._files.wake()
         if state.hosts != old.hosts:
             self._update_peers()
         if state.hosts != old.hosts or _options_of(state) != _options_of(old):
@@ -582,6 +591,15 @@ class Agent(Closing):
             self._log_once("observe", None)
             self._post(self._on_observed, began, report)
         return POLL_INTERVAL
+
+    def _check_files(self) -> float:
+        """Compare the guests' configuration files with their definitions, in their poller's thread."""
+        specs = (each.spec for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED)
+        self._post(self._on_files_checked, self._local.hypervisor.edited_files(map(lifecycle.to_boot, specs)))
+        return FILES_INTERVAL
+
+    def _on_files_checked(self, edited: Mapping[str, Problem]) -> None:
+        self._edited = edited
 
     def _on_observed(self, began: int, report: HostReport | None) -> None:
         old, self._observed = self._observed, report

@@ -50,6 +50,8 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = "handing it over to its standby"
         case a.BootGuest():
             text = "booting it from its disks"
+        case a.ShutDownGuest():
+            text = "requesting its shutdown"
         case a.CrashGuest():
             text = "marking its domain as crashed, because its device model has exited"
         case a.CompleteShutdown():
@@ -67,7 +69,7 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
         case a.PauseGuest():
             text = "pausing its stale domain"
         case a.DestroyGuest():
-            text = "destroying its stale domain"
+            text = "destroying its domain"
         case _:
             assert_never(action)
     return text

@@ -53,4 +53,5 @@ def prepare(
     with suppress(_RefusedError), volumes.provided(hypervisor, records, info, overwrite=overwrite):
         if problem := readiness.problem(info):
             raise _RefusedError
+        hypervisor.volumes(info)  # that check omits them during a session, and `configure` may have changed the disks
     return problem

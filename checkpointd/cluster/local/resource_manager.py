@@ -23,6 +23,7 @@ from checkpointd.cluster.local.services import SECONDARY, Service, choose_servic
 from checkpointd.cluster.local.settings import Drift, drift
 from checkpointd.cluster.local.volume_check import VolumeCheck
 from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -522,7 +523,9 @@ class LocalHost:
             case a.StartSwitchover():
                 self._start_switchover(uuid)
             case a.BootGuest(spec=spec):
-                self._boot(spec.info)
+                self._boot(spec)
+            case a.ShutDownGuest():
+                self.hypervisor.shut_down(self._domain(uuid))
             case a.CrashGuest():
                 self.hypervisor.crash_if_device_model_lost(uuid)
             case a.CompleteShutdown():
@@ -649,11 +652,12 @@ class LocalHost:
                 return True
         return domain.abandoned
 
-    def _boot(self, info: DomainInfo) -> None:
+    def _boot(self, spec: GuestSpec) -> None:
+        info = lifecycle.to_boot(spec)
         if self.hypervisor.guests().get(info.uuid, _NO_DOMAIN).state is not DomainState.ABSENT:
             return
         for disk, path in self.hypervisor.volume_paths(info).items():
-            if not path.exists():  # the embedded backend would create an empty one
+            if disk in spec.info.disks and not path.exists():  # the embedded backend would create an empty one
                 raise VolumeError(
                     f"The volume {path} ({disk}) does not exist, so {info.name} is not booted. Restore or activate it."
                 )

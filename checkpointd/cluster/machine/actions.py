@@ -146,10 +146,17 @@ class StartSwitchover:
 
 @dataclass(frozen=True, slots=True)
 class BootGuest:
-    """Create the guest's domain from its disks."""
+    """Create the guest's domain from its disks, with the definition lifecycle.to_boot()."""
 
     uuid: str
     spec: GuestSpec
+
+
+@dataclass(frozen=True, slots=True)
+class ShutDownGuest:
+    """Request that the guest powers itself off. Completes without waiting for that."""
+
+    uuid: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -221,7 +228,7 @@ class PauseGuest:
 
 @dataclass(frozen=True, slots=True)
 class DestroyGuest:
-    """Destroy the stale domain. The volumes stay, as the basis of a resync."""
+    """Destroy a stale domain, or the owner's on request. The volumes stay, as the basis of a resync."""
 
     uuid: str
 
@@ -240,6 +247,7 @@ Action: TypeAlias = (
     | UnblockOutput
     | StartSwitchover
     | BootGuest
+    | ShutDownGuest
     | CrashGuest
     | CompleteShutdown
     | ResumeGuest

@@ -43,7 +43,7 @@ class Placement:
         and then by free memory. A guest that is not in the cluster yet counts as owned by this host.
         """
         guest = self._view.cluster.guests.get(uuid)
-        owner, preferred = (guest.record.owner, guest.spec.preferred_standby) if guest else (self._view.host, None)
+        owner, preferred = (guest.record.owner, guest.spec.first_standby) if guest else (self._view.host, None)
         ranked = []
         for host_id, host in self._view.cluster.hosts.items():
             report = self._host_report(host_id)

@@ -135,10 +135,25 @@ def switchover_failed(cause: Problem) -> Problem:
     return Problem("switchover-failed", f"The switchover has failed, and the guest stays. {cause.message}", cause.hint)
 
 
+def change_failed(cause: Problem) -> Problem:
+    return Problem("change-failed", f"The boot with the new definition has failed. {cause.message}", cause.hint)
+
+
 def target_unavailable(host: str) -> Problem:
     return Problem("target-unavailable", f"{host} is down, unfit, drained or not in the cluster.")
 
 
+CHANGE_AFTER_MOVE: Final = Problem(
+    "change-failed", "The guest has moved to another host since the new definition was checked.", "Repeat the command."
+)
+SHUTDOWN_TIMEOUT: Final = Problem(
+    "shutdown-failed",
+    "The guest has not shut down in time, so the request was cancelled.",
+    "Check its console. `checkpointd stop --force` destroys it.",
+)
+SHUTDOWN_PAUSED: Final = Problem(
+    "shutdown-failed", "The guest is paused, so it cannot shut down.", "Unpause it, or use `checkpointd stop --force`."
+)
 PREPARATION_ABANDONED: Final = Problem("standby-lost", "It had not replied yet when the guest's replication failed.")
 NOT_RUNNING: Final = Problem("not-running", "The guest is not running.")
 NOT_TAKEN_OVER: Final = Problem(

@@ -17,15 +17,15 @@ from functools import cached_property
 from typing import Final
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.replacement import Replacement, standby_fault
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
 from checkpointd.daemon.states import GuestState
-from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
-from checkpointd.util.domain_info import CRASHES, DomainInfo, EndReason
+from checkpointd.util.domain_info import CRASHES, EndReason
 from checkpointd.util.problem import Problem
 
 SECOND: Final = 1_000_000_000  # ns, as are all times here
@@ -37,6 +37,8 @@ FAILOVER_LIMIT: Final = 300 * SECOND
 HUNG_LIMIT: Final = 10 * SECOND
 # For a process to start or exit on an overloaded host. An engine takes up to 30 s to send a guest's last writes.
 PROCESS_LIMIT: Final = 60 * SECOND
+SHUTDOWN_LIMIT: Final = 600 * SECOND  # for a guest to power off; systemd allows each of its services 90 s
+SHUTDOWN_REPEAT: Final = 30 * SECOND  # between two requests for that; a guest that is booting may miss one
 ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then the standby may be the cause
 RETRY_FIRST: Final = SECOND // 10  # before an action is repeated; its effect normally shows at once
 RETRY_MAX: Final = 10 * SECOND
@@ -82,6 +84,8 @@ class _TermMemory:
     unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest
     engine_starts: int = 0
     promotion_cancelled: bool = False
+    next_shutdown_request: int = 0
+    failed_boot: tuple[GuestSpec, Problem] | None = None  # with a new definition, until that is cancelled
 
 
 @dataclass(slots=True)
@@ -152,6 +156,10 @@ class Reconciler:
                 in_term.engine_starts += 1
             case a.CompleteShutdown() if problem is None:
                 memory.restarts.domain_removed()
+            case a.ShutDownGuest():  # also after a failure, because a guest that does not reply blocks the action
+                in_term.next_shutdown_request = now_ns + SHUTDOWN_REPEAT
+            case a.BootGuest(spec=spec) if problem and spec.change:
+                in_term.failed_boot = spec, problem
             case a.CancelPromotion():
                 in_term.promotion_cancelled = problem is None
         # An action that has succeeded without an effect is delayed like one that has failed, so that nothing spins.
@@ -425,13 +433,35 @@ class _GuestStep:
         if local.domain is DomainState.ENDED and local.engine is None:
             if record.standby and self._has_better_copy(record.standby):  # the supervisor has to read why it has ended
                 return self._blocked(problems.REPLICA_KEPT)
+            if self.spec.shutdown and self.view.quorum:  # its configuration may restart or preserve it
+                return a.DestroyGuest(self.uuid)
             return None if self._is_restart_delayed() else a.CompleteShutdown(self.uuid)
         if local.domain is DomainState.ABSENT:
             return self._without_domain()
         action = self._replicate(record.standby) if record.standby else None
         if action or self.in_term.standby_failed or self.memory.problem is problems.REPLICA_KEPT:
             return action
+        if self.spec.shutdown or self.spec.change:  # a standby is chosen once the spec describes the next domain
+            return self._update_spec() or self._shut_down()
         return self._update_spec() or self._place() or self._switch_over() or self._drop_replica()
+
+    def _shut_down(self) -> a.Action | None:
+        """End the domain on request. Replication continues, so that the standby receives the last writes."""
+        local, spec = self.local, self.spec
+        if spec.shutdown is None or local.held or self.memory.switching:
+            return None
+        if self.obstacle:  # the request may have been cancelled, and the guest could not boot again
+            return self._blocked(self.obstacle)
+        if spec.shutdown is Shutdown.DESTROY:
+            return a.DestroyGuest(self.uuid)
+        if local.domain is DomainState.PAUSED:
+            return self._write_spec(lifecycle.cancelled(spec, problems.SHUTDOWN_PAUSED))
+        is_late = self._has_lasted("shutting down", SHUTDOWN_LIMIT)
+        if local.domain is not DomainState.RUNNING:
+            return None
+        if is_late:
+            return self._write_spec(lifecycle.cancelled(spec, problems.SHUTDOWN_TIMEOUT))
+        return None if self._is_before(self.in_term.next_shutdown_request) else a.ShutDownGuest(self.uuid)
 
     def _record_crash(self) -> a.Action | None:
         """Record a crash that the hypervisor or the spec does not reflect yet, so that the guest is booted again."""
@@ -455,7 +485,9 @@ class _GuestStep:
 
     def _update_spec(self) -> a.Action | None:
         """Make the spec describe the domain that runs here, and clear a request that has completed or failed."""
-        local, memory, spec = self.local, self.memory, self.spec
+        local, memory, spec = self.local, self.memory, lifecycle.on_owner(self.spec, self.view.host)
+        if spec.move_to and local.domain is DomainState.PAUSED and not (local.held or memory.switching):
+            memory.move_failure = problems.NOT_RUNNING
         if memory.switching and not (local.engine and local.engine.state in _SWITCHING):
             memory.move_failure = memory.move_failure or problems.NOT_TAKEN_OVER
         if memory.move_failure and (memory.switching or spec.move_to):
@@ -463,17 +495,19 @@ class _GuestStep:
             memory.switchover.fail(self.now, problems.switchover_failed(memory.move_failure))
         if spec.move_to is None:
             memory.move_failure = None
-        elif spec.move_to == self.view.host or memory.move_failure:
+        elif spec.move_to == self.view.host or memory.move_failure or self.record.cause is Cause.FAILOVER:
             spec = replace(spec, move_to=None)
         if local.domain is DomainState.RUNNING:
-            if spec.desired is Desired.STOPPED or spec.ended:
-                spec = replace(spec, desired=Desired.RUNNING, ended=None)
-            if local.info and _definition(local.info) != _definition(spec.info):
-                spec = replace(spec, info=local.info)
+            spec = lifecycle.running(spec, local.info, has_standby=self.record.standby is not None)
+            origin = self.view.cluster.hosts.get(spec.drained_from or "")
+            if self.drain and not (origin and origin.drain):  # of two hosts that are drained together, the first counts
+                spec = replace(spec, drained_from=self.view.host)
+            elif not self.drain and spec.drained_from == self.view.host:
+                spec = replace(spec, drained_from=None)
         return self._write_spec(spec)
 
     def _write_spec(self, spec: GuestSpec) -> a.Action | None:
-        return a.UpdateSpec(self.uuid, self.spec, spec) if spec is not self.spec and self.view.quorum else None
+        return a.UpdateSpec(self.uuid, self.spec, spec) if spec != self.spec and self.view.quorum else None
 
     # ------------------------------------------------------------ the owner after its claim has won
 
@@ -516,14 +550,14 @@ class _GuestStep:
             return None  # the host's shutdown has ended the guest, which is to run again afterwards
         ended = local.permitted and local.end in _REQUESTED_ENDS
         if ended and spec.ended is None:
-            return self._write_spec(replace(spec, desired=Desired.STOPPED, ended=local.end))
-        if spec.desired is Desired.STOPPED and spec.move_to:
+            return self._write_spec(lifecycle.ended(spec, local.end))
+        if spec.move_to and self.view.quorum and (spec.desired is Desired.STOPPED or self.record.standby is None):
             self.memory.switchover.fail(self.now, problems.switchover_failed(problems.NOT_RUNNING))
             return self._write_spec(replace(spec, move_to=None))
         if self._is_engine_finishing():
             return None
         if spec.desired is Desired.STOPPED:
-            return self._remove_standby() if self.record.standby else None
+            return self._complete_stop()
         if local.engine:
             return a.StopEngine(self.uuid)
         if self._is_replicated_from_elsewhere():  # also after a fast reboot, until the standby's peer timeout
@@ -531,7 +565,15 @@ class _GuestStep:
             return self._blocked(problems.ORIGINAL_RUNNING if is_clone else self.obstacle or problems.AWAITING_FAILOVER)
         if (self.in_term.unfit or not ended) and self._may_fail_over():
             return self._blocked(self.obstacle or problems.AWAITING_FAILOVER)
+        if spec.shutdown:
+            return self._complete_stop()
         return None if self._is_restart_delayed() else self._boot()
+
+    def _complete_stop(self) -> a.Action | None:
+        """Make sure that no other host resumes the guest. Only then is a request for its shutdown complete."""
+        return (
+            self._remove_standby() if self.record.standby else self._write_spec(lifecycle.shutdown_completed(self.spec))
+        )
 
     def _is_replicated_from_elsewhere(self) -> bool:
         """Return whether the standby receives heartbeats in a term that has begun before this machine booted."""
@@ -574,8 +616,12 @@ class _GuestStep:
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         if not self.view.quorum and record.cause is Cause.BOOT:
             return self._blocked(problems.NO_QUORUM)  # the guest may have been stopped since
-        if self.spec.ended:
-            return self._write_spec(replace(self.spec, ended=None))
+        spec, failed = replace(lifecycle.on_owner(self.spec, self.view.host), ended=None), self.in_term.failed_boot
+        if failed and failed[0] == spec:
+            spec = lifecycle.cancelled(spec, problems.change_failed(failed[1]))
+        if spec != self.spec:
+            return self._write_spec(spec)
+        self.in_term.failed_boot = None
         return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
 
     # ------------------------------------------------------------ the owner with a standby
@@ -737,7 +783,7 @@ class _GuestStep:
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
         placement = self.step.placement
-        if hosts[0].id == self.spec.preferred_standby:
+        if hosts[0].id == self.spec.first_standby:
             hosts = hosts[:1]
         for host in hosts:
             if placement.has_capacity(host.id, self.uuid):
@@ -805,8 +851,3 @@ def _has_replica(standby: GuestReport) -> bool:
     """Return whether the standby may have a complete replica, or has claimed the guest."""
     has_claim = standby.stored is not None and standby.stored.has_claim
     return has_claim or (standby.replica is not None and standby.replica.state is not ReplicaState.SYNCING)
-
-
-def _definition(info: DomainInfo) -> object:
-    """Return the part of a domain's description that its next boot and its volumes depend on."""
-    return info.name, info.config, info.disks

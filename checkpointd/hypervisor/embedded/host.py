@@ -336,6 +336,8 @@ class GuestHost:
                 self._balloon_queue.append((connection, bool(request["in"]), pfns))
                 self._next_balloon()
                 return
+            case "shutdown":
+                lib.host_end(self._pointer, lib.END_POWEROFF)
             case "destroy":
                 lib.host_end(self._pointer, lib.END_DESTROYED)
             case other:

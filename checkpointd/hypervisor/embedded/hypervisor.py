@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -29,7 +29,7 @@ from checkpointd.hypervisor.base import (
 )
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.domain_facts import DomainFacts, EngineFacts
-from checkpointd.hypervisor.embedded import incoming, toolstack, volume
+from checkpointd.hypervisor.embedded import definition, incoming, toolstack, volume
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.domain_dir import (
@@ -47,6 +47,7 @@ from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, ok
+from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import CRASHES
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
@@ -288,6 +289,16 @@ class EmbeddedHypervisor:
             return LocalGuest(DomainState.UNKNOWN)
         return LocalGuest(end=last.end or EndReason.HOST_LOST)
 
+    def shut_down(self, info: DomainInfo) -> None:
+        toolstack.shut_down(info)
+
+    def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
+        return definition.redefine(old, edit, self.namespace)
+
+    def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
+        """Return nothing: an embedded guest has no configuration file."""
+        return {}
+
     def clear_end(self, uuid: str) -> None:
         last = read_last_domains(self.namespace).get(uuid)
         if last is not None and not is_alive(last.host):
@@ -327,7 +338,8 @@ class EmbeddedHypervisor:
             namespace=str(self.namespace),
             program=str(info.config["program"]),
             memory=info.nr_pfns * PAGE_SIZE,
-            disk=info.disks.get(volume.NAME, 0),
+            # As on Xen, the disk fills its volume. A boot that has failed may have grown that.
+            disk=max(info.disks[volume.NAME], volume.size_of(self.namespace, info.uuid)) if info.disks else 0,
             uuid=info.uuid,
             name=info.name,
             address=str(info.config["address"]),

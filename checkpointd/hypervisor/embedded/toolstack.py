@@ -194,6 +194,11 @@ def unpause(info: DomainInfo) -> None:
     _request(info, {"op": "unpause"}, protocol.TIMEOUT)
 
 
+def shut_down(info: DomainInfo) -> None:
+    """Power the guest off after its current step and its pending disk writes. Raises HypervisorError."""
+    _request(info, {"op": "shutdown"}, protocol.TIMEOUT)
+
+
 def destroy(info: DomainInfo, timeout: float = EXIT_TIMEOUT) -> None:
     """Destroy the guest, and wait at most `timeout` s until its host has exited. Only then are its domid, its address
     and its disk free. A host in another container is not awaited. Raises HypervisorError.

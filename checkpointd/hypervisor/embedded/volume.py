@@ -34,6 +34,12 @@ def path_of(namespace: Path, uuid: str) -> Path:
     return namespace / f"{uuid}.disk"
 
 
+def size_of(namespace: Path, uuid: str) -> int:
+    """Return the bytes of a guest's disk in this namespace; 0: it does not exist."""
+    path = path_of(namespace, uuid)
+    return geometry.measure(path).size if path.exists() else 0
+
+
 def make(namespace: Path, uuid: str, size: int) -> Path:
     """Create the disk of a guest, all zero, unless it exists, and return its path."""
     path = path_of(namespace, uuid)

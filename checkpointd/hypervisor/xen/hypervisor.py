@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid as uuids
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -45,17 +45,31 @@ from checkpointd.hypervisor.xen.restorer import XlRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.shell.replica import ReplicaShell
-from checkpointd.hypervisor.xen.toolstack import autostart, eligibility, lifecycle, permissions, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import (
+    autostart,
+    config_file,
+    eligibility,
+    lifecycle,
+    permissions,
+    requirements,
+    xl,
+)
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.shell import colo_problem
 from checkpointd.util.check_result import CheckResult
+from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import MAX_PAGES
-from checkpointd.util.errors import CheckpointdError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
+from checkpointd.util.errors import (
+    CheckpointdError,
+    HypervisorError,
+    NoSuchDomainError,
+    UnsupportedGuestError,
+    UsageError,
+)
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, is_exiting, is_this_boot, machine_boot
 
-VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
 
 
@@ -222,6 +236,23 @@ class XenHypervisor:
         lost = not paused and _has_lost_device_model(domain, store)  # `xl destroy` pauses before it kills that process
         return LocalGuest(state, info, output_blocked=blocked, abandoned=abandoned, device_model_lost=lost)
 
+    def shut_down(self, info: DomainInfo) -> None:
+        xl.run("xl", "shutdown", "-F", str(info.domid), timeout=xl.TIMEOUT)  # -F: by ACPI if it has no PV drivers
+
+    def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
+        if edit.xl_config is None:
+            raise UsageError(f"{old.name} is a Xen guest. Edit its xl configuration, and pass that file.")
+        new = config_file.redefine(old, edit.xl_config)
+        self.require_allowed(new.info)  # first: missing() executes the device model
+        # The running domain itself occupies its interface names and its display's port.
+        own = {each.name for each in requirements.requirements_of(old.restore_config) if each.exclusive}
+        if absent := [name for name in requirements.missing(new.info.restore_config) if name not in own]:
+            raise HypervisorError(f"The file requires {', '.join(absent)}. Provide that, or correct the file.")
+        return new
+
+    def edited_files(self, guests: Iterable[DomainInfo]) -> dict[str, Problem]:
+        return config_file.edited(guests)
+
     def clear_end(self, uuid: str) -> None:
         self._last.clear(uuid)
 
@@ -320,7 +351,7 @@ class XenHypervisor:
         permissions.require_allowed(config, self._allow.settings, info.disks)
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
-        theirs = disk_config.parse(str(info.config.get(VOLUMES, "{}")))
+        theirs = disk_config.parse(str(info.config.get(disk_config.VOLUMES, "{}")))
         return disk_config.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
 
     def check_can_announce(self, config: str) -> Problem | None:
@@ -399,7 +430,7 @@ class XenHypervisor:
         config = {**info.config, "xl": known.text, MAX_PAGES: known.max_pages, "vcpus": known.vcpus}
         volumes = disk_config.measure_all(info.uuid, known.text)
         if volumes:
-            config[VOLUMES] = disk_config.render(volumes)
+            config[disk_config.VOLUMES] = disk_config.render(volumes)
         return replace(info, config=config, disks={disk: volume.size for disk, volume in volumes.items()})
 
     def _clean_up(self, domid: int) -> float:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import TypeAlias
 
 from checkpointd.cluster.local.resource_manager import _with_evidence
 from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -23,7 +24,7 @@ from checkpointd.cluster.summary import EtcdSummary, summarize
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha import permits, schema, start_rules
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
-from checkpointd.ha.schema import ClusterState, Desired, Drain, GuestSpec
+from checkpointd.ha.schema import Change, ClusterState, Desired, Drain, GuestSpec
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.primary.machine import events as e
@@ -40,6 +41,8 @@ from tests.support.simulation.oracles import Data
 from tests.support.simulation.world import STABLE, World
 
 LATE_WRITES = 17.0  # s until a shutdown is recorded in etcd, after the longest delay that a schedule injects
+SHUTDOWN_TAKES = 0.5  # s for which a guest still writes after the request
+UNBOOTABLE = "unbootable"  # a setting with which the toolstack fails
 ENGINE_STATES = {PrimaryState.PROTECTED: EngineState.PROTECTED, PrimaryState.HANDED_OVER: EngineState.HANDED_OVER}
 REPLICA_STATES = {state.value: state for state in ReplicaState}
 
@@ -53,12 +56,13 @@ class Cluster(World):
 
     def __init__(self, seed: int = 0) -> None:
         super().__init__(seed)
+        self.guest_config: Mapping[str, str | int] = {}  # of the last domain
         self.hosts = [ClusterHost(self, name) for name in "abc"]
         first, second, _ = self.hosts
         spec = GuestSpec(info=first.describe_new_domain(), preferred_standby=second.id)
         record = TermRecord(1, first.id, None, Cause.PROTECT)
         self.etcd = Etcd(self, [host.member for host in self.hosts], spec, record)
-        self.guest_was_shut_down = False
+        self.guest_was_shut_down = self.guest_ignores_shutdown = False
         self.start()
 
     def host(self, name: str) -> ClusterHost:
@@ -69,7 +73,13 @@ class Cluster(World):
 
     def is_protected(self) -> bool:
         record, spec = self.etcd.record, self.etcd.spec
-        if record.standby is None or spec.move_to or spec.desired is not Desired.RUNNING:
+        if (
+            record.standby is None
+            or spec.move_to
+            or spec.shutdown
+            or spec.change
+            or spec.desired is not Desired.RUNNING
+        ):
             return False
         for host in self.hosts:
             owner, standby = host.id == record.owner, host.id == record.standby
@@ -100,7 +110,14 @@ class Cluster(World):
             case ["undrain", name]:
                 etcd.hosts[host(name).id] = host(name).member
             case ["start-guest"]:
-                etcd.edit_spec(desired=Desired.RUNNING)
+                etcd.spec = lifecycle.start(etcd.spec)
+            case ["stop-guest" | "destroy-guest" | "cluster-shutdown" as command]:
+                force, with_cluster = command == "destroy-guest", command == "cluster-shutdown"
+                etcd.spec = lifecycle.stop(etcd.read().guests[UUID], force=force, with_cluster=with_cluster)
+                self.guest_was_shut_down = True
+            case ["configure", setting]:
+                info, record = replace(etcd.spec.info, config={"setting": setting}), etcd.record
+                etcd.spec = lifecycle.configure(etcd.spec, Change(info, record.owner), record.standby or record.owner)
             case _:
                 super().execute(words)
 
@@ -136,6 +153,7 @@ class ClusterHost(Host):
         self.cached_state = ClusterState()  # the agent's copy on disk
         self.agent: Agent | None = None
         self._permit = False
+        self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
 
     @property
@@ -177,8 +195,14 @@ class ClusterHost(Host):
             else super().check_boot()
         )
 
+    def describe_new_domain(self) -> DomainInfo:
+        """A reboot and a failover keep the guest's settings."""
+        config = self._booting.config if self._booting else self.world.guest_config
+        return replace(super().describe_new_domain(), config=config)
+
     def run_domain(self, info: DomainInfo, memory: Data | None, how: str) -> None:
         super().run_domain(info, memory, how)
+        self.world.guest_config = info.config
         self._end = None
 
     def end_guest(self, reason: EndReason) -> bool:
@@ -260,6 +284,7 @@ class ClusterHost(Host):
             domain=state,
             held=domain is not None and domain.held,
             end=self._end,
+            info=domain.info if domain else None,
             output_blocked=domain is not None and domain.buffering,
             engine=engine,
             replica=replica,
@@ -318,12 +343,16 @@ class ClusterHost(Host):
             case a.DestroyGuest():
                 self.destroy_domain()
                 self._end = None
-            case a.BootGuest():
-                return (
-                    None
-                    if not self.start_fails and self.create_domain()
-                    else Problem("hypervisor-error", "It has failed.")
+            case a.ShutDownGuest() if domain and not self.world.guest_ignores_shutdown:
+                self.world.after(SHUTDOWN_TAKES, lambda: self.domain is domain and self.end_guest(EndReason.POWEROFF))
+            case a.BootGuest(_, spec):
+                require(not spec.change or spec.change.host == self.id, f"stale disk: {self} boots another's change")
+                self._booting = lifecycle.to_boot(spec)
+                booted = (
+                    not self.start_fails and UNBOOTABLE not in self._booting.config.values() and self.create_domain()
                 )
+                self._booting = None
+                return None if booted else Problem("hypervisor-error", "It has failed.")
             case a.Claim() | a.Promote() | a.CancelPromotion() | a.DropReplica():
                 if isinstance(action, a.Promote):
                     self._forget_end(action.record)

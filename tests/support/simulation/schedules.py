@@ -80,6 +80,10 @@ CLUSTER = (
     Fault(2, "drain {host}", "undrain {host}"),
     Fault(1, "guest {running} poweroff", "start-guest"),
     Fault(1, "guest {running} crash"),
+    Fault(1, "stop-guest", "start-guest"),
+    Fault(1, "destroy-guest", "start-guest"),
+    Fault(1, "configure {seconds}"),
+    Fault(1, "configure unbootable"),
 )
 
 

@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ from tests.support.lab import database, image, machine, requirements
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.daemons import TIMEOUT_FACTOR
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
-from tests.support.lab.guests import MAC
+from tests.support.lab.guests import MAC, STORE, STORE_UUID, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
 from tests.support.lab.rig import EPOCH_MEMORY, FAILOVER_LIMIT, PEER_TIMEOUT, PROTECT_LIMIT, RELAXED_TIMEOUTS, Rig
@@ -110,20 +111,26 @@ def progress(text: str) -> None:
     sys.stdout.flush()
 
 
-def checkpointd(host: Machine, arguments: str) -> None:
-    """Run a command that must succeed, and log it with its output."""
+def checkpointd(host: Machine, arguments: str) -> str:
+    """Run a command that must succeed, and log it. Return its output."""
     began = time.monotonic()
     # The daemons saturate the emulated processor. At the default priority, a command would take minutes to start.
     result = host.ssh(f"nice -n -18 checkpointd {arguments}", timeout=PROTECT_LIMIT + 60)
     progress(f"{host.name}# checkpointd {arguments} ({time.monotonic() - began:.0f} s)\n{result.out}{result.err}")
+    return result.out + result.err
+
+
+def join(rig: Rig, etcd: EtcdCluster, addresses: Callable[[Machine], str]) -> None:
+    urls = etcd.endpoints.replace("127.0.0.1", THIS_MACHINE)
+    for host in (rig.b, rig.a):
+        host.put("/root", etcd.directory.with_name("tls") / host.name)
+        checkpointd(host, f"cluster join --etcd {urls} --address {addresses(host)} --certificates /root/{host.name}")
 
 
 def protect_database(rig: Rig, etcd: EtcdCluster, wire: Wire, addresses: Callable[[Machine], str]) -> None:
     """Boot the guest on host a, let both hosts join the cluster with these addresses, and protect the guest."""
-    running, urls = rig.create(DATABASE, ticks=0), etcd.endpoints.replace("127.0.0.1", THIS_MACHINE)
-    for host in (rig.b, rig.a):
-        host.put("/root", etcd.directory.with_name("tls") / host.name)
-        checkpointd(host, f"cluster join --etcd {urls} --address {addresses(host)} --certificates /root/{host.name}")
+    running = rig.create(DATABASE, ticks=0)
+    join(rig, etcd, addresses)
     running.console.wait_for("database system is ready to accept connections", BOOTED)
     wire.run(*PSQL, f"--command={TABLES}")
     checkpointd(rig.b, f"protect {DATABASE.name} --interval 1s --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
@@ -182,6 +189,50 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
         console.wait_for("database system is ready to accept connections", BOOTED)
         check_books(wire, confirmed)
     record_property("confirmed_commits", sum(confirmed))
+
+
+@pytest.mark.loses_host
+def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire) -> None:
+    """The procedures of docs/guide/changes.md. The hosts stay on between `cluster shutdown` and `cluster start`."""
+    a, b, file, added = hosts["a"], hosts["b"], "/etc/xen/web.cfg", "/root/added.img"
+    small = Guest("web", pages=64, rate=10, store=True, requests=5)
+    large = replace(small, memory=192, network=True).config()
+    second_disk = f"'format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={added}',"
+
+    def run(arguments: str) -> str:
+        return checkpointd(b, f"{arguments} --timeout {PROTECT_LIMIT:.0f}s")
+
+    def edit(text: str) -> None:
+        b.ssh(f"printf %s {shlex.quote(text)} >{file}")
+
+    def resources() -> tuple[int, int, int]:
+        config = json.loads(a.ssh("xl list -l web").out)[0]["config"]
+        return config["b_info"]["max_memkb"] >> 10, len(config["disks"]), len(config["nics"])
+
+    with Rig(a, b) as rig:
+        a.ssh(f"truncate -s 16M {STORE} && head -c 4M /dev/urandom >{added}")
+        rig.create(small)
+        join(rig, etcd, lambda host: host.address)
+        run("protect web --interval 1s")
+
+        edit(large.replace("disk=[", f"disk=[{second_disk}"))
+        assert "is protected by b" in run(f"configure web {file} --restart")
+        assert resources() == (192, 2, 1)
+        run("drain a")
+        assert "now runs on a" in run("undrain a --return-guests")
+        assert "already has this definition" in run(f"configure web {file}")
+
+        assert "b has all its disk writes" in run("cluster shutdown")
+        assert a.ssh(f"sha256sum {STORE} {added}").out == b.ssh(f"sha256sum {STORE} {added}").out
+        edit(large)
+        since = a.ssh("date +%s").out.strip()
+        assert "disk xvdb: removed" in run("cluster start"), "the edited file is not reported"
+        assert "the change logs show" in a.ssh(f"journalctl -u checkpointd-primary@{STORE_UUID} --since @{since}").out
+
+        assert "is protected by b" in run(f"configure web {file} --restart")
+        assert resources() == (192, 1, 1)
+        rig.console(a, "web").wait_ticks(2)
+        run("stop web --force")
 
 
 def replication(host: Machine) -> dict[str, Any]:

@@ -38,7 +38,7 @@ QUERIES = {
     *("disk list", "keys show", "keys list", "stream show", "stream verify", "stream copy"),
 }
 # The commands with a guest that are not routed.
-THROUGH_ETCD = {"status", "history", "protect", "unprotect", "start", "switchover"}
+THROUGH_ETCD = {"status", "history", "protect", "unprotect", "start", "stop", "configure", "switchover"}
 FOR_THIS_HOST = {"failover", "standalone", "discard", "recover", "disk assign", "disk unassign", "guest", "primary"}
 REQUIRED = {"drain": "alpha", "recover": "web", "save": "web"}  # of mutually exclusive groups
 

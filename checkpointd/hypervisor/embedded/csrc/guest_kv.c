@@ -34,7 +34,7 @@ struct value {
     uint64_t version;       /* writes so far */
     uint32_t bytes;
     char data[VALUE_MAX];
-    uint32_t reserved;
+    uint32_t stride;            /* the disk's layout, which must not change when it grows; 0: not stored */
     struct disk_stamp saved;    /* the last request to save this value */
 };
 
@@ -159,7 +159,9 @@ static void save(struct machine *m, uint64_t step, const struct request *request
         .block = (slot.pfn - 1 - header->client_pages) * header->disk_stride,
         .seq = request->seq, .offset = slot.offset,
     };
+    uint32_t stride = (uint32_t)header->disk_stride;
 
+    machine_store(m, slot.pfn, slot.offset + (uint32_t)offsetof(struct value, stride), &stride, sizeof stride);
     memcpy(write.client, request->id, sizeof write.client);
     machine_store(m, slot.pfn, slot.offset + (uint32_t)offsetof(struct value, saved), &stamp, sizeof stamp);
     disk_write(m, write, machine_page(m, slot.pfn), result);
@@ -210,6 +212,7 @@ static void execute(struct machine *m, uint64_t step, const struct request *requ
     if (set || incr) {
         memcpy(value.key, request->key, sizeof value.key);
         value.version++;
+        value.stride = (uint32_t)guest_header(m)->disk_stride;
         machine_store(m, slot.pfn, slot.offset, &value, sizeof value);
     }
     reply_value(request, step, &value, result);
@@ -262,16 +265,18 @@ void kv_saved(struct machine *m, uint64_t step, const struct disk_request *saved
 bool kv_read(struct machine *m, const struct disk_block *block)
 {
     const struct guest_header *header = guest_header(m);
-    uint64_t page = block->block / header->disk_stride;
 
-    if (block->block % header->disk_stride != 0 || page >= value_pages(header))
-        return false;
     for (uint32_t i = 0; i < VALUES_PER_PAGE; i++) {
         const struct value *value = (const struct value *)block->data + i;
 
-        if (value->key[TOKEN_MAX - 1] != '\0' || value->bytes > VALUE_MAX)
+        if (value->key[TOKEN_MAX - 1] != '\0' || value->bytes > VALUE_MAX || value->stride > header->disk_stride)
             return false;
+        if (value->stride)
+            GUEST_SET(m, disk_stride, value->stride);
     }
+    uint64_t page = block->block / header->disk_stride;
+    if (block->block % header->disk_stride != 0 || page >= value_pages(header))
+        return false;
     machine_store(m, 1 + header->client_pages + page, 0, block->data, DISK_BLOCK);
     return true;
 }

@@ -20,6 +20,7 @@ from checkpointd.devices.block.tracking import dm_era
 from checkpointd.util.errors import HypervisorError, VolumeSizeError
 
 SCRIPT: Final = "block-checkpointd"
+VOLUMES: Final = "volumes"  # the field of DomainInfo.config against which the secondary checks its volumes
 
 
 class VolumeInfo(NamedTuple):

@@ -69,6 +69,7 @@ class Requirement:
     # Takes the host's root directory, and returns whether the requirement is met. May block on file systems, and may
     # raise OSError or ValueError, which mean that it is not met. None: it cannot be tested.
     probe: Callable[[Path], object] | None = None
+    exclusive: bool = False  # it is not met while the guest itself runs on this host
 
 
 def missing(config: str, root: str = "/") -> list[str]:
@@ -240,7 +241,7 @@ def _nics(fields: Fields, root: Path | None) -> Iterator[Requirement]:
         emulated = _is_hvm(fields) and nic.get("nictype") != "vif"
         if wanted := nic.get("ifname"):  # the script fails if it cannot rename the vif
             for name in (wanted, f"{wanted}-emu")[: 1 + emulated]:
-                yield Requirement(f"an unused interface name {name}", partial(_has_no_interface, name))
+                yield Requirement(f"an unused interface name {name}", partial(_has_no_interface, name), exclusive=True)
         yield from _script(script, root)
         if vif_script(nic) == "vif-openvswitch-checkpointd":
             yield from _script("vif-openvswitch", root)
@@ -345,7 +346,9 @@ def _listener(service: str, host: str, port: int) -> Requirement:
             trial.bind(found[0][4])
         return True
 
-    return Requirement(f"{service} address {host}" + (f" with free port {port}" if port else ""), probe)
+    return Requirement(
+        f"{service} address {host}" + (f" with free port {port}" if port else ""), probe, exclusive=bool(port)
+    )
 
 
 def _below(root: Path, path: str) -> Path:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.admin.cluster import guest_commands
+from checkpointd.admin.cluster import guest_commands, procedure
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
 from checkpointd.cluster.etcd import put
@@ -183,8 +183,8 @@ class FakeCluster:
         return self._now
 
     def sleep(self, seconds: float) -> None:
-        self._now += guest_commands.PATIENCE / 2
-        assert self._now < 100 * guest_commands.PATIENCE, "the command waits forever"
+        self._now += procedure.PATIENCE / 2
+        assert self._now < 100 * procedure.PATIENCE, "the command waits forever"
         for uuid, guest in self.store.read().guests.items():
             self._step(uuid, guest)
         self.state = self.store.read()
@@ -222,6 +222,7 @@ def cluster(
     with ExitStack() as stack:
         fake = FakeCluster(etcd, tmp_path, stack, capsys)
         monkeypatch.setattr(guest_commands, "time", fake)
+        monkeypatch.setattr(procedure, "time", fake)
         monkeypatch.setattr(waiting, "time", fake)
         yield fake
 
@@ -397,6 +398,34 @@ def test_start_boots_stopped_guest(protected: FakeCluster) -> None:
     protected.sleep(0)
     protected.refuses("switchover web", 14, "web is stopped")
     assert protected.run("start web") == (0, "web runs on alpha.\nweb is protected by beta.\n")
+
+
+def test_start_that_fails_leaves_guest_stopped(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.run("protect web --no-wait")
+    spec, cluster.problem = cluster.web.spec, NO_SPACE
+    cluster.store.update_spec(WEB.uuid, spec, replace(spec, desired=Desired.STOPPED))
+    monkeypatch.setattr(cluster.alpha, "_report_of", lambda _: GuestReport(problem=NO_SPACE))
+    code, output = cluster.run("start web")
+    assert (code, "It stays stopped" in output, cluster.web.spec.desired) == (22, True, Desired.STOPPED), output
+
+
+@pytest.mark.parametrize("command", ["switchover web", "unprotect web"])
+def test_command_whose_owner_stops_responding_withdraws_its_request(
+    protected: FakeCluster, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = protected.web
+    monkeypatch.setattr(protected, "_step", lambda *_: protected.alpha.server.close())
+    assert (protected.run(command)[0], protected.web) == (22, before)
+
+
+def test_undrain_returns_only_guests_of_that_host(protected: FakeCluster) -> None:
+    protected.run("drain alpha")
+    spec = protected.web.spec
+    protected.store.update_spec(WEB.uuid, spec, replace(spec, drained_from=protected.alpha.host.id))
+    assert "No running guest has to move back" in protected.run("undrain gamma --return-guests")[1]
+    assert "To move web back" in protected.run("undrain alpha")[1]
+    assert "web now runs on alpha" in protected.run("undrain alpha --return-guests")[1]
+    assert not json.loads(protected.run("undrain alpha --return-guests --json")[1])["changed"]
 
 
 def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster) -> None:

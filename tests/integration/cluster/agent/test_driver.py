@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -47,6 +48,7 @@ class RecordingHost(FakeLocalHost):
     """Records its actions. Those of the guest `hung` wait for `release`."""
 
     def __init__(self, host: Host, lost: set[str]) -> None:
+        self.hypervisor = SimpleNamespace(edited_files=lambda guests: {})
         super().__init__(host.id, lost.copy)
         self.actions: list[a.Action] = []
         self.hung = ""

@@ -183,7 +183,7 @@ def test_unreadable_membership_does_not_end_the_agent(owner: Owner, monkeypatch:
 def test_steady_wake_ups_do_not_postpone_the_step(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     """The observer hangs, so no observation follows them."""
     agent, wakeups, step = owner.agent, Mock(), Mock()
-    for name in ("_trust", "_update_peers", "_etcd", "_lease", "_observer", "_certificates"):
+    for name in ("_trust", "_update_peers", "_etcd", "_lease", "_observer", "_certificates", "_files"):
         monkeypatch.setattr(agent, name, Mock())
     monkeypatch.setattr(agent, "_step", step)
 

@@ -1,0 +1,300 @@
+"""The commands start, stop, configure, `cluster shutdown` and `cluster start`.
+
+Each makes one request per guest (cluster/machine/lifecycle.py), which the agents complete without the command.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from checkpointd.admin.cluster.client import UNCHANGED, Survey
+from checkpointd.admin.cluster.procedure import Procedure
+from checkpointd.cluster.machine import lifecycle
+from checkpointd.cluster.reports import DomainState
+from checkpointd.cluster.summary import host_name
+from checkpointd.daemon.states import GuestState, PrimaryState
+from checkpointd.daemon.waiting import Deadline
+from checkpointd.ha import requests
+from checkpointd.ha.schema import Change, Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.term import HostId
+from checkpointd.primary.machine.problems import guest_ended
+from checkpointd.util.definition import Edit
+from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.errors import CheckpointdError, ClusterError, UsageError, VolumeError
+
+# The primary's last event if the secondary has confirmed the last writes. Otherwise the text is longer.
+_CONFIRMED_ENDS: Final = tuple(str(guest_ended(each)) for each in (EndReason.POWEROFF, EndReason.DESTROYED))
+
+
+class Lifecycle(Procedure):
+    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
+
+    # ------------------------------------------------------------ stop and cluster shutdown
+
+    def stop(self, guest: str, *, force: bool = False) -> None:
+        """Shut down a guest, and wait until no host can resume it. `force`: destroy it."""
+        survey = self._begin()
+        uuid = self._select(survey, guest)
+        if lifecycle.is_to_run(survey.state.guests[uuid].spec):
+            survey.owner(uuid)  # the guest may be serving clients, and would stop at an unknown time
+        self._stop(survey, [uuid], partial(lifecycle.stop, force=force))
+
+    def shut_down_cluster(self, *, force: bool = False) -> None:
+        """Stop all guests until start_cluster()."""
+        survey = self._begin()
+        uuids = [self._select(survey, each.uuid) for each in survey.summary.guests]
+        self._stop(survey, uuids, partial(lifecycle.stop, force=force, with_cluster=True))
+        survey = self._client.survey()
+        if started := [each.name for each in survey.summary.guests if each.state is not GuestState.STOPPED]:
+            raise ClusterError(f"{', '.join(started)} was started meanwhile. Repeat this command.")
+        self._output.line("All guests of the cluster are stopped. The hosts can be powered off in any order.")
+        self._output.line("When they are back, run `checkpointd cluster start`.")
+
+    def _stop(self, survey: Survey, uuids: Sequence[str], request: Callable[[Guest], GuestSpec]) -> None:
+        guests = {uuid: survey.state.guests[uuid] for uuid in uuids}
+        names = ", ".join(each.spec.name for each in guests.values() if request(each) != each.spec)
+        self._output.plan(f"stop {names}" if names else None)
+        for uuid in uuids:
+            self._modify(survey, uuid, request)
+        self._await_each(uuids, "Not stopped", lambda now, uuid: self._has_stopped(now, uuid, survey))
+
+    def _has_stopped(self, survey: Survey, uuid: str, before: Survey) -> bool:
+        guest, now = survey.state.guests[uuid], survey.guest(uuid)
+        if lifecycle.is_to_run(guest.spec):
+            raise ClusterError(str(guest.spec.failure or "Another command has started it. See `checkpointd history`."))
+        if guest.spec.shutdown or now.state is not GuestState.STOPPED:
+            if self._is_blocked(survey, uuid):
+                why = now.detail if guest.record.owner in survey.reports else f"{now.host} is unreachable."
+                raise ClusterError(f"{why} The guest stops when that is resolved. See `checkpointd status`.")
+            return False
+        was, copies = before.guest(uuid), ""
+        if guest.spec.info.disks and was.state is not GuestState.STOPPED:
+            if was.standby and now.term == was.term + 1 and self._has_sent_last_writes(survey, uuid):
+                copies = f" {was.standby} has all its disk writes."
+            else:
+                copies = f" Only {now.host} is known to have its last disk writes."
+        self._output.line(f"{now.name} is stopped on {now.host}.{copies}")
+        return True
+
+    def _has_sent_last_writes(self, survey: Survey, uuid: str) -> bool:
+        """Return whether the guest was protected until its end, and the standby has confirmed that end."""
+        record = survey.state.guests[uuid].record
+        events = self._client.history([host for host in survey.hosts_up if host.id == record.owner], uuid).events
+        since: list[str] | None = None
+        for _, each in events:
+            if each.role == "primary" and each.state == PrimaryState.PROTECTED:
+                since = []
+            elif each.role == "primary" and since is not None:
+                since.append(each.reason)
+        return bool(since) and set(since or ()) <= set(_CONFIRMED_ENDS)
+
+    # ------------------------------------------------------------ start and cluster start
+
+    def start(self, guest: str) -> None:
+        """Boot a stopped guest on its owner, and wait until it is protected or cannot be."""
+        survey = self._begin()
+        uuid = self._select(survey, guest)
+        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
+        self._output.plan(None if lifecycle.is_to_run(spec) else f"boot {spec.name} on {owner.name}")
+        self._modify(survey, uuid, lambda each: lifecycle.start(each.spec))
+        self._await_running(survey, [uuid])
+
+    def start_cluster(self, host_timeout: int) -> None:
+        """Boot the guests that shut_down_cluster() has stopped. `host_timeout`: ns to wait for etcd, and for the hosts
+        with their volumes. After that, a guest starts without its standby, but never without its owner.
+        """
+        limit = Deadline(host_timeout)
+        while (missing := _missing_hosts(self._client.survey())) and not limit.has_expired:
+            self._output.progress(f"Waiting for {', '.join(missing)}.")
+            self._deadline.sleep(self.interval, f"{UNCHANGED} Still waiting for {', '.join(missing)}.")
+        survey = self._begin()
+        ready, failures = [], []
+        for uuid, guest in _stopped_with_cluster(survey).items():
+            if frozen := survey.state.frozen_guests.get(uuid):
+                failures.append(f"{guest.spec.name}: {frozen}")
+            elif _is_up(survey, guest.record.owner):
+                ready.append(uuid)
+            else:
+                failures.append(
+                    f"{guest.spec.name}: Its host {survey.guest(uuid).host} is down. Start that, and repeat this "
+                    "command. If it is lost, see `checkpointd runbook owner-unreachable`."
+                )
+        self._output.plan(f"boot {', '.join(survey.guest(each).name for each in ready)}" if ready else None)
+        if not (ready or failures):
+            self._output.line("No guest waits for the start of the cluster.")
+        for uuid in ready:
+            self._modify(survey, uuid, lambda it: lifecycle.start(it.spec) if it.spec.starts_with_cluster else it.spec)
+        self._await_running(survey, ready, failures)
+
+    def _await_running(self, before: Survey, uuids: Sequence[str], failures: Sequence[str] = ()) -> None:
+        """Wait for the boot of guests, and then for their protection. `before`: from before the request."""
+        self._await_each(uuids, "Not started", lambda now, uuid: self._has_booted(now, uuid, before), failures)
+        for uuid in uuids:
+            self.report_protection(uuid)
+        survey = self._client.survey()
+        for uuid in uuids:
+            if edited := survey.guest(uuid).edited_file:
+                self._output.warn(str(edited))
+        for uuid in uuids:
+            spec = survey.state.guests[uuid].spec
+            if spec.failure and before.state.guests[uuid].spec.change:
+                raise ClusterError(f"{spec.name} runs with its previous definition. {spec.failure}")
+
+    def _has_booted(self, survey: Survey, uuid: str, before: Survey) -> bool:
+        spec, now = survey.state.guests[uuid].spec, survey.guest(uuid)
+        if survey.is_running(uuid) and not (spec.shutdown or spec.change):
+            self._output.line(f"{spec.name} runs on {now.host}.")
+            return True
+        if not lifecycle.is_to_run(spec):
+            raise ClusterError("It was shut down again. See `checkpointd history`.")
+        if not self._is_blocked(survey, uuid):
+            return False
+        was_stopped = not lifecycle.is_to_run(before.state.guests[uuid].spec)
+        left = self._modify(survey, uuid, lifecycle.withdraw_start if was_stopped else lifecycle.withdraw_change)
+        if not lifecycle.is_to_run(left):
+            outcome = "It stays stopped."
+        else:
+            outcome = "The change was cancelled. " * bool(spec.change and not left.change) + "The agents keep trying."
+        raise ClusterError(f"{outcome} {now.detail}")
+
+    # ------------------------------------------------------------ configure
+
+    def configure(self, guest: str, edit: Edit, *, restart: bool = False, overwrite: bool = False) -> None:
+        """Change a guest's definition, once its owner and a standby have accepted it. `restart`: required if the guest
+        runs. `overwrite`: what other hosts have at the paths of added disks.
+        """
+        survey = self._begin()
+        uuid = self._select(survey, guest)
+        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
+        try:
+            new = self._client.rpc.call(owner, requests.Redefine(spec, edit))
+        except CheckpointdError as error:
+            raise type(error)(f"{owner.name} has not accepted the definition. {UNCHANGED} {error}") from error
+        self._output.data["differences"] = list(new.differences)
+        runs = lifecycle.is_to_run(spec)
+        if not new.differences:
+            self._output.plan(None)
+            self._output.line(f"{spec.name} already has this definition.")
+            if runs and spec.change:  # an earlier command was interrupted
+                self._await_running(survey, [uuid])
+            return
+        self._output.line("\n  ".join([f"Changes to {spec.name}:", *new.differences]))
+        if spec.shutdown or spec.move_to or (runs and spec.change):
+            raise ClusterError(f"{spec.name} is being stopped, changed or moved. {UNCHANGED} Retry afterwards.")
+        occupied = self._occupied_hosts(survey, spec.info, new.info, overwrite=overwrite)
+        self._output.plan(f"{'restart' if runs else 'store'} {spec.name} with these changes")
+        if runs and not restart:
+            raise UsageError(
+                f"The changes need a restart of {spec.name}. {UNCHANGED} Add --restart, or first run `checkpointd stop "
+                f"{shlex.quote(spec.name)}`."
+            )
+        standby = self._prepare_standby(survey, replace(spec, info=new.info), occupied)
+        requested = lifecycle.configure(spec, Change(new.info, owner.id), standby.id)
+        self._update(survey, uuid, requested, standby)
+        self._output.line(f"{owner.name} and {standby.name} have accepted them.")
+        if removed := sorted(spec.info.disks.keys() - new.info.disks.keys()):
+            self._output.line(f"The volumes of {', '.join(removed)} are kept. {owner.name} has the current data.")
+        if runs:
+            guests = {uuid: replace(survey.state.guests[uuid], spec=requested)}
+            self._await_running(replace(survey, state=replace(survey.state, guests=guests)), [uuid])
+        else:
+            self._output.line(f"They take effect with `checkpointd start {shlex.quote(spec.name)}`.")
+
+    def _occupied_hosts(self, survey: Survey, old: DomainInfo, new: DomainInfo, *, overwrite: bool) -> list[Host]:
+        """Return the hosts whose data an added disk would replace. Raises VolumeError if there may be any, unless
+        `overwrite`.
+        """
+        owner = survey.owner(old.uuid)
+        others = [host for host in survey.state.hosts.values() if host != owner and new.disks.keys() - old.disks.keys()]
+        up = [host for host in others if host.id in survey.reports]
+        results = self._client.rpc.call_all(up, requests.OccupiedVolumes(old, new))
+        hosts, findings = [], []
+        for host in sorted(others, key=lambda each: each.name):
+            if not isinstance(result := results.get(host.id, "It is unreachable."), list):
+                findings.append(f"{host.name}: unknown. {result}")
+            elif result:
+                hosts.append(host)
+                findings.append(f"{host.name}: {', '.join(result)}")
+        if findings and not overwrite:
+            heading = (
+                f"Other hosts may have newer data for an added disk than {owner.name}. {UNCHANGED} To keep that data, "
+                "move the guest to its host first. To destroy it, add --overwrite."
+            )
+            raise VolumeError("\n  ".join([heading, *findings]))
+        if findings:
+            self._output.line("\n  ".join(["To be overwritten:", *findings]))
+        return hosts
+
+    def _prepare_standby(self, survey: Survey, spec: GuestSpec, occupied: Sequence[Host]) -> Host:
+        """Return the standby that has accepted the definition in `spec`, and has created the added volumes."""
+        uuid = spec.info.uuid
+        owner, last = survey.owner(uuid), survey.state.guests[uuid].record.standby or spec.next_standby
+        available = survey.alternatives_to(owner.id)
+        wanted = next((host for host in available if host.id == last), None)
+        wanted = wanted or next((host for host in available if host in occupied), None)
+        standby = self._admit(survey, spec, owner, wanted, overwrite=wanted in occupied)
+        others = [host for host in occupied if host != standby]
+        for host, refusal in self._client.rpc.call_all(others, requests.PrepareStandby(spec, owner, True)).items():
+            if refusal:
+                self._output.warn(f"{host_name(survey.state, host)} could not become the standby later. {refusal}")
+        return standby
+
+    # ------------------------------------------------------------ waiting
+
+    def _await_each(
+        self, uuids: Sequence[str], heading: str, is_done: Callable[[Survey, str], bool], failed: Sequence[str] = ()
+    ) -> None:
+        """Wait until `is_done` has returned True or raised ClusterError for each guest. Then raise ClusterError with
+        all those errors and the lines `failed`, if there are any.
+        """
+        pending, failures = list(uuids), list(failed)
+        for survey in self._surveys(f"{heading} yet"):
+            for uuid in list(pending):
+                try:
+                    if not is_done(survey, uuid):
+                        continue
+                except ClusterError as error:
+                    failures.append(f"{survey.state.guests[uuid].spec.name}: {error}")
+                pending.remove(uuid)
+            if not pending:
+                break
+            self._output.progress(f"Waiting for {', '.join(survey.guest(uuid).name for uuid in pending)}.")
+        if failures:
+            raise ClusterError("\n  ".join([f"{heading}:", *failures]))
+
+    def _is_blocked(self, survey: Survey, uuid: str) -> bool:
+        """Like is_stuck(), for a guest that shuts down or boots. Neither needs a standby."""
+        owner = survey.state.guests[uuid].record.owner
+        report = survey.report(owner, uuid)
+        if owner in survey.reports and (report.domain is DomainState.RUNNING or not report.problem):
+            return self._has_lasted(uuid, False)
+        return self.is_stuck(survey, uuid)
+
+
+def _stopped_with_cluster(survey: Survey) -> dict[str, Guest]:
+    guests = sorted(survey.state.guests.items(), key=lambda item: item[1].spec.name)
+    return {uuid: it for uuid, it in guests if it.spec.starts_with_cluster and it.spec.desired is not Desired.UNMANAGED}
+
+
+def _is_up(survey: Survey, host: HostId) -> bool:
+    return host in survey.reports and survey.state.hosts[host].drain is not Drain.SHUTDOWN
+
+
+def _missing_hosts(survey: Survey) -> list[str]:
+    """Return the names of the hosts that `cluster start` waits for, or "etcd"."""
+    if not survey.summary.etcd.quorum:
+        return ["etcd"]
+    missing = set()
+    for guest in _stopped_with_cluster(survey).values():
+        owner, standby = guest.record.owner, guest.spec.next_standby
+        if not _is_up(survey, owner) or survey.reports[owner].problem:
+            missing.add(owner)
+        elif standby and standby != owner:
+            is_ready = _is_up(survey, standby) and survey.reports[standby].secondary_ready
+            if not is_ready or survey.reports[standby].problem or standby not in survey.reports[owner].peers:
+                missing.add(standby)
+    return sorted(host.name for host in survey.state.hosts.values() if host.id in missing)

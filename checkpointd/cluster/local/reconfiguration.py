@@ -1,0 +1,62 @@
+"""The checks of `checkpointd configure` on one host. They change nothing."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from checkpointd.cluster.machine import lifecycle
+from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import VolumeContent
+from checkpointd.ha.schema import GuestSpec
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
+from checkpointd.util.check_result import mib
+from checkpointd.util.definition import Definition, Edit
+from checkpointd.util.errors import HypervisorError, UsageError, VolumeError
+
+
+def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, edit: Edit) -> Definition:
+    """As the guest's owner, return its new definition. Raises a CheckpointdError if this host could not boot it."""
+    definition = hypervisor.redefine(lifecycle.to_boot(spec), edit)
+    if not definition.differences:
+        return definition
+    old, new = spec.info, definition.info
+    before = hypervisor.volume_paths(old)
+    used = {each.identity: each.disk for each in start_gate.probe_paths(before)}
+    for volume in start_gate.probe_paths(hypervisor.volume_paths(new)):
+        path = Path(volume.path)
+        # The records and the journal describe each volume as one disk. An exchange would present other data as current.
+        if before.get(volume.disk, path) != path or (
+            volume.identity and used.setdefault(volume.identity, volume.disk) != volume.disk
+        ):
+            raise UsageError(
+                f"{path} cannot become {volume.disk}, because a disk keeps its volume, and a volume its disk. Remove "
+                "the disk first, and add it in a second change."
+            )
+        if volume.disk not in before and volume.identity:
+            start_gate.require_unused(path)
+            for other in start_gate.owners_of(records, volume.identity):
+                if other.uuid != old.uuid:
+                    raise VolumeError(f"{path} belongs to the guest {other.display_name}. Use another volume.")
+    running = next((each.ram_pages for each in hypervisor.domains() if each.uuid == old.uuid), 0)
+    needed, free = (new.ram_pages - running) * PAGE_SIZE, hypervisor.capacity().guest_memory_free
+    if needed > free:
+        raise HypervisorError(f"The guest needs another {mib(needed)}, and {mib(free)} are free. Give it less memory.")
+    return definition
+
+
+def occupied_volumes(hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo) -> list[str]:
+    """Return the paths at which this host has data, and at which `new` adds a disk. Raises VolumeError and StateError.
+
+    Generations describe a guest, and not each disk. So if a disk was removed and the guest has moved since, they would
+    let the owner's older volume overwrite the one here.
+    """
+    record, added, unknown = records.load(old.uuid), [], []
+    for volume in start_gate.probe_paths(hypervisor.volume_paths(new)):
+        known = record.volume(volume.path)
+        content = known.content if known and known.identity == volume.identity else VolumeContent.UNKNOWN
+        if volume.identity and volume.disk not in old.disks and content is not VolumeContent.DISCARDED:
+            added.append(volume.path)
+        elif volume.identity and content is VolumeContent.UNKNOWN:
+            unknown.append(volume.path)
+    return added and added + unknown  # --overwrite would take those too

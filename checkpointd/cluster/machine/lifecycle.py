@@ -1,0 +1,137 @@
+"""How a guest's spec changes when the guest is stopped, started, reconfigured or moved. Pure.
+
+A command makes its request with one write, and the guest's owner completes or cancels it:
+
+    stop                 shutdown=STOP     -> the domain ends -> no standby -> STOPPED
+    configure --restart  shutdown=RESTART  -> the domain ends -> no standby -> boot with `change` -> `info` is updated
+
+`desired` stays RUNNING until the domain has ended, so the guest is protected while it shuts down. The request stays
+until the record has no standby, so it also applies after a failover at the last moment.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from checkpointd.cluster.machine import problems
+from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Shutdown
+from checkpointd.ha.term import Cause, HostId
+from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.problem import Problem
+
+# -------------------------------------------------------------------- by a command
+
+
+def is_to_run(spec: GuestSpec) -> bool:
+    """Return whether the guest runs once all requests are complete."""
+    return spec.desired is Desired.RUNNING and spec.shutdown in (None, Shutdown.RESTART)
+
+
+def stop(guest: Guest, *, force: bool = False, with_cluster: bool = False) -> GuestSpec:
+    """Request that the guest stops. `with_cluster`: until `cluster start`, unless it was stopped before. Idempotent."""
+    spec = guest.spec
+    spec = replace(spec, starts_with_cluster=with_cluster and (spec.starts_with_cluster or is_to_run(spec)))
+    if spec.desired is not Desired.RUNNING:
+        return spec
+    return replace(
+        spec,
+        shutdown=Shutdown.DESTROY if force or spec.shutdown is Shutdown.DESTROY else Shutdown.STOP,
+        next_standby=spec.next_standby or guest.record.standby,
+        move_to=None,
+        failure=None,
+    )
+
+
+def start(spec: GuestSpec) -> GuestSpec:
+    """Request that the guest runs. A shutdown may have begun inside the guest, so it becomes a restart. Idempotent."""
+    if is_to_run(spec) or spec.desired is Desired.UNMANAGED:
+        return spec
+    return replace(spec, desired=Desired.RUNNING, shutdown=spec.shutdown and Shutdown.RESTART, failure=None)
+
+
+def configure(spec: GuestSpec, change: Change, standby: HostId) -> GuestSpec:
+    """Request a new definition, which `standby` has accepted. A guest that runs is restarted."""
+    shutdown = Shutdown.RESTART if is_to_run(spec) else spec.shutdown
+    return replace(spec, change=change, shutdown=shutdown, next_standby=standby, move_to=None, failure=None)
+
+
+def move(spec: GuestSpec, target: HostId) -> GuestSpec:
+    """Request a switchover. The operator's choice of another host replaces the return to a drained one."""
+    return replace(spec, move_to=target, drained_from=target if spec.drained_from == target else None)
+
+
+def returns_to(guest: Guest, host: HostId) -> bool:
+    """Return whether `undrain --return-guests` moves the guest to this host."""
+    return guest.spec.drained_from == host != guest.record.owner and is_to_run(guest.spec)
+
+
+def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
+    """Undo `unprotect`, unless the record is the one in which the owner takes the guest out of the cluster."""
+    is_final = guest.record.standby is None and guest.record.cause is Cause.STANDBY
+    return guest.spec if is_final or guest.spec.desired is not Desired.UNMANAGED else replace(before, move_to=None)
+
+
+def withdraw_start(guest: Guest) -> GuestSpec:
+    """Undo start(), unless the guest has a standby: then it has booted, and must be able to fail over."""
+    spec = guest.spec
+    if guest.record.standby or not is_to_run(spec):
+        return spec
+    return replace(spec, desired=Desired.STOPPED, shutdown=spec.shutdown and Shutdown.STOP)
+
+
+def withdraw_change(guest: Guest) -> GuestSpec:
+    """Undo the change of configure(), unless the guest may have booted with it. Its shutdown may have begun, so the
+    restart stays.
+    """
+    return replace(guest.spec, change=None) if guest.spec.shutdown else guest.spec
+
+
+def without_requests(spec: GuestSpec) -> GuestSpec:
+    """Return the spec without the requests that are in progress."""
+    return replace(spec, move_to=None, shutdown=None, change=None)
+
+
+# -------------------------------------------------------------------- by the owner
+
+
+def ended(spec: GuestSpec, reason: EndReason | None) -> GuestSpec:
+    """Return the spec of a guest whose domain was shut down or destroyed."""
+    return replace(
+        spec, desired=Desired.RUNNING if spec.shutdown is Shutdown.RESTART else Desired.STOPPED, ended=reason
+    )
+
+
+def shutdown_completed(spec: GuestSpec) -> GuestSpec:
+    """Return the spec of a guest that was to shut down, and has neither a domain nor a standby."""
+    return replace(ended(spec, spec.ended), shutdown=None)
+
+
+def cancelled(spec: GuestSpec, failure: Problem) -> GuestSpec:
+    """Return the spec after a shutdown or a change has failed, so that neither takes effect later."""
+    return replace(without_requests(spec), failure=failure)
+
+
+def on_owner(spec: GuestSpec, owner: HostId) -> GuestSpec:
+    """Return the spec without a change that was checked for another owner. Only that host has the added disks' data."""
+    if spec.change and spec.change.host != owner:
+        return replace(spec, change=None, failure=problems.CHANGE_AFTER_MOVE)
+    return spec
+
+
+def to_boot(spec: GuestSpec) -> DomainInfo:
+    """Return the definition of the next domain. `spec.info` stays the fallback until that domain runs."""
+    return spec.change.info if spec.change else spec.info
+
+
+def running(spec: GuestSpec, info: DomainInfo | None, *, has_standby: bool) -> GuestSpec:
+    """Return the spec of a guest whose domain runs. `info`: of that domain; None: not known yet."""
+    spec = replace(spec, desired=Desired.RUNNING, ended=None)
+    if info and (info.name, info.config, info.disks) != (spec.name, spec.info.config, spec.info.disks):
+        spec = replace(spec, info=info)
+    if spec.shutdown:
+        return spec
+    if info and spec.change:
+        spec = replace(spec, info=info, change=None)
+    # A guest whose shutdown has timed out may still complete it.
+    starts = spec.starts_with_cluster and spec.failure == problems.SHUTDOWN_TIMEOUT
+    return replace(spec, starts_with_cluster=starts, next_standby=None if has_standby else spec.next_standby)

@@ -1,0 +1,72 @@
+"""Compares a guest's stored configuration (`xl list -l`) with a parsed file (`xl -N create`). Pure.
+
+Both are libxl's JSON. libxl stores the configuration as xl has parsed it, without its defaults. It adds only a few
+values, in libxl__update_domain_configuration() and libxl_retrieve_domain_configuration().
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from typing import Any, Final
+
+from checkpointd.daemon.units import format_size
+
+# What libxl or xl adds. Such a setting is compared only if the file has it.
+_ADDED: Final = frozenset(
+    {"video_memkb", "shadow_memkb", "iommu_memkb", "sched_params", "xenstore_quota", "msr_relaxed", "pirq", "nictype"}
+    | {"devid", "avail_vcpus", "vkbs", "colo_restore_enable"}
+)
+# The identity, the memory, which is compared separately, and a value that xl draws at random for each parse.
+_IGNORED: Final = frozenset({"domid", "name", "max_memkb", "target_memkb", "ms_vm_genid"})
+_SECTIONS: Final = ("c_info", "b_info", "type.hvm", "type.pvh", "arch_x86")  # xl.cfg(5) has no such prefixes
+
+
+def with_macs_of(stored: str, parsed: str) -> str:
+    """Return `parsed`, in which each vif without a MAC address has its present one. libxl would draw a new address.
+
+    A vif is identified by its bridge, or else by its position.
+    """
+    config = json.loads(parsed)
+    nics = config.get("nics", ())
+    given = {nic.get("mac") for nic in nics}
+    unused = [nic for nic in json.loads(stored).get("nics", ()) if "mac" in nic and nic["mac"] not in given]
+    for key in ("bridge", "devid"):
+        for nic in nics:
+            if "mac" not in nic and (same := next((each for each in unused if each.get(key) == nic.get(key)), None)):
+                nic["mac"] = same["mac"]
+                unused.remove(same)
+    return json.dumps(config, separators=(",", ":"))
+
+
+def differences(stored: str, parsed: str) -> tuple[str, ...]:
+    """Describe each setting that a boot from `parsed` would change. Passwords are omitted."""
+    return tuple(_compare("", _normalized(stored), _normalized(with_macs_of(stored, parsed))))
+
+
+def _normalized(text: str) -> dict[str, Any]:
+    config = json.loads(text)
+    build = config["b_info"]
+    disks = {f"disk {disk['vdev']}": disk for disk in config.pop("disks", ())}
+    nics = {f"vif {number}": nic for number, nic in enumerate(config.pop("nics", ()))}
+    # As at a boot (recreate.new_domain_config()).
+    mib = min(build["max_memkb"], build.get("target_memkb") or build["max_memkb"]) >> 10
+    return {"memory": format_size(mib << 20), **config, **disks, **nics}
+
+
+def _compare(prefix: str, old: dict[str, Any], new: dict[str, Any], *, only_new: bool = False) -> Iterator[str]:
+    for key in {**old, **new}:
+        before, after, is_added = old.get(key), new.get(key), only_new or key in _ADDED
+        if key in _IGNORED or before == after or not (before or after) or (is_added and after is None):
+            continue
+        if key in ("vfbs", "vkbs"):
+            before, after = ({str(n): each for n, each in enumerate(devices or ())} for devices in (before, after))
+        if key.startswith(("disk ", "vif ")) and not (before and after):
+            device = before or after
+            target = device.get("pdev_path", device.get("bridge")) or "default"
+            yield f"{key}: {'added' if after else 'removed'} ({target})"
+        elif isinstance(before or after, dict) and isinstance(after or before, dict):
+            inner = prefix if key in _SECTIONS else f"{prefix}{key} "
+            yield from _compare(inner, before or {}, after or {}, only_new=is_added)
+        else:
+            yield f"{prefix}{key}: " + ("changed" if key == "passwd" else f"{before or 'none'} -> {after or 'none'}")

@@ -1,0 +1,128 @@
+"""Reads a guest's xl configuration file, and derives a new definition from it. Only xl parses that format."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import tempfile
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from functools import lru_cache
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon.units import format_size
+from checkpointd.hypervisor.xen.devices import disk_config
+from checkpointd.hypervisor.xen.toolstack import config_diff, eligibility, recreate, requirements, xl
+from checkpointd.util.definition import Definition
+from checkpointd.util.domain_info import DISKS_MAX, MAX_PAGES, DomainInfo
+from checkpointd.util.errors import HypervisorError, UnsupportedGuestError, UsageError, VolumeError
+from checkpointd.util.problem import Problem
+
+DIRECTORY: Final = Path("/etc/xen")  # where operators keep NAME.cfg; Xen does not record the file of a domain
+_CACHED_FILES: Final = 1024  # more than a cluster has guests
+_LOW_PFNS: Final = 1 << 20  # 4 GiB: every guest has special pages just below
+_HOLE_PFNS: Final = 1 << 18  # 1 GiB: an allowance for the MMIO hole, above which the RAM continues
+
+
+def redefine(old: DomainInfo, text: str) -> Definition:
+    """Return the definition of the guest `old` in the file with this `text`, with the sizes of this host's volumes.
+    Raises UsageError, UnsupportedGuestError, VolumeError and HypervisorError.
+    """
+    stored = str(old.config["xl"])
+    new = xl.XlConfig.of(config_diff.with_macs_of(stored, _parse(text, old.uuid)))
+    _require_supported(old, new)
+    volumes = {}
+    for disk, path in disk_config.paths_of(new.text).items():
+        try:
+            volumes[disk] = disk_config.measure(path)
+        except OSError as error:
+            raise VolumeError(f"Cannot use {path} for {disk}: {error.strerror}. Create or activate it.") from error
+    settings = {key: value for key, value in old.config.items() if key != "emulator"}
+    settings |= {"xl": new.text, MAX_PAGES: new.max_pages, "vcpus": new.vcpus}
+    info = replace(
+        old,
+        nr_pfns=max(_LOW_PFNS, new.max_pages + _HOLE_PFNS),
+        ram_pages=new.max_pages,
+        config={**settings, disk_config.VOLUMES: disk_config.render(volumes)},
+        disks={disk: volume.size for disk, volume in volumes.items()},
+    ).requiring(old.cpu, requirements.device_model_version() if new.kind == "hvm" else None)
+    resized = (
+        f"disk {disk}: {format_size(old.disks[disk])} -> {format_size(size)}"
+        for disk, size in info.disks.items()
+        if old.disks.get(disk, size) != size
+    )
+    return Definition(info, (*config_diff.differences(stored, new.text), *resized))
+
+
+def _require_supported(old: DomainInfo, new: xl.XlConfig) -> None:
+    fields = json.loads(new.text)
+    name, uuid = fields["c_info"]["name"], fields["c_info"]["uuid"]
+    if (name, uuid) != (old.name, old.uuid):
+        raise UsageError(f"The file defines {name} ({uuid}), not {old.name} ({old.uuid}). Correct its name and uuid.")
+    if recreate.lost_kib(new.text):
+        raise UnsupportedGuestError("Memory that is populated on demand cannot be replicated. Remove `maxmem`.")
+    for problem in eligibility.problems(new):
+        raise UnsupportedGuestError(str(problem))
+    disks = fields.get("disks", ())
+    if len({disk["vdev"] for disk in disks}) < len(disks) or len(disk_config.paths_of(new.text)) > DISKS_MAX:
+        raise UnsupportedGuestError(f"Too many disks. Use each vdev once, and replicate at most {DISKS_MAX} disks.")
+    for disk in disks:
+        replicated = disk_config.is_replicated(disk.get("script"))
+        is_raw = disk.get("format") == "raw" and disk.get("backend", "phy") == "phy"
+        if replicated != bool(disk.get("readwrite")) or (replicated and not is_raw):
+            raise UnsupportedGuestError(
+                f"The disk {disk['vdev']} cannot be replicated. Use format=raw and script={disk_config.SCRIPT} for a "
+                "writable disk, and no script for a read-only one."
+            )
+    if any(each.get("backend_domname") for each in (*disks, *fields.get("nics", ()))):
+        raise UnsupportedGuestError("A device in a driver domain cannot be protected. Remove its `backend`.")
+
+
+def edited(guests: Iterable[DomainInfo]) -> dict[str, Problem]:
+    """See Hypervisor.edited_files(). A file belongs to a guest by its uuid, or without one by its name."""
+    by_uuid, found = {each.uuid: each for each in guests if "xl" in each.config}, {}
+    by_name = {each.name: each for each in by_uuid.values()}
+    for path in sorted(DIRECTORY.glob("*.cfg")):
+        with suppress(OSError):
+            text = path.read_text(encoding="utf-8", errors="replace")
+            uuid = _setting(text, "uuid").lower()
+            info = by_uuid.get(uuid) if uuid else by_name.get(_setting(text, "name"))
+            if info and (changes := _changes(info, text)):
+                found[info.uuid] = Problem(
+                    "config-not-applied",
+                    f"{path} differs from the definition that the cluster boots: {changes}.",
+                    f"To apply it, run `checkpointd configure {shlex.join((info.name, str(path)))} --restart` there. "
+                    "Otherwise update or remove the file.",
+                )
+    return found
+
+
+def _changes(info: DomainInfo, text: str) -> str:
+    try:
+        return "; ".join(config_diff.differences(str(info.config["xl"]), _parse(text, info.uuid)))
+    except (HypervisorError, ValueError, KeyError, TypeError, AttributeError):  # no file may end the agent
+        return "it could not be parsed"
+
+
+def _setting(text: str, name: str) -> str:
+    """Return a string setting of a file; "": it has none. The last one counts, as in xl."""
+    values = re.findall(rf"""^(?:[^#\n]*;)?[ \t]*{name}\s*=\s*["']([^"'\n]*)["']""", text, re.MULTILINE)
+    return str(values[-1]) if values else ""
+
+
+@lru_cache(_CACHED_FILES)
+def _parse(text: str, uuid: str) -> str:
+    """Return libxl's JSON for a file, which gets `uuid` if it has none. Creates no domain. Raises HypervisorError."""
+    with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=".cfg") as file:  # xl reads only regular files
+        file.write(text if _setting(text, "uuid") else f'{text}\nuuid = "{uuid}"\n')
+        file.flush()
+        output = xl.run("xl", "-N", "create", "-q", file.name, timeout=xl.TIMEOUT)
+    try:
+        return json.dumps(json.loads(output[output.index("{") :]))  # xl prints some warnings to stdout
+    except ValueError as error:
+        raise HypervisorError(
+            'xl has not printed the configuration as JSON. Remove output_format="sxp" from /etc/xen/xl.conf.'
+        ) from error

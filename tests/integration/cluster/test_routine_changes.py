@@ -1,0 +1,74 @@
+"""The procedures of docs/guide/changes.md, with real agents and an embedded guest."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from uuid import uuid4
+
+import pytest
+
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
+from tests.support.rigs.cluster_clocks import use_skipping_clocks
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[ClusterHost]]:
+    use_skipping_clocks(tmp_path, monkeypatch)
+    with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), ("alpha", "beta"), members=1) as rig:
+        rig.hosts["alpha"].create_guest("web", "--memory", "8MiB", "--disk", "4MiB")
+        rig.hosts["alpha"].run("protect", "web")
+        yield list(rig.hosts.values())
+
+
+def count_on(host: ClusterHost) -> int:
+    """Increment a counter on the disk of the host's guest, and return it."""
+    (info,) = host.hypervisor.domains()
+    with closing(UdpTransport(str(info.config["address"]))) as transport:
+        client = KvClient(transport, uuid4().hex[:8], timeout=COMMAND_LIMIT)
+        value = int(client.incr("counter").value)
+        assert not client.save("counter").error
+    return value
+
+
+def changes(host: ClusterHost, command: str) -> bool:
+    return bool(json.loads(host.run(*command.split(), "--json").splitlines()[-1])["changed"])
+
+
+def test_configure_keeps_data_and_readded_disk_needs_overwrite(hosts: list[ClusterHost]) -> None:
+    alpha, beta = hosts
+    assert count_on(alpha) == 1
+    grow = "configure web --memory 12MiB --disk 6MiB"
+    assert "Add --restart" in beta.call(*grow.split()).stdout
+    assert [changes(beta, f"{grow} --restart") for _ in range(2)] == [True, False]
+    (info,) = alpha.hypervisor.domains()
+    assert (info.ram_pages, info.disks, count_on(alpha)) == (3072, {"disk": 6 << 20}, 2)
+
+    beta.run("configure", "web", "--disk", "none", "--restart")
+    add = ("configure", "web", "--disk", "6MiB", "--restart")
+    assert "may have newer data" in beta.call(*add).stdout
+    beta.run(*add, "--overwrite")
+    beta.run("stop", "web")
+    copies = {host.hypervisor.volume_paths(info)["disk"].read_bytes() for host in hosts}
+    assert len(copies) == 1
+
+
+def test_cluster_start_needs_the_owner_and_resyncs_incrementally(hosts: list[ClusterHost]) -> None:
+    alpha, beta = hosts
+    assert count_on(alpha) == 1
+    assert "beta has all its disk writes" in beta.run("cluster", "shutdown")
+    assert not changes(beta, "cluster shutdown")
+    for host in hosts:
+        host.power_off()
+    beta.power_on()
+    assert "Its host alpha is down" in beta.call("cluster", "start", "--host-timeout", "1ms").stdout
+    alpha.power_on()
+    assert [changes(beta, "cluster start") for _ in range(2)] == [True, False]
+    assert count_on(alpha) == 2
+    assert any("the change logs show" in log.read_text() for log in alpha.rig.directory.rglob("primary*.log"))
