@@ -157,9 +157,8 @@ def exit_code_of(command: Callable[[], int], result: Result | None = None) -> in
 def parse(words: Sequence[str], result: Result) -> argparse.Namespace:
     """Parse a command line, whose command is to report to `result`. Raises SystemExit."""
     command = next((text for text in words if not text.startswith("-")), None)
-    args: argparse.Namespace
-    args, args.unknown = build_parser([command]).parse_known_args(words)
-    args.result = result
+    parsed, unknown = build_parser([command]).parse_known_args(words)
+    args = argparse.Namespace(**vars(parsed), unknown=unknown, result=result)
     result.reports_change = args.declaration.kind is Kind.CHANGE
     result.dry_run = getattr(args, "dry_run", False)
     return args

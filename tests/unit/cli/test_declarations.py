@@ -182,13 +182,13 @@ def test_history_of_a_guest_has_the_commands_that_may_concern_it() -> None:
     ids=" ".join,
 )
 def test_receiving_host_refuses_what_is_not_declared(words: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(main, "execute", lambda args: 0)
+    monkeypatch.setattr(forwarded, "execute", lambda args: 0)
     assert forwarded.run(words).exit_code == WrongHostError.exit_code
 
 
 @pytest.mark.parametrize("name", [name for name, each in DECLARED.items() if each and each.forward is not None])
 def test_receiving_host_runs_what_is_declared(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(main, "execute", lambda args: 0)
+    monkeypatch.setattr(forwarded, "execute", lambda args: 0)
     assert forwarded.run([*name.split(), "web", "--json"]).exit_code == 0
 
 
