@@ -56,7 +56,7 @@ class CommandRecord:
     def _write(self, event: history.StateChange) -> None:
         if not self._has_failed and (failure := history.add_command(self._state_dir, event)):
             self._has_failed = True
-            self._result.warn(f"The history may omit this command: {failure}. Check {self._state_dir}.")
+            self._result.warn(f"checkpointd: The history may omit this command: {failure}. Check {self._state_dir}.")
 
 
 def _user() -> str:

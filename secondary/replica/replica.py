@@ -137,9 +137,7 @@ class Replica(Image):
             apply_part(part, self.address, self.nr_pfns, self.populated)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
-            for changed in (self.changed, self.changed_for_snapshot):
-                if changed is not None:
-                    self._mark_changed(changed, part)
+            self._mark_changed(part)
             self.state = ImageState.COMPLETE
             commit_disks()
         self.discard_precopy()
@@ -178,8 +176,11 @@ class Replica(Image):
         with self.lock:
             return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
 
-    def _mark_changed(self, changed: native.Bitmap, part: Part) -> None:
-        if self._precopy:
-            self._precopy.add_to(changed)
-        for words in (*words_with_memory(part), *part[UNPOPULATED]):
-            native.mark(changed, words)
+    def _mark_changed(self, part: Part) -> None:
+        for changed in (self.changed, self.changed_for_snapshot):
+            if changed is None:
+                continue
+            if self._precopy:
+                self._precopy.add_to(changed)
+            for words in (*words_with_memory(part), *part[UNPOPULATED]):
+                native.mark(changed, words)

@@ -24,7 +24,7 @@ LONG = 120.0  # s; longer than a test waits for a condition, so a test that depe
 
 LENGTHENED = {
     "admin.cluster.client": ("TIMEOUT",),
-    "admin.cluster.guest_commands": ("PATIENCE",),
+    "admin.cluster.procedure": ("PATIENCE",),
     "admin.cluster.overrides": ("LIVENESS_TIMEOUT", "STORE_TIMEOUT"),
     "admin.reload": ("APPLY_TIMEOUT",),
     "admin.state_directory": ("READ_TIMEOUT",),
