@@ -47,7 +47,8 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
         hypervisor.destroy_orphaned_vms(failover_log)
-        hypervisor.drills.remove_orphans()
+        if not failover_log.unfinished():  # which must not wait for this; the next drill also removes them
+            hypervisor.drills.remove_orphans()
         context = new_context()
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(SecondaryState))

@@ -14,6 +14,7 @@ import subprocess
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
+from typing import Final
 
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.hypervisor.xen.core.lib import open_libs
@@ -23,6 +24,10 @@ from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
+
+# s for `xl destroy`; longer than libxl's own timeouts, which are 50 s for each kind of device. No failover waits for
+# it, and an xl that is killed earlier leaves the domain.
+DESTROY_TIMEOUT: Final = 300.0
 
 
 class Watchdog:
@@ -61,7 +66,7 @@ def remove(domains: DomainControl, directory: Path) -> None:
         if builder := IncomingFiles(directory).builder(uuid):
             stop_builder(builder, limits.destroy, limits)  # if it ends by itself, libxl leaves no files
         for found in domains.all_of(uuid):
-            domains.destroy(found.domid, limits.destroy)
+            domains.destroy(found.domid, DESTROY_TIMEOUT)
         disks.remove()
         with suppress(FileNotFoundError):
             shutil.rmtree(directory)

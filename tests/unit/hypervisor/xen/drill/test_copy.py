@@ -110,6 +110,17 @@ def test_copy_that_cannot_be_destroyed_stays_isolated(xen: FakeDomains, copy: Xe
     xen.repair("no-destroy")
 
 
+def test_removal_outlasts_a_slow_hotplug_script(
+    xen: FakeDomains, copy: XenCopy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """libxl allows 50 s for the disks, and again for the vifs."""
+    start(copy)
+    destroy = MagicMock(wraps=xen.destroy)
+    monkeypatch.setattr(xen, "destroy", destroy)
+    removal.remove(xen, xen.folder / "drills" / copy.uuid)
+    assert destroy.call_args.args[1] > 100
+
+
 def test_only_the_copy_of_a_dead_process_is_an_orphan(
     xen: FakeDomains, drills: XenDrills, copy: XenCopy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
