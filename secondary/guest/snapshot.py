@@ -16,6 +16,7 @@ from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.replica.image import runs
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 
 LOCKED_PAGES: Final = 2048  # 8 MiB; a last round of this size delays a commit by a few milliseconds
 MAX_ROUNDS: Final = 10  # later rounds shrink no further, because the guest's working set remains
@@ -75,7 +76,8 @@ class ReplicaSnapshot:
 
     def copy(self, write: Callable[[Sequence[int], bytes], None]) -> EpochState:
         """Pass all pages to `write` (see DrillCopy), then in rounds those that commits have changed. Return the epoch
-        that the written pages and `disks` then have. Raises StateError with `ended` set, and what `write` raises.
+        that the written pages and `disks` then have. Raises what `write` raises, and StateError with `ended` or the
+        replica's `damage` set.
         """
         replica = self._replica
         assert replica is not None, "wait_attached() has returned"
@@ -115,7 +117,15 @@ class ReplicaSnapshot:
         self._require_open()
         pfns = [pfn for pfn in batch if pfn in replica.populated]
         pieces = (ctypes.string_at(replica.address + first * PAGE_SIZE, nr * PAGE_SIZE) for first, nr in runs(pfns))
-        return pfns, b"".join(pieces)
+        data = b"".join(pieces)
+        if damaged := replica.checksums.mismatches(pfns, data):
+            replica.damage = Problem(
+                "replica-memory-changed",
+                f"Page {damaged[0]:#x} of the replica has changed since it was received, so a full sync replaces it.",
+                "Check the standby for memory errors (`xl dmesg`), and for programs that write to domains.",
+            )
+            raise StateError(f"The replica is damaged. {replica.damage}")
+        return pfns, data
 
     def _take(self, replica: Replica) -> EpochState:
         """Fix the epoch. The caller holds the lock, under which a commit also advances the disks."""

@@ -95,7 +95,7 @@ class ReplicaWorker:
         self._snapshot: ReplicaSnapshot | None = None  # of the last drill
         self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
         self._intact = True  # no commit or audit of the replica has failed
-        self._damage: Problem | None = None  # why the restorer no longer trusts the pages
+        self._damage: Problem | None = None  # why the pages are no longer trusted
         self.nbytes = 0  # size of the image; readable from any thread
 
     # ------------------------------------------------------------ thread-safe
@@ -231,7 +231,7 @@ class ReplicaWorker:
     def prepare(self) -> Problem | None:
         """See Restorer.prepare(). A problem lasts until the replica is dropped."""
         if self._replica is not None and self._damage is None:
-            self._damage = self._restorer.prepare(self._replica)
+            self._damage = self._replica.damage or self._restorer.prepare(self._replica)
             self._intact &= self._damage is None
         return self._damage
 

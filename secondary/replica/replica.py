@@ -22,11 +22,13 @@ from checkpointd.secondary.receive.content import (
     Part,
 )
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
+from checkpointd.secondary.replica.checksums import PageChecksums
 from checkpointd.secondary.replica.digests import audit
 from checkpointd.secondary.replica.image import Image, apply_part, words_with_memory
 from checkpointd.secondary.replica.precopy import PrecopyBuffer
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
+from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike, Digester
 from checkpointd.wire.stream.bodies import words_of
 
@@ -62,6 +64,8 @@ class Replica(Image):
         self.devices = b""  # its device model state; empty if the guest has no device model
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: not tracked
         self.changed_for_snapshot: native.Bitmap | None = None  # the same for a drill, beside a secondary VM
+        self.checksums = PageChecksums(nr_pfns)  # guarded by `lock`
+        self.damage: Problem | None = None  # set by a reader that has found a wrong checksum
         self._budget = budget
         self._decompressor = Decompressor()
         self._precopy: PrecopyBuffer | None = None
@@ -109,7 +113,7 @@ class Replica(Image):
             return
         if self.state is ImageState.SYNCING:
             with self.lock:
-                apply_part(part, self.address, self.nr_pfns, self.populated)
+                self._apply(part)
             return
         if self._precopy is None:
             self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._budget)
@@ -131,10 +135,9 @@ class Replica(Image):
             )
         with self.lock:
             self.state = ImageState.TORN
-            if self._precopy:
-                self._precopy.merge(self.address, self.populated)
+            self._merge_precopy()
             failpoints.point("secondary.mid-commit")
-            apply_part(part, self.address, self.nr_pfns, self.populated)
+            self._apply(part)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
             self._mark_changed(part)
@@ -151,8 +154,7 @@ class Replica(Image):
             self.state = ImageState.SYNCING
             self.epoch = None
             self.context = self.devices = b""
-            if self._precopy:
-                self._precopy.merge(self.address, self.populated)
+            self._merge_precopy()
         self.discard_precopy()
 
     def discard_precopy(self) -> None:
@@ -163,7 +165,17 @@ class Replica(Image):
 
     def close(self) -> None:
         self.discard_precopy()
+        self.checksums.close()
         super().close()
+
+    def _apply(self, part: Part) -> None:
+        apply_part(part, self.address, self.nr_pfns, self.populated)
+        self.checksums.add(part)
+
+    def _merge_precopy(self) -> None:
+        if self._precopy:
+            self._precopy.merge(self.address, self.populated)
+            self.checksums.update(self._precopy.checksums, self._precopy.pages[1])
 
     def _begin_epoch(self, epoch: int) -> None:
         """Discard the pre-copy parts of an aborted epoch, if this one is new."""

@@ -13,7 +13,7 @@ import pytest
 
 from checkpointd.daemon.drill import DrillPhase, DrillSettings
 from checkpointd.daemon.units import SECOND
-from checkpointd.hypervisor.base import Capacity
+from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.embedded.drill import ADDRESS_VARIABLE, EmbeddedCopy
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -75,7 +75,7 @@ def test_copy_and_guest_do_not_affect_each_other(site: Site) -> None:
     assert site.secondary.replica(site.guest).equal
 
 
-def test_damaged_memory_context_or_device_state_fails_the_drill(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_damaged_context_or_device_state_fails_the_drill(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = site.secondary.driver(site.guest).worker._replica
     assert replica is not None
     with site.engine.at_rest():
@@ -84,8 +84,21 @@ def test_damaged_memory_context_or_device_state_fails_the_drill(site: Site, monk
             with monkeypatch.context() as patch:
                 patch.setattr(replica, part, getattr(replica, part)[:-1])
                 assert re.search(f"has failed.*{message}", site.run())
-        ctypes.memset(replica.address, 0, 8)
-        assert re.search(r"has failed.*torn", site.run())
+
+
+def test_one_changed_bit_fails_the_drill_and_the_replica_is_replaced(site: Site) -> None:
+    driver = site.secondary.driver(site.guest)
+    replica = driver.worker._replica
+    assert replica is not None
+    with site.engine.at_rest():
+        until(lambda: site.secondary.status(site.guest).uncommitted == 0, "the last commit")
+        pfn = max(replica.populated)
+        ctypes.c_uint8.from_address(replica.address + pfn * PAGE_SIZE + 99).value ^= 1
+        assert f"has failed. The replica is damaged. Page {pfn:#x}" in site.run()
+        driver._monitor._replica_due_ns = 0
+        until(lambda: driver.worker._replica is not replica, "the drop of the replica")
+    until(lambda: site.secondary.status(site.guest).state == "standby", "the full sync")
+    assert "has passed" in site.run()
 
 
 def test_damaged_volume_fails_the_drill(site: Site) -> None:

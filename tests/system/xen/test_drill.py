@@ -19,7 +19,7 @@ from tests.support.lab.daemons import Daemon
 from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.drills import COPY_POINTS, INVENTORY
 from tests.support.lab.failover import lose_host
-from tests.support.lab.guests import ADDRESS, MAC, MEMORY, Guest
+from tests.support.lab.guests import ADDRESS, MAC, Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, STATUS_EVERY, Rig, RunningGuest
 from tests.support.lab.switch import REMOTE_NET, Wire
@@ -33,7 +33,8 @@ PING = f"ping -c 1 -w 120 {ADDRESS}"
 PROBING = "/run/checkpointd/probing"  # created by the probe of start_endless_drill()
 BOOKINGS = 3  # per teller, before and after the drill
 STEPS = ("created", "pages-written@20", "copied", "started", "verified", "probed", "removing")
-# Clears the RAM of the only domain, apart from its first 2 MiB and its end, where a guest has holes.
+DAMAGED_PFN = 0x1200  # in the kernel's code, which starts at 16 MiB; no epoch overwrites it
+# Inverts one bit in the only domain.
 _DAMAGE = f"""
 import ctypes, mmap
 from checkpointd.hypervisor.xen.core.lib import each_domain, open_libs
@@ -41,9 +42,8 @@ from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 (domid,) = (info.domain for info in each_domain(open_libs()))
 domains, window = LocalXenDomains(open_libs()), mmap.mmap(-1, 2 << 20)
 address = ctypes.addressof(ctypes.c_char.from_buffer(window))
-for extent in range(1, {MEMORY // 2 - 1}):
-    domains.map_pages(domid, range(512 * extent, 512 * (extent + 1)), address)
-    ctypes.memset(address, 0, 2 << 20)
+domains.map_pages(domid, range({DAMAGED_PFN}, {DAMAGED_PFN + 512}), address)
+window[99] ^= 1
 """
 
 
@@ -133,8 +133,8 @@ def test_killed_command_leaves_nothing_and_a_damaged_replica_fails(rig: Rig, wir
     start_endless_drill(rig, PVH.name).kill()
     wait_removed(rig, before)
     rig.b.ssh(f"{VENV}/bin/python -c {shlex.quote(_DAMAGE)}", timeout=FAILOVER_LIMIT)
-    assert "The copy has not resumed" in drill(rig, PVH.name, "--timeout", "1m", code=DrillFailedError.exit_code)
-    wait_removed(rig, before)
+    assert f"Page {DAMAGED_PFN:#x} of the replica" in drill(rig, PVH.name, code=DrillFailedError.exit_code)
+    assert "--drill" not in rig.b.ssh(INVENTORY).out  # the full sync adds a domain for the new replica
     check_no_frame_of_the_copy(rig, wire)
     rig.check_runs_on_a(running)
 

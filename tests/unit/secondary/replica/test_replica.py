@@ -21,6 +21,7 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity, NoSpaceError
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.content import PAGES
 from checkpointd.secondary.replica import ImageState, Replica
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import BufferFullError
@@ -30,7 +31,19 @@ from checkpointd.wire.stream.image import read_image
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import headers, record
-from tests.support.fakes.page_parts import KEY, MODEL, TAIL, Pages, commit, entries, load, local_replica, page
+from tests.support.fakes.page_parts import (
+    KEY,
+    MODEL,
+    TAIL,
+    XTAB,
+    Pages,
+    commit,
+    entries,
+    load,
+    local_replica,
+    page,
+    words,
+)
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 NR_PFNS = 700  # more than one extent, and not a multiple of 64
@@ -47,6 +60,7 @@ def apply(pages: Pages, data: Pages, zero: list[int], gone: list[int]) -> None:
 def contents(replica: Replica) -> Pages:
     found = {}
     for pfns, data in replica.pages():
+        assert not replica.checksums.mismatches(pfns, data)
         for i, pfn in enumerate(pfns):
             found[pfn] = bytes(data[i * 4096 : (i + 1) * 4096])
     # What is not populated is zero in the image itself, which the hypervisor gets.
@@ -204,7 +218,7 @@ def test_precopy_buffer_allocates_only_pages_with_data(
     replica.admit(load(2, data={1: page(2), 600: page(3)}, zero=[5, 6, 300], final=False))
     assert replica._precopy is not None
     replica.admit(load(2, zero=[5, 6, 300], final=False))
-    replica._precopy.merge(replica.address, replica.populated)
+    replica._merge_precopy()
     assert os.fstat(replica._precopy._memory.fd).st_blocks * 512 == budget.used == 2 * 4096
     used = budget.used
 
@@ -321,3 +335,13 @@ def test_replica_with_scattered_pages_is_bounded_by_guest_memory(
             replica.admit(load(69, zero=[68 * 512]))
         replica.admit(load(70, zero=[1]))
     assert reserve.call_count == 68
+
+
+def test_checksums_follow_a_record_with_holes_and_page_tables(replica: Replica) -> None:
+    part = load(1, zero=[3, 4])
+    body = struct.pack("<II", 3, 0) + words([1 << 60 | 1, XTAB | 2, 3]) + page(1) + page(3)
+    part[PAGES].append(record(RecordType.PAGE_DATA, body))
+    commit(replica, part)
+    assert contents(replica) == {1: page(1), 3: page(3), 4: bytes(4096)}
+    assert replica.checksums.mismatches([1, 3, 4], page(3) * 3) == [1, 4]
+    assert replica.checksums.mismatches([], b"") == []
