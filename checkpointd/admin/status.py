@@ -91,12 +91,9 @@ class LocalFacts:
         without_primary: set[str] = set()
         with suppress(OSError):  # the state directory belongs to another user
             for store in OwnershipStore.all_in(state_dir):
-                loaded = []
-                for uuid in store.uuids():
-                    try:
-                        loaded.append(store.load(uuid))
-                    except StateError as error:
-                        unreadable[uuid] = problem_of(error)
+                errors: dict[str, StateError] = {}
+                loaded = store.records(errors)
+                unreadable |= {uuid: problem_of(error) for uuid, error in errors.items()}
                 records += loaded
                 owned = {
                     each.uuid for each in loaded if each.arbiter is ArbiterKind.PAIR and each.term and each.is_owner

@@ -115,7 +115,7 @@ def _is_owned_by(run_dir: Path, state_dir: Path, guest: str, host: str) -> bool:
         return _is_same_host(host, socket.gethostname()) and not _is_peer(found[1], host)
     if (standby := daemons.find(run_dir, ReplicaStatus, guest)) and standby[1].peer_connected:
         return _is_same_host(host, standby[1].peer or "")
-    records = [each for store in OwnershipStore.all_in(state_dir) for each in store.records()]
+    records = [each for store in OwnershipStore.all_in(state_dir) for each in store.records(unreadable={})]
     last_codes = {uuid: event.code for uuid, event in history.last_of("primary", state_dir).items()}
     return any(
         not each.is_owner and last_codes.get(each.uuid) == problems.switched_over(None).code
@@ -149,7 +149,7 @@ def _cluster_of(run_dir: Path, state_dir: Path, guest: str) -> Membership | None
     if membership is None and (found := daemons.find(run_dir, PrimaryStatus, guest)):
         membership = Membership.load(Path(found[0].state_dir))  # the daemons may have another --state-dir
     for store in OwnershipStore.all_in(membership.state_dir) if membership else ():
-        in_pairs = (record for record in store.records() if record.arbiter is ArbiterKind.PAIR)
+        in_pairs = (record for record in store.records(unreadable={}) if record.arbiter is ArbiterKind.PAIR)
         if any(selector.matches(guest, each) and has_primary(store.state_dir, each.uuid) for each in in_pairs):
             return None
     return membership

@@ -12,6 +12,7 @@ from checkpointd.cli.result import Result
 from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import codec
+from checkpointd.util.errors import StateError
 
 DESCRIPTION = """\
 Manage the volumes that hold the disks of guests on this host.
@@ -95,8 +96,9 @@ def run(args: argparse.Namespace) -> int:
 
 def _list(state_dir: Path, result: Result) -> None:
     result.data["guests"] = []
+    unreadable: dict[str, StateError] = {}
     for records in OwnershipStore.all_in(state_dir):
-        for record in filter(lambda record: record.volumes, records.records()):
+        for record in filter(lambda record: record.volumes, records.records(unreadable)):
             generation = record.generations[-1] if record.generations else "unknown"
             result.line(f"{record.display_name}: term {record.term}, copy {record.copy}, generation {generation}")
             for volume in record.volumes:
@@ -105,6 +107,8 @@ def _list(state_dir: Path, result: Result) -> None:
                 result.line(f"  {refusal}")
             fields = {name: getattr(record, name) for name in ("name", "uuid", "term", "copy", "volumes")}
             result.data["guests"].append(codec.encode({**fields, "start_refusal": refusal}))
+    if unreadable:
+        raise StateError(" ".join(map(str, unreadable.values())))
 
 
 def _accept(args: argparse.Namespace) -> None:

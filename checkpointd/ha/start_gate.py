@@ -23,7 +23,7 @@ from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, identity_of
-from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
+from checkpointd.util.errors import CheckpointdError, OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -363,8 +363,16 @@ def require_unused(path: Path, root: Path = volumes.ROOT) -> None:
 
 
 def owners_of(records: OwnershipStore, identity: str) -> list[Ownership]:
-    """Return the records that list the volume with this identity. Raises StateError."""
-    return [record for record in records.records() if any(each.identity == identity for each in record.volumes)]
+    """Return the records that list the volume with this identity. Raises StateError if an unreadable one may.
+
+    A volume leaves one record before it enters another. So an unreadable record does not prevent the boot or the
+    failover of another guest on that guest's own volumes.
+    """
+    unreadable: dict[str, StateError] = {}
+    owners = [each for each in records.records(unreadable) if identity in (volume.identity for volume in each.volumes)]
+    if unreadable and all(each.copy is Copy.UNKNOWN for each in owners):  # a restored record is no evidence
+        raise next(iter(unreadable.values()))
+    return owners
 
 
 def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) -> None:

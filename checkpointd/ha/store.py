@@ -111,9 +111,17 @@ class OwnershipStore:
             ) from error
         return stored.record if stored.file == file and stored.update >= updates else stored.record.restored()
 
-    def records(self) -> list[Ownership]:
-        """Return every record, in the order of UUIDs. Raises StateError."""
-        return [self.load(uuid) for uuid in self.uuids()]
+    def records(self, unreadable: dict[str, StateError] | None = None) -> list[Ownership]:
+        """Return every record, in the order of UUIDs. Raises StateError, or adds it to `unreadable`, by UUID."""
+        found = []
+        for uuid in self.uuids():
+            try:
+                found.append(self.load(uuid))
+            except StateError as error:
+                if unreadable is None:
+                    raise
+                unreadable[uuid] = error
+        return found
 
     def uuids(self) -> list[str]:
         """Return the UUID of each guest that has a record or has lost it, in order."""

@@ -15,6 +15,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin import ownership_overrides
+from checkpointd.cli.main import main
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Copy, FailoverPhase, FailoverRecord, Ownership
 from checkpointd.ha.start_rules import RefusalCode
@@ -274,3 +275,18 @@ def test_openvswitch_wrapper_runs_the_script_of_xen_only_for_the_owner(host: Own
     assert hotplug(host, vif_script=f'exec bash {wrapper} "$@"')[0] == (
         "connected" if copy is Copy.CURRENT else "error"
     )
+
+
+@pytest.mark.parametrize("content", [b'{"state_version":99}', b"damaged"])
+def test_unreadable_record_blocks_only_volumes_without_an_owner(
+    host: OwnedHost, content: bytes, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host.boot()
+    host.records.path(SHOP).write_bytes(content)
+    start_gate.admit(host.records, WEB, "web", "next domain", {"xvda": host.image})
+    (other := host.state_dir / "other.img").write_bytes(bytes(4096))
+    with pytest.raises(StateError, match=SHOP):
+        start_gate.admit_boot_loader(host.records, other)
+    assert main(["disk", "list", "--state-dir", str(host.state_dir)]) == StateError.exit_code
+    assert str(host.image) in capsys.readouterr().out
+    assert host.records.path(SHOP).read_bytes() == content
