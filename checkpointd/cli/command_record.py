@@ -46,9 +46,11 @@ class CommandRecord:
         result = self._result
         if self._is_stop_hook and not result.changed:
             return
-        reason = URL_CREDENTIALS.sub(HIDDEN, str(result.error or ""))
-        for secret in sorted(self._secrets, key=len, reverse=True):
-            reason = reason.replace(secret, HIDDEN) if len(secret) >= MIN_SECRET_LENGTH else reason
+        reason = str(result.error or "")
+        spellings = (each for secret in self._secrets for each in _spellings(secret))
+        for secret in sorted(spellings, key=len, reverse=True):
+            reason = reason.replace(secret, HIDDEN)
+        reason = URL_CREDENTIALS.sub(HIDDEN, reason)  # last, or a secret with a URL would no longer match
         command = replace(self._command, exit_code=exit_code, changed=result.changed, forwarded_to=result.forwarded_to)
         code = result.error.code if result.error else None
         self._write(replace(self._event, state="exited", reason=reason, code=code, command=command))
@@ -57,6 +59,11 @@ class CommandRecord:
         if not self._has_failed and (failure := history.add_command(self._state_dir, event)):
             self._has_failed = True
             self._result.warn(f"checkpointd: The history may omit this command: {failure}. Check {self._state_dir}.")
+
+
+def _spellings(secret: str) -> tuple[str, ...]:
+    """Return how an error can contain a secret: as it is, within shlex.quote(), and within repr()."""
+    return (secret, secret.replace("'", "'\"'\"'"), repr(secret)[1:-1]) if len(secret) >= MIN_SECRET_LENGTH else ()
 
 
 def _user() -> str:

@@ -62,7 +62,7 @@ def declare(
     """Declare a command, after its own arguments have been added. Adds --json and the directories that main.py needs.
 
     `on`: the host that must run it; None: any. `forward`: the arguments with which another host of the cluster may run
-    it there; None: the operator is referred to that host. Never list a program, a path, an address or an unsafe option
+    it there; None: the operator is referred to that host. Never list a program, a path, a peer or an unsafe option
     (SECURITY.md). `secret`: the arguments that the history redacts. `dry_run`: the command calls Output.plan().
     """
     declaration = Declaration(parser, kind, on, forward, secret)

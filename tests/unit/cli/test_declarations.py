@@ -138,6 +138,16 @@ def test_history_omits_secrets(line: str, shown: str, tmp_path: Path) -> None:
     assert "hunter2" not in (tmp_path / "commands.jsonl").read_text()
 
 
+@pytest.mark.parametrize("probe", ["mysql -phunter2 -e 'select 1'", "curl -H X:hunter2 http://me@web", "a\n  hunter2"])
+def test_history_omits_a_secret_that_a_referral_quotes(
+    probe: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.cli.forwarding._peers", lambda *_: {"owner": "beta"})
+    for option in (["--probe", probe], [f"--probe={probe}"]):
+        assert main.main(["drill", "web", *option]) == WrongHostError.exit_code
+    assert "hunter2" not in (tmp_path / "commands.jsonl").read_text()
+
+
 def test_user_after_su_is_the_login(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("SUDO_USER")
     monkeypatch.setattr(command_record, "_LOGIN_UID", tmp_path / "loginuid")
