@@ -28,6 +28,8 @@ from checkpointd.util.errors import DaemonError, DrillAbortedError, NoSuchDomain
 from checkpointd.util.proc import identify
 
 POLL: Final = 0.1  # s
+SLOW_POLL: Final = 1.0  # s; on a slow host, frequent polls take the CPU from the copy and the checkpoints
+POLL_SHARE: Final = 0.05  # of the time, at most, that polls may take until their interval is SLOW_POLL
 OUTPUT_TAIL: Final = 4096  # bytes of the probe's output that are shown
 _PROGRESS: Final = {
     DrillPhase.CHECKING: "Waiting for the readiness check.",
@@ -78,6 +80,7 @@ def drill(
     probe: Probe | None = None
     with ExitStack() as probing:
         while True:
+            started = time.monotonic()
             try:
                 progress = send_command(secondary, requests.PollDrill(client, probe.status if probe else None), factor)
             except DaemonError as error:
@@ -93,7 +96,7 @@ def drill(
                 return progress.result
             step = _PROGRESS.get(progress.phase, "Removing the copy.").format(percent=progress.copied_percent)
             output.progress(f"{guest.name}: {step}")
-            time.sleep(POLL)
+            time.sleep(min(max(POLL, (time.monotonic() - started) / POLL_SHARE), SLOW_POLL))
 
 
 class Probe(Closing):

@@ -77,6 +77,8 @@ class DrillDriver:
             return f"A drill of {self._current.guest.name} is in progress on this host. Retry when it has ended."
         if guest.state is not SecondaryState.STANDBY or guest.session is None:
             return f"The replica's state is {guest.state}. Retry when `checkpointd status` shows the guest protected."
+        if other := next((each for each in self._guests.statuses() if each.state in m.TAKING_OVER), None):
+            return f"This host is taking {other.name} over. Retry when that guest runs."
         return self._host.readiness.drill_shortage(guest.session[1].info, 2 * settings.buffer)
 
     def poll(self, client: HostIdentity, probe_status: int | None) -> DrillProgress:

@@ -30,6 +30,7 @@ DAMAGE: Final[tuple[ProblemCode, ...]] = (
     *("volume-modified", "volume-overwritten", "volume-removed", "volume-replaced", "volume-shrunk"),
     "replica-memory-changed",
 )
+TAKING_OVER: Final = (SecondaryState.CLAIMING, SecondaryState.PROMOTING)
 _AFTER_THE_TEST: Final = (DrillPhase.REMOVING, DrillPhase.RECORDING, DrillPhase.DONE)
 
 
@@ -132,7 +133,7 @@ class DrillMachine:
     def _precedence(self, change: StateChange) -> Problem | None:
         """A drill needs its guest in `standby`, and must not compete with the start of any other guest."""
         if change.uuid != self._uuid:
-            taking_over = change.state in (SecondaryState.CLAIMING, SecondaryState.PROMOTING)
+            taking_over = change.state in TAKING_OVER
             return abort(f"This host is taking {change.guest or change.uuid} over.") if taking_over else None
         if change.code in DAMAGE:
             return failure(f"The replica is damaged. {change.reason}")

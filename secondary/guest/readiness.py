@@ -140,6 +140,10 @@ def drill_shortage(guest: DomainInfo, buffers: int, capacity: Capacity, replicas
     needed, free = _domain_growth(ram, guest.vcpus, None), _unassigned(replicas, capacity)
     if capacity.xen and needed > free:
         return f"The copy needs {mib(needed)} from Xen, which has {mib(free)} available. Move a guest off the standby."
+    # The copy is mapped only while it is filled, so it may use half of the mappings that replicas leave free.
+    mapped = ram + sum(each.reserved_bytes for each in replicas)
+    if capacity.mappable is not None and mapped > 1.5 * capacity.mappable:
+        return "The secondary cannot map the copy beside its replicas. Double vm.max_map_count on the standby."
     needed, free = buffers + _local_cost(ram, capacity), max(0, capacity.memory_free - _reserved(replicas, capacity))
     if needed > free:
         return f"The secondary needs {mib(needed)}, and {mib(free)} are available. Free memory, or reduce --buffer."

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.daemon.drill import DrillPhase, DrillSettings
+from checkpointd.daemon.states import SecondaryState
 from checkpointd.daemon.units import SECOND
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.embedded.drill import ADDRESS_VARIABLE, EmbeddedCopy
@@ -150,7 +151,12 @@ def test_failover_does_not_wait_for_a_hung_backend(site: Site, monkeypatch: pyte
     assert ("takes precedence" if call == "write" else "has passed") in site.result()
 
 
-def test_drill_without_memory_is_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drill_without_memory_or_during_a_failover_is_refused(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    other = replace(site.secondary.status(site.guest), domain="shop", state=SecondaryState.PROMOTING)
+    with monkeypatch.context() as patch:
+        patch.setattr(site.drills, "_guests", Mock(statuses=lambda: [other]))
+        with pytest.raises(DrillAbortedError, match="is taking shop over"):
+            site.start()
     monkeypatch.setattr(EmbeddedHypervisor, "capacity", lambda _: Capacity(3 << 20, 3 << 20))
     with pytest.raises(DrillAbortedError, match=r"nothing was changed.*needs 4 MiB"):
         site.start()

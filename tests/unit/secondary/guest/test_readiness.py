@@ -194,4 +194,5 @@ def test_drill_needs_a_second_domain_and_its_buffers_beside_a_sync() -> None:
     enough = replace(CAPACITY, memory_free=MIB + mappings, guest_memory_free=2 * DOMAIN, domains={UUID: RAM})
     assert drill_shortage(GUEST, MIB, enough, replicas) is None
     assert "--buffer" in str(drill_shortage(GUEST, MIB + 1, enough, replicas))
+    assert "max_map_count" in str(drill_shortage(GUEST, MIB, replace(enough, mappable=2 * RAM - 1), replicas))
     assert "from Xen" in str(drill_shortage(GUEST, MIB, replace(enough, guest_memory_free=2 * DOMAIN - 1), replicas))
