@@ -25,7 +25,7 @@ The guest stays protected, and a real failover takes precedence. The standby nee
 `history` and the metrics have the result. The exit code is {DrillFailedError.exit_code} if the drill has failed, and \
 {DrillAbortedError.exit_code} if it was refused or aborted.
 
-In a pair, and with --probe or --probe-address, run it on the standby. Otherwise run it on any host."""
+In a pair, and with --probe or --probe-source, run it on the standby. Otherwise run it on any host."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -33,8 +33,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--probe",
         metavar="COMMAND",
-        help="a shell command that must exit with 0; it reaches only the copy, at the guest's own address (default: "
-        "the standby's /etc/checkpointd/probes/GUEST, if that exists)",
+        help="a shell command that must exit with 0; on Xen it reaches only the copy, at the guest's own address "
+        "(default: the standby's /etc/checkpointd/probes/GUEST, if that exists)",
     )
     parser.add_argument(
         "--timeout",
@@ -44,7 +44,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     other = arguments.other_options(parser)
     other.add_argument(
-        "--probe-address",
+        "--probe-source",
         type=ipaddress.ip_interface,
         metavar="ADDRESS",
         help="the address from which the probe connects to a Xen guest (default: those of the standby)",
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         timeout_ns=args.timeout or TIMEOUT * daemons.tolerant_timeout_factor(),
         buffer=args.buffer,
         probe=bool(probe),
-        probe_address=str(args.probe_address or ""),
+        probe_source=str(args.probe_source or ""),
     )
     result = drill.drill(secondary, guest, settings, probe, args.result)
     args.result.data["drill"] = codec.encode(result)

@@ -40,7 +40,7 @@ class DrillSettings:
     timeout_ns: int  # for the copy to resume, and again for the probe
     buffer: int  # bytes for the snapshot, and again for the copy's disk writes
     probe: bool = False  # whether the command runs a probe
-    probe_address: str = ""  # see DrillCopy.probe_access()
+    probe_source: str = ""  # see DrillCopy.probe_access()
 
 
 @serializable

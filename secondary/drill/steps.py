@@ -95,7 +95,7 @@ class DrillSteps:
         failpoints.point("drill.started")
         evidence = self._copy.verify(self._settings.timeout_ns / SECOND)
         if self._settings.probe:
-            self.access = self._copy.probe_access(self._settings.probe_address)
+            self.access = self._copy.probe_access(self._settings.probe_source)
         failpoints.point("drill.verified")
         return Resumed(evidence)
 

@@ -92,14 +92,14 @@ def _parse(address: str) -> IPv4Interface | IPv6Interface:
             raise ValueError
         return ip_interface(address)
     except ValueError:
-        raise UsageError(f"--probe-address {address!r} is not an IP address. Use the form 192.0.2.9/24.") from None
+        raise UsageError(f"--probe-source {address!r} is not an IP address. Use the form 192.0.2.9/24.") from None
 
 
 def _host_addresses() -> list[IPv4Interface | IPv6Interface]:
     entries = (entry for link in json.loads(_ip("-json", "address", "show")) for entry in link["addr_info"])
     found = [ip_interface((entry["local"], entry["prefixlen"])) for entry in entries if entry["scope"] == "global"]
     if not found:
-        raise UsageError("This host has no IP address that the probe could use. Specify one with --probe-address.")
+        raise UsageError("This host has no IP address that the probe could use. Specify one with --probe-source.")
     return found
 
 

@@ -108,7 +108,7 @@ def test_drill_of_a_database_under_load(file_system: Path, rig: Rig, wire: Wire,
             for teller in tellers:
                 teller.wait(BOOKINGS, PROTECT_LIMIT)
             before, confirmed = rig.b.ssh(INVENTORY).out, sum(teller.confirmed for teller in tellers)
-            output = drill(rig, running.guest.name, "--probe", probe, "--probe-address", f"{REMOTE_NET}.2")
+            output = drill(rig, running.guest.name, "--probe", probe, "--probe-source", f"{REMOTE_NET}.2")
             assert sum(teller.confirmed for teller in tellers) > confirmed, "the guest has stalled"
             for teller in tellers:
                 teller.wait(teller.confirmed + BOOKINGS, PROTECT_LIMIT)

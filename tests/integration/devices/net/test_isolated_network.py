@@ -82,5 +82,5 @@ def test_errors_name_their_cause(net: Network, isolated: IsolatedNetwork) -> Non
     with pytest.raises(UsageError, match="not an IP address"):
         isolated.add_client("fe80::1%x\nlink set vif1.0 netns 1")
     net.dom0.ip("address flush dev br0")
-    with pytest.raises(UsageError, match="--probe-address"):
+    with pytest.raises(UsageError, match="--probe-source"):
         isolated.add_client("")
