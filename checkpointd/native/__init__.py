@@ -25,6 +25,7 @@ from checkpointd.native.checkpoint import (
     precopy,
     resume_late,
 )
+from checkpointd.native.checksums import PageChecksums
 from checkpointd.native.delta import DeltaResult, PageCache, body_size, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (
@@ -56,6 +57,7 @@ __all__ = [
     "MappingStats",
     "Mappings",
     "PageCache",
+    "PageChecksums",
     "address_of",
     "body_size",
     "check_record",

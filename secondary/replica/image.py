@@ -140,7 +140,9 @@ class Image:
         return missing
 
 
-def apply_part(part: Part, address: int, nr_pfns: int, populated: native.Bitmap) -> None:
+def apply_part(
+    part: Part, address: int, nr_pfns: int, populated: native.Bitmap, checksums: native.PageChecksums
+) -> None:
     """Write a part to the image at `address`: unpopulated pages first, then zero pages, then data. A
     page that is listed twice therefore ends up with its data.
     """
@@ -148,8 +150,10 @@ def apply_part(part: Part, address: int, nr_pfns: int, populated: native.Bitmap)
         native.drop_pages(address, nr_pfns, populated, words)
     for words in part[ZERO]:
         native.zero_pages(address, nr_pfns, populated, words)
+        checksums.add_zeros(words)
     for record in part[PAGES]:
         native.scatter(address, nr_pfns, populated, record)
+        checksums.add_record(record)  # now, while it is in the CPU's cache
 
 
 def words_with_memory(part: Part) -> Iterator[BytesLike]:

@@ -9,7 +9,6 @@ from checkpointd.hypervisor.base import PAGE_SIZE, NoSpaceError
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
-from checkpointd.secondary.replica.checksums import PageChecksums
 from checkpointd.secondary.replica.image import runs
 from checkpointd.util.errors import StateError
 from checkpointd.wire.frames import BytesLike
@@ -32,7 +31,7 @@ class PrecopyBuffer:
         try:
             self._pages = native.Bitmap(nr_pfns)
             self._allocated = native.Bitmap(nr_pfns)  # the others are holes of the file, and so zero
-            self.checksums = PageChecksums(nr_pfns)
+            self.checksums = native.PageChecksums(nr_pfns)
             self._memory = LocalMemory(f"live-{name}", nr_pfns)
         except (NoSpaceError, MemoryError, OSError) as error:
             raise BufferFullError(f"There is no space for pre-copy parts beside the replica. {error}") from error
@@ -45,9 +44,11 @@ class PrecopyBuffer:
             native.zero_pages(self._memory.address, self._nr_pfns, self._allocated, words)
         self._pages -= gone
         self._pages.update(zero)
+        for listed in part[ZERO]:
+            self.checksums.add_zeros(listed)
         for record in part[PAGES]:
             native.scatter(self._memory.address, self._nr_pfns, self._pages, record)
-        self.checksums.add(part)
+            self.checksums.add_record(record)
         self._unpopulated += [bytes(words) for words in part[UNPOPULATED]]
 
     def _allocate(self, part: Part) -> None:

@@ -22,7 +22,6 @@ from checkpointd.secondary.receive.content import (
     Part,
 )
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
-from checkpointd.secondary.replica.checksums import PageChecksums
 from checkpointd.secondary.replica.digests import audit
 from checkpointd.secondary.replica.image import Image, apply_part, words_with_memory
 from checkpointd.secondary.replica.precopy import PrecopyBuffer
@@ -64,7 +63,7 @@ class Replica(Image):
         self.devices = b""  # its device model state; empty if the guest has no device model
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: not tracked
         self.changed_for_snapshot: native.Bitmap | None = None  # the same for a drill, beside a secondary VM
-        self.checksums = PageChecksums(nr_pfns)  # guarded by `lock`
+        self.checksums = native.PageChecksums(nr_pfns)  # guarded by `lock`
         self.damage: Problem | None = None  # set by a reader that has found a wrong checksum
         self._budget = budget
         self._decompressor = Decompressor()
@@ -113,7 +112,7 @@ class Replica(Image):
             return
         if self.state is ImageState.SYNCING:
             with self.lock:
-                self._apply(part)
+                apply_part(part, self.address, self.nr_pfns, self.populated, self.checksums)
             return
         if self._precopy is None:
             self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._budget)
@@ -137,7 +136,7 @@ class Replica(Image):
             self.state = ImageState.TORN
             self._merge_precopy()
             failpoints.point("secondary.mid-commit")
-            self._apply(part)
+            apply_part(part, self.address, self.nr_pfns, self.populated, self.checksums)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
             self._mark_changed(part)
@@ -167,10 +166,6 @@ class Replica(Image):
         self.discard_precopy()
         self.checksums.close()
         super().close()
-
-    def _apply(self, part: Part) -> None:
-        apply_part(part, self.address, self.nr_pfns, self.populated)
-        self.checksums.add(part)
 
     def _merge_precopy(self) -> None:
         if self._precopy:

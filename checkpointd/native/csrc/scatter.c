@@ -158,6 +158,52 @@ void ck_merge(uint8_t *image, const uint8_t *precopy, const struct ck_bitmap *pr
     ck_bitmap_or(populated, precopied);
 }
 
+static uint32_t checksum_of(const struct ck_digest_key *key, const uint8_t *page)
+{
+    uint8_t digest[CK_DIGEST_SIZE];
+    uint32_t checksum;
+
+    ck_digest(key, page, CK_PAGE_SIZE, digest);
+    memcpy(&checksum, digest, sizeof checksum);
+    return checksum;
+}
+
+void ck_checksum_record(uint32_t *table, const struct ck_digest_key *key, const uint8_t *record)
+{
+    uint32_t count;
+    const uint8_t *words = record + CK_RECORD_HEAD, *data;
+
+    memcpy(&count, record + 8, sizeof count);
+    data = words + count * sizeof(uint64_t);
+    for (uint32_t i = 0; i < count; i++) {
+        uint64_t word = ck_word_at(words, i);
+
+        if (ck_word_has_data(word)) {
+            table[word & CK_PFN_MASK] = checksum_of(key, data);
+            data += CK_PAGE_SIZE;
+        }
+    }
+}
+
+void ck_checksum_zeros(uint32_t *table, const struct ck_digest_key *key, const uint8_t *words, uint64_t count)
+{
+    static const uint8_t zeros[CK_PAGE_SIZE] = {0};
+    uint32_t checksum = checksum_of(key, zeros);
+
+    for (uint64_t i = 0; i < count; i++)
+        table[ck_word_at(words, i) & CK_PFN_MASK] = checksum;
+}
+
+void ck_checksum_merge(uint32_t *table, const uint32_t *precopy, const struct ck_bitmap *precopied)
+{
+    for (uint64_t i = 0; i < ck_bitmap_words(precopied->nr_bits); i++)
+        for (uint64_t bits = precopied->words[i]; bits; bits &= bits - 1) {
+            uint64_t pfn = i * 64 + (uint64_t)__builtin_ctzll(bits);
+
+            table[pfn] = precopy[pfn];
+        }
+}
+
 int ck_prefault(uint8_t *image, uint64_t length)
 {
     return madvise(image, length, MADV_POPULATE_WRITE) ? -errno : 0;

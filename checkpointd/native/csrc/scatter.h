@@ -15,6 +15,7 @@
 #include <string.h>
 
 #include "bitmap.h"
+#include "digest.h"
 #include "hypervisor.h"
 
 /* Results of the checks. native/image.py has a message for each. */
@@ -75,6 +76,12 @@ void ck_drop_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *w
 
 /* Copy each page in `precopied` from `precopy`, an image of the same size; mark it populated. */
 void ck_merge(uint8_t *image, const uint8_t *precopy, const struct ck_bitmap *precopied, struct ck_bitmap *populated);
+
+/* The counterparts of ck_scatter(), ck_zero_pages() and ck_merge() for a table that has, for each pfn, the first four
+ * bytes of its page's digest. */
+void ck_checksum_record(uint32_t *table, const struct ck_digest_key *key, const uint8_t *record);
+void ck_checksum_zeros(uint32_t *table, const struct ck_digest_key *key, const uint8_t *words, uint64_t count);
+void ck_checksum_merge(uint32_t *table, const uint32_t *precopy, const struct ck_bitmap *precopied);
 
 /* Populate this process's page tables for an allocated range of an image, so that writes take no faults. Both arguments
  * are multiples of the page size. 0, or a negative errno (-EINVAL before Linux 5.14). */
