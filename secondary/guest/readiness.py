@@ -245,7 +245,7 @@ class ReadinessCheck:
         self._hypervisor = hypervisor
         self._replicas = replicas
         self._memory_total = total_memory()
-        self._memory_at_start = available_memory()
+        self._most_available = available_memory()
 
     def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
         """Apply all rules. Takes about a second, and blocks while a file system does."""
@@ -278,11 +278,14 @@ class ReadinessCheck:
 
         Free memory is no measure for running VMs, whose use varies between two rollbacks. So this compares their
         maximum with the host's total. On Xen no admission has covered the checkpoints that COLO moves to dom0, so
-        only what dom0 had available at the start counts.
+        only the most that dom0 had available counts, at the start or at a later shortage.
         """
         needed = sum(_secondary_vm_memory(guest, self._options) for guest in guests)
         in_dom0 = any(guest.host.is_machine for guest in guests)
-        left = self._memory_at_start if in_dom0 else self._memory_total - replica_bytes
+        if in_dom0 and needed > self._most_available:
+            with suppress(OSError):  # out of descriptors
+                self._most_available = max(self._most_available, available_memory())
+        left = self._most_available if in_dom0 else self._memory_total - replica_bytes
         if needed <= left:
             return None
         return (

@@ -125,6 +125,9 @@ def test_colo_on_xen_needs_dom0_memory_only_for_its_own_checkpoint(xen: Mock, mo
     check = ReadinessCheck(HOST.options, xen, list)
     assert check.secondary_vm_shortage([GUEST], 1 << 50) is None
     assert check.secondary_vm_shortage([replace(GUEST, ram_pages=GUEST.ram_pages + 1)], 0)
+    for available in (1 << 40, 0):  # the operator adds memory, and the checkpoints then take it
+        monkeypatch.setattr("checkpointd.secondary.guest.readiness.available_memory", Mock(return_value=available))
+        assert check.secondary_vm_shortage([GUEST, GUEST], 0) is None
 
 
 def test_xen_and_qemu_must_not_be_older() -> None:
