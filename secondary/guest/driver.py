@@ -674,7 +674,7 @@ class GuestDriver:
             case ev.DropReplica(keep_pages, ended):
                 self._receiver.drop(keep_pages=keep_pages, ended=ended)
             case ev.FlushDisks(session):
-                self._jobs.replica.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
+                self._receiver.flush_disks(session)
             case ev.SuspendSession():
                 self._receiver.suspend()
             case ev.StartGuest():

@@ -260,6 +260,11 @@ class EpochReceiver:
             self.reset()
         self._jobs.submit(self._worker.drop, keep_pages=keep_pages, ended=ended)
 
+    def flush_disks(self, session: int) -> None:
+        """Complete the drop() of a guest that has ended. Its primary would time out while the memory is freed."""
+        self._jobs.submit(lambda: ev.DisksFlushed(session, self._worker.close_disks()))
+        self._jobs.submit(self._worker.free)
+
     def reset(self) -> None:
         """Discard everything received, because the replica was promoted or dropped, or the driver is closing."""
         self._discard()

@@ -149,7 +149,7 @@ class ReplicaWorker:
             return DisksUnusable(hello.session, str(error), temporary=isinstance(error, VolumeSizeError), code=code)
         try:
             self._restorer.start_context_check(hello.info, hello.static_records)  # now, to overlap the pre-copy
-            # An unknown session that resumes sends no epoch, and its primary's output is blocked until the reply.
+            # An unknown session that resumes sends no epoch.
             if not hello.resume:
                 self._open_replica(GuestDescription(hello.info, hello.static_records))
         except UnsupportedGuestError as error:
@@ -280,7 +280,7 @@ class ReplicaWorker:
         return self._replica.digests(self._key, first, count) if self._replica else b""
 
     def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
-        """Drop the replica. For the arguments, see events.DropReplica."""
+        """Drop the replica. For the arguments, see events.DropReplica. With `ended`, call free() afterwards."""
         self._detach_snapshot()
         self._close_vm()
         if keep_pages:
@@ -296,6 +296,11 @@ class ReplicaWorker:
             )
         self._restorer.cancel_context_check()
         self._export()
+        if ended is None:
+            self.free()
+
+    def free(self) -> None:
+        """Free the replica's memory and destroy its domain, which takes seconds. Idempotent."""
         self._close_replica()
         self._restorer.purge(self._uuid)
 
@@ -388,8 +393,7 @@ class ReplicaWorker:
         because an operator or the agent may boot the guest after a failure.
         """
         try:
-            self._close_replica()  # its epoch is older than the volumes
-            self._restorer.purge(self._uuid)
+            self.free()  # its epoch is older than the volumes
             if permitted:
                 log.warning("%s: The secondary VM has ended. Booting the guest from its disks.", self._uuid)
                 # The start gate refuses a guest that can still be relinquished.

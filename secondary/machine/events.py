@@ -384,7 +384,7 @@ class DropReplica:
 
 @dataclass(frozen=True, slots=True)
 class FlushDisks:
-    """Write the last writes of a guest that has ended to its volumes."""
+    """Write the last writes of a guest that has ended to its volumes. Follows each DropReplica with `ended`."""
 
     session: int
 

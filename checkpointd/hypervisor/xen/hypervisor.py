@@ -133,9 +133,12 @@ class XenHypervisor:
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:
         """See Hypervisor. The paused domain of a dead secondary process also counts as a copy."""
+        incoming_files = IncomingFiles(self._run_dir / "xen")
+        if info.name == migration_detect.NAMELESS and incoming_files.domid(info.uuid) == info.domid:
+            return False  # a replica's domain is being destroyed, as at each reboot of its guest
         if not migration_detect.is_guest(info.name, promoted=promoted):
             return False
-        return promoted or not IncomingFiles(self._run_dir / "xen").is_orphan(self._xl_domains(), info)
+        return promoted or not incoming_files.is_orphan(self._xl_domains(), info)
 
     def check_release(self) -> CheckResult:
         failure = None

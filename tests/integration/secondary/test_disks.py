@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -11,6 +12,7 @@ import pytest
 from checkpointd.admin import ownership_overrides
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.machine import SecondaryState
+from checkpointd.secondary.replica import Replica
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
@@ -107,6 +109,23 @@ def test_poweroff_last_writes_are_on_volume_before_invalidated(lab: SecondaryLab
         assert volume(lab) == Y
     else:
         until(lambda: volume(lab) == X, "the last committed epoch")
+
+
+def test_reboot_is_confirmed_before_the_replica_is_freed(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unmapping a large domain and destroying it takes longer than the primary waits."""
+    engine, confirmed, close = protected(lab), threading.Event(), Replica.close
+
+    def close_slowly(replica: Replica) -> None:
+        confirmed.wait()
+        close(replica)
+
+    monkeypatch.setattr(Replica, "close", close_slowly)
+    try:
+        engine.control.send(m.End(EndReason.REBOOT, disks=True))
+        engine.wait(m.Invalidated)
+    finally:
+        confirmed.set()
+    until(lambda: not lab.secondary.domain()["replica_bytes"], "the release of the replica")
 
 
 def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab) -> None:

@@ -123,7 +123,19 @@ def test_secondary_vm_is_never_found_as_the_guest(dom0: Dom0, hypervisor: XenHyp
         hypervisor.attach(DOMID)
 
 
-def test_guests_ignores_warm_domain_until_it_is_started(dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path) -> None:
+def test_replica_that_is_being_destroyed_is_not_the_guest(
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path
+) -> None:
+    """Otherwise the start gate would refuse the guest's reboot on its own host, and not retry."""
+    dom0.drop(NAME)
+    (info,) = hypervisor.domains()
+    with pytest.raises(HypervisorError, match="not known yet"):
+        hypervisor.is_guest(info, promoted=False)
+    IncomingFiles(tmp_path / "xen").write(UUID, None, DOMID)
+    assert not hypervisor.is_guest(info, promoted=False)
+
+
+def test_guests_ignores_replica_until_it_is_started(dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path) -> None:
     files = IncomingFiles(tmp_path / "xen")
     dom0.guest.flags, dom0.guest.unstarted = PAUSED, True
     for domid in (None, DOMID):
