@@ -50,6 +50,7 @@ class MappedMemory:
         self._private: list[int] = []  # pfns that never get a frame of the domain
         self._extents: dict[int, int] = {}  # those that are reserved, with the domid of their frames
         self._elsewhere: dict[int, None] = {}  # those of them that move() has yet to move, in reverse order
+        self._interim: set[int] = set()  # those of them that were reserved without a domain
         self._used = Bitmap(nr_pfns)  # the pfns at which the attached domain may have frames
         self._saved = ffi.new("char[]", EXTENT_PAGES * PAGE_SIZE)  # the extent that is being moved
         self.address = _map_zeros(0, nr_pfns, lib.XEN_ZEROS_READ_ONLY)
@@ -87,6 +88,13 @@ class MappedMemory:
         """See ReplicaMemory."""
         assert extent not in self._extents, "its pages would be lost"
         _require_mapping()
+        if self._domid is None:
+            if len(self._interim) >= INTERIM_EXTENTS:
+                raise HypervisorError(
+                    "The replica cannot grow while it has no domain. A new domain is created automatically. If this "
+                    "persists, check `checkpointd status` on the secondary."
+                )
+            self._interim.add(extent)
         span = self._span(extent)
         try:
             self._allocate(extent)
@@ -101,6 +109,7 @@ class MappedMemory:
         span = self._span(extent)
         self._extents.pop(extent, None)
         self._elsewhere.pop(extent, None)
+        self._interim.discard(extent)
         _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_READ_ONLY)
         if self._domid:
             self._free(self._domid, span)
@@ -142,6 +151,7 @@ class MappedMemory:
             raise
         lib.xen_copy_differing(address, saved, len(span))
         self._elsewhere.popitem()
+        self._interim.discard(extent)
         return True
 
     def trim(self, populated: Bitmap) -> None:
@@ -168,11 +178,6 @@ class MappedMemory:
 
     def _allocate(self, extent: int) -> None:
         """Replace an extent's memory with new memory of unknown content. The old frames are freed first."""
-        if self._domid is None and list(self._extents.values()).count(DOM0) >= INTERIM_EXTENTS:
-            raise HypervisorError(
-                "The replica cannot grow while it has no domain. A new domain is created automatically. If this "
-                "persists, check `checkpointd status` on the secondary."
-            )
         span = self._span(extent)
         if not self._domid:
             _map_zeros(self._address(span), len(span), lib.XEN_ZEROS_ALLOCATED)

@@ -11,9 +11,10 @@ from typing import Final
 from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.capacity import available_memory
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore.memory import DOM0, MappedMemory
 from checkpointd.hypervisor.xen.restore.orphans import UuidReservation
-from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, PausedDomain
+from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry, PausedDomain
 from checkpointd.hypervisor.xen.toolstack.adjust_config import with_memory_for, with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.util import failpoints
@@ -83,7 +84,13 @@ class ReplicaDomain:
         self._replacing = BackgroundCall(f"replica-domain-{self._uuid[:8]}")
 
     def reserve(self, extent: int) -> None:
-        self._memory.reserve(extent)
+        try:
+            self._memory.reserve(extent)
+        except HypervisorError:
+            if (domid := self.domid) is None or self._find(domid):
+                raise
+            self._memory.detach()  # the domain was destroyed since the last maintain()
+            self._memory.reserve(extent)
 
     def release(self, extent: int) -> None:
         self._memory.release(extent)
@@ -196,12 +203,17 @@ class ReplicaDomain:
             return False
         return True
 
+    def _find(self, domid: int) -> DomainEntry | None:
+        return next((each for each in self._domains.all_of(self._uuid) if each.domid == domid), None)
+
     def _require_paused(self, domid: int) -> None:
-        found = next((each for each in self._domains.all_of(self._uuid) if each.domid == domid), None)
+        found = self._find(domid)
         if found is None:
             raise HypervisorError(f"Domain {domid} was destroyed. To remove a replica, end the guest's protection.")
         if found.shut_down:
             raise HypervisorError(f"Domain {domid} was shut down or suspended. Do not save or migrate a replica.")
+        if not (found.is_shell or found.name.endswith(INCOMING)):  # the next process would take it for complete
+            raise HypervisorError(f"Domain {domid} was renamed, or is being destroyed. Do not rename a replica.")
         if not found.paused:
             log.warning(
                 "%s: Domain %d, which holds the replica, was unpaused. It has executed nothing, and is paused again. "

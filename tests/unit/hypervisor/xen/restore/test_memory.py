@@ -125,6 +125,8 @@ def test_growth_without_a_domain_is_bounded(
     xen: FakeDomains, memory: MappedMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "INTERIM_EXTENTS", 1)
+    memory.attach(module.DOM0)
+    fill(memory, LAST)  # COLO's checkpoint is not growth
     memory.detach()
     fill(memory, 5)
     with pytest.raises(HypervisorError, match="while it has no domain"):

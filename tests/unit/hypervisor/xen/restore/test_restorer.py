@@ -64,6 +64,10 @@ def suspend(xen: FakeDomains) -> None:
     xen.put(UUID, shutdown="suspend")
 
 
+def rename(xen: FakeDomains) -> None:
+    xen.put(UUID, name="guest")
+
+
 def kill_xl(xen: FakeDomains) -> None:
     os.kill(pid := xen.the(UUID)["xl"], signal.SIGKILL)
     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
@@ -212,7 +216,7 @@ def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: 
 # ---------------------------------------------------------------- the domain is lost, unpaused or paused
 
 
-@pytest.mark.parametrize("lose", [destroy, suspend, kill_xl])
+@pytest.mark.parametrize("lose", [destroy, suspend, rename, kill_xl])
 @pytest.mark.parametrize("noticed", [True, False])
 def test_replica_outlives_its_domain(
     xen: FakeDomains, guest: Guest, restorer: XlRestorer, lose: Callable[[FakeDomains], None], *, noticed: bool
@@ -224,6 +228,14 @@ def test_replica_outlives_its_domain(
         restorer.prepare(guest.replica)
         until(lambda: guest.run() and restorer.domid, "no new domain")  # commits continue during the move
     assert promote(xen, guest, restorer) != first
+
+
+def test_replica_grows_before_the_loss_of_its_domain_is_detected(xen: FakeDomains, restorer: XlRestorer) -> None:
+    guest = guest_of(restorer)
+    guest.run(1)
+    destroy(xen)
+    guest.run(100)
+    promote(xen, guest, restorer)
 
 
 @pytest.mark.parametrize(("pauses", "noticed"), [(-1, True), (-1, False), (2, True)])
