@@ -62,7 +62,7 @@ def _compare(prefix: str, old: dict[str, Any], new: dict[str, Any], *, only_new:
         if key in ("vfbs", "vkbs"):
             before, after = ({str(n): each for n, each in enumerate(devices or ())} for devices in (before, after))
         if key.startswith(("disk ", "vif ")) and not (before and after):
-            device = before or after
+            device = before or after or {}
             target = device.get("pdev_path", device.get("bridge")) or "default"
             yield f"{key}: {'added' if after else 'removed'} ({target})"
         elif isinstance(before or after, dict) and isinstance(after or before, dict):
