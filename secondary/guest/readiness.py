@@ -98,8 +98,8 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     message = f"The replica needs another {mib(needed)} {place}, where {mib(free)} are available."
     if reserved:
         message += f" Other replicas have reserved {mib(reserved)}."
-    # A Xen guest is started in a complete replica as it is. An embedded guest makes it grow.
-    is_startable = bool(capacity.xen and own and own.committed_epoch is not None)
+    # A Xen guest is started in a complete replica as it is. An embedded guest makes it grow, as does `configure`.
+    is_startable = bool(capacity.xen and own and own.committed_epoch is not None and ram <= own.reserved_bytes)
     if needed > free and not is_startable:
         return _refused("memory", Problem("insufficient-memory", message, "Add memory there."))
 

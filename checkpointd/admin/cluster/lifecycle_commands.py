@@ -13,7 +13,7 @@ from typing import Final
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.procedure import Procedure
-from checkpointd.cluster.machine import lifecycle
+from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.reports import DomainState
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.states import GuestState, PrimaryState
@@ -37,10 +37,7 @@ class Lifecycle(Procedure):
 
     def stop(self, guest: str, *, force: bool = False) -> None:
         """Shut down a guest, and wait until no host can resume it. `force`: destroy it."""
-        survey = self._begin()
-        uuid = self._select(survey, guest)
-        if lifecycle.is_to_run(survey.state.guests[uuid].spec):
-            survey.owner(uuid)  # the guest may be serving clients, and would stop at an unknown time
+        survey, uuid = self._begin_shutdown(guest)
         self._stop(survey, [uuid], partial(lifecycle.stop, force=force))
 
     def shut_down_cluster(self, *, force: bool = False) -> None:
@@ -53,6 +50,23 @@ class Lifecycle(Procedure):
             raise ClusterError(f"{', '.join(started)} was started meanwhile. Repeat this command.")
         self._output.line("All guests of the cluster are stopped. The hosts can be powered off in any order.")
         self._output.line("When they are back, run `checkpointd cluster start`.")
+
+    def _begin_shutdown(self, guest: str) -> tuple[Survey, str]:
+        """Return the current state and the guest's UUID. Raises ClusterError if its owner would not receive a request
+        now: the guest may be serving clients, and would shut down at an unknown time.
+        """
+        while True:
+            survey = self._begin()
+            uuid = self._select(survey, guest)
+            if not lifecycle.is_to_run(survey.state.guests[uuid].spec):
+                return survey, uuid
+            owner = survey.owner(uuid)
+            if not (problem := survey.reports[owner.id].etcd_problem):
+                return survey, uuid
+            refusal = f"{owner.name} cannot receive the request through etcd. {UNCHANGED} {problem}"
+            if self._has_lasted("owner without etcd", True):
+                raise ClusterError(refusal)
+            self._deadline.sleep(self.interval, refusal)
 
     def _stop(self, survey: Survey, uuids: Sequence[str], request: Callable[[Guest], GuestSpec]) -> None:
         guests = {uuid: survey.state.guests[uuid] for uuid in uuids}
@@ -119,9 +133,11 @@ class Lifecycle(Procedure):
             elif _is_up(survey, guest.record.owner):
                 ready.append(uuid)
             else:
+                last = None if guest.spec.change else survey.state.hosts.get(guest.spec.next_standby or "")
                 failures.append(
                     f"{guest.spec.name}: Its host {survey.guest(uuid).host} is down. Start that, and repeat this "
                     "command. If it is lost, see `checkpointd runbook owner-unreachable`."
+                    + (f" Its last standby was {last.name}." if last else "")
                 )
         self._output.plan(f"boot {', '.join(survey.guest(each).name for each in ready)}" if ready else None)
         if not (ready or failures):
@@ -129,6 +145,9 @@ class Lifecycle(Procedure):
         for uuid in ready:
             self._modify(survey, uuid, lambda it: lifecycle.start(it.spec) if it.spec.starts_with_cluster else it.spec)
         self._await_running(survey, ready, failures)
+        for each in survey.summary.guests:
+            if each.uuid not in ready and each.state not in (GuestState.PROTECTED, GuestState.STOPPED):
+                self.report_protection(each.uuid)  # an earlier command was interrupted
 
     def _await_running(self, before: Survey, uuids: Sequence[str], failures: Sequence[str] = ()) -> None:
         """Wait for the boot of guests, and then for their protection. `before`: from before the request."""
@@ -158,7 +177,8 @@ class Lifecycle(Procedure):
         if not lifecycle.is_to_run(left):
             outcome = "It stays stopped."
         else:
-            outcome = "The change was cancelled. " * bool(spec.change and not left.change) + "The agents keep trying."
+            outcome = "The change was cancelled. " * bool(spec.change and not left.change)
+            outcome += "The guest still restarts when it can." if left.shutdown else "The agents keep trying."
         raise ClusterError(f"{outcome} {now.detail}")
 
     # ------------------------------------------------------------ configure
@@ -167,11 +187,10 @@ class Lifecycle(Procedure):
         """Change a guest's definition, once its owner and a standby have accepted it. `restart`: required if the guest
         runs. `overwrite`: what other hosts have at the paths of added disks.
         """
-        survey = self._begin()
-        uuid = self._select(survey, guest)
+        survey, uuid = self._begin_shutdown(guest)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         try:
-            new = self._client.rpc.call(owner, requests.Redefine(spec, edit))
+            new = self._client.rpc.call(owner, requests.Redefine(lifecycle.on_owner(spec, owner.id), edit))
         except CheckpointdError as error:
             raise type(error)(f"{owner.name} has not accepted the definition. {UNCHANGED} {error}") from error
         self._output.data["differences"] = list(new.differences)
@@ -181,6 +200,8 @@ class Lifecycle(Procedure):
             self._output.line(f"{spec.name} already has this definition.")
             if runs and spec.change:  # an earlier command was interrupted
                 self._await_running(survey, [uuid])
+            elif runs:
+                self.report_protection(uuid)
             return
         self._output.line("\n  ".join([f"Changes to {spec.name}:", *new.differences]))
         if spec.shutdown or spec.move_to or (runs and spec.change):
@@ -194,7 +215,8 @@ class Lifecycle(Procedure):
             )
         standby = self._prepare_standby(survey, replace(spec, info=new.info), occupied)
         requested = lifecycle.configure(spec, Change(new.info, owner.id), standby.id)
-        self._update(survey, uuid, requested, standby)
+        # After a move, the guest would restart without the change.
+        self._update(survey, uuid, requested, standby, survey.state.guests[uuid].record)
         self._output.line(f"{owner.name} and {standby.name} have accepted them.")
         if removed := sorted(spec.info.disks.keys() - new.info.disks.keys()):
             self._output.line(f"The volumes of {', '.join(removed)} are kept. {owner.name} has the current data.")
@@ -269,8 +291,10 @@ class Lifecycle(Procedure):
     def _is_blocked(self, survey: Survey, uuid: str) -> bool:
         """Like is_stuck(), for a guest that shuts down or boots. Neither needs a standby."""
         owner = survey.state.guests[uuid].record.owner
-        report = survey.report(owner, uuid)
-        if owner in survey.reports and (report.domain is DomainState.RUNNING or not report.problem):
+        host, report = survey.reports.get(owner), survey.report(owner, uuid)
+        if host and (host.etcd_problem or report.problem in (problems.REPLICA_KEPT, problems.PEER_AHEAD)):
+            return self._has_lasted(uuid, True)  # no timeout of the agent ends these
+        if host and (report.domain is DomainState.RUNNING or not report.problem):
             return self._has_lasted(uuid, False)
         return self.is_stuck(survey, uuid)
 

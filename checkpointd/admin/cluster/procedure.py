@@ -14,6 +14,7 @@ from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha import requests
 from checkpointd.ha.schema import Guest, GuestSpec, Host
+from checkpointd.ha.term import TermRecord
 from checkpointd.util.errors import CheckpointdError, ClusterError, RefusedError
 
 POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
@@ -92,9 +93,12 @@ class Procedure:
             raise ClusterError(f"The record of {guest} is frozen. {UNCHANGED} {frozen}")
         return uuid
 
-    def _update(self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None) -> None:
+    def _update(
+        self, survey: Survey, uuid: str, new: GuestSpec, prepared: Host | None = None, record: TermRecord | None = None
+    ) -> None:
+        """Replace the spec that is in `survey`. `record`: only if the guest still has this one."""
         old = survey.state.guests[uuid].spec
-        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new) == new, prepared)
+        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new, record) == new, prepared)
         self._output.changed |= new != old
 
     def _modify(self, survey: Survey, uuid: str, change: Callable[[Guest], GuestSpec]) -> GuestSpec:

@@ -31,7 +31,7 @@ def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, e
         ):
             raise UsageError(
                 f"{path} cannot become {volume.disk}, because a disk keeps its volume, and a volume its disk. Remove "
-                "the disk first, and add it in a second change."
+                "the disk, boot the guest, and add the disk in a second change."
             )
         if volume.disk not in before and volume.identity:
             start_gate.require_unused(path)

@@ -63,7 +63,6 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     OwnershipError,
     StateError,
-    VolumeError,
     problem_of,
 )
 from checkpointd.util.problem import Problem
@@ -657,10 +656,8 @@ class LocalHost:
         if self.hypervisor.guests().get(info.uuid, _NO_DOMAIN).state is not DomainState.ABSENT:
             return
         for disk, path in self.hypervisor.volume_paths(info).items():
-            if disk in spec.info.disks and not path.exists():  # the embedded backend would create an empty one
-                raise VolumeError(
-                    f"The volume {path} ({disk}) does not exist, so {info.name} is not booted. Restore or activate it."
-                )
+            if disk in spec.info.disks:  # otherwise this boot adds it
+                volumes.require_data(self.records, info, disk, path)
         try:
             self.hypervisor.boot(info, self._state_dir)
         except HypervisorError:

@@ -109,6 +109,21 @@ def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRec
         records.remove(before.uuid)
 
 
+def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Path) -> None:
+    """Raise VolumeError if a disk that the guest has used is missing here, as after a forced failover that has preceded
+    its first sync. The start gate would take it for a new disk. Raises StateError.
+    """
+    if not path.exists():  # the embedded backend would create an empty one
+        raise VolumeError(
+            f"The volume {path} ({disk}) does not exist, so {info.name} is not booted. Restore or activate it."
+        )
+    if (known := records.load(info.uuid).volume(str(path))) and known.content is VolumeContent.DISCARDED:
+        raise VolumeError(
+            f"{disk} was never copied to {path}, so {info.name} is not booted. Restore that volume if you need its "
+            f"data, and run `checkpointd disk accept {shlex.quote(info.name)}` on this host."
+        )
+
+
 def purge(records: OwnershipStore, uuid: str) -> list[str]:
     """Remove the volumes that hold a guest's replica or were provided for it, and return their paths. A volume that the
     guest itself has last written is kept. Raises OwnershipError, VolumeError and StateError.

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -18,7 +19,7 @@ from checkpointd.cli import main
 from checkpointd.cluster import store, summary
 from checkpointd.cluster.etcd import put
 from checkpointd.cluster.local.pair_state import pair_state
-from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import (
     DomainState,
@@ -39,10 +40,11 @@ from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, Ownership
-from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, Host
+from checkpointd.ha.schema import Change, ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
 from checkpointd.util import codec, selector
+from checkpointd.util.definition import Definition
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageError
 from checkpointd.util.problem import Problem
@@ -52,6 +54,8 @@ from tests.support.rigs import etcd as rig
 from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
+CHANGED = replace(WEB, config={"memory": "larger"})
+CONFIGURE = "configure web --memory 1GiB --restart"
 NO_SPACE = Problem("out-of-space", "The volume group has 0 MiB free.", "Extend it.")
 
 
@@ -68,6 +72,7 @@ class FakeAgent:
         self.events: list[StateChange] = []
         self.purged = False
         self.has_volumes = True
+        self.etcd_problem: Problem | None = None
         keys = KeyStore(self.state_dir / "keys").own()
         handlers: Handlers = {
             requests.Report: lambda known: self.report(),
@@ -79,6 +84,7 @@ class FakeAgent:
             requests.CachedState: lambda: cluster.state,
             requests.DescribeGuest: self.describe_guest,
             requests.PrepareStandby: self.prepare_standby,
+            requests.Redefine: lambda spec, edit: self.redefine(spec),
             requests.CheckColo: lambda info: self.colo_problem,
             requests.CheckOptions: self.check_options,
             requests.ReadPairState: lambda uuid: pair_state(self.record),
@@ -99,6 +105,9 @@ class FakeAgent:
         if found := selector.select(name, self.domains):
             return found
         raise NoSuchDomainError(name)
+
+    def redefine(self, spec: GuestSpec) -> Definition:
+        return Definition(CHANGED, () if lifecycle.to_boot(spec) == CHANGED else ("memory",))
 
     def prepare_standby(self, spec: object, owner: object, overwrite: bool) -> Problem | None:
         self.prepared.append(overwrite)
@@ -130,7 +139,7 @@ class FakeAgent:
 
     def report(self) -> HostReport:
         guests = {uuid: self._report_of(guest) for uuid, guest in self.cluster.state.guests.items()}
-        return HostReport(secondary_ready=True, guests=guests)
+        return HostReport(secondary_ready=True, guests=guests, etcd_problem=self.etcd_problem)
 
     def _report_of(self, guest: Guest) -> GuestReport:
         record, desired = guest.record, guest.spec.desired
@@ -416,6 +425,50 @@ def test_command_whose_owner_stops_responding_withdraws_its_request(
     before = protected.web
     monkeypatch.setattr(protected, "_step", lambda *_: protected.alpha.server.close())
     assert (protected.run(command)[0], protected.web) == (22, before)
+
+
+def edit_spec(cluster: FakeCluster, **changes: Any) -> None:
+    spec = cluster.web.spec
+    cluster.store.update_spec(WEB.uuid, spec, replace(spec, **changes))
+
+
+def test_owner_without_etcd_gets_no_request_that_would_take_effect_later(cluster: FakeCluster) -> None:
+    cluster.run("protect web --no-wait")
+    cluster.alpha.etcd_problem = cluster.problem = problems.NO_QUORUM
+    for command in ("stop web", CONFIGURE):
+        cluster.refuses(command, 22, "alpha cannot receive the request")
+    assert "The guest stops when that is resolved" in cluster.run("cluster shutdown")[1]
+
+
+def test_stop_that_owner_defers_without_limit_fails(protected: FakeCluster) -> None:
+    protected.problem = problems.REPLICA_KEPT
+    assert "The guest stops when that is resolved" in protected.run("stop web")[1]
+
+
+def test_configure_does_not_restart_guest_that_has_moved_meanwhile(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = protected.web
+
+    def fail_over(spec: GuestSpec) -> Definition:
+        moved = before.record.next(protected.beta.host.id, None, Cause.FAILOVER)
+        protected.store.compare_and_swap(WEB.uuid, before.record, moved)
+        return Definition(CHANGED, ("memory",))
+
+    monkeypatch.setattr(protected.alpha, "redefine", fail_over)
+    assert (protected.run(CONFIGURE)[0], protected.web.spec) == (22, before.spec)
+
+
+def test_configure_repeats_change_that_only_a_former_owner_has_checked(protected: FakeCluster) -> None:
+    edit_spec(protected, desired=Desired.STOPPED, change=Change(CHANGED, protected.gamma.host.id))
+    assert [json.loads(protected.run(f"{CONFIGURE} --json")[1])["changed"] for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize("command", [CONFIGURE, "cluster start"])
+def test_command_that_is_repeated_after_the_boot_waits_for_protection(protected: FakeCluster, command: str) -> None:
+    edit_spec(protected, info=CHANGED)
+    protected.late_until = protected.monotonic() + 1
+    assert protected.run(command)[1].endswith("web is protected by beta.\n")
 
 
 def test_undrain_returns_only_guests_of_that_host(protected: FakeCluster) -> None:

@@ -20,6 +20,7 @@ from checkpointd.cluster.local.services import SECONDARY, stop_daemons
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.daemon import registry
+from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.embedded import inputlog, toolstack
@@ -249,6 +250,9 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
 
     host.do(a.DestroyGuest(UUID))
     (volume,) = host.local.hypervisor.volume_paths(site.spec.info).values()
+    provided = replace(host.local.records.load(UUID).volumes[0], content=VolumeContent.DISCARDED)  # and never synced
+    host.local.records.update(UUID, lambda record: record.with_volumes([provided]))
+    assert "was never copied" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
     volume.unlink()
     assert "does not exist" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
 

@@ -96,6 +96,12 @@ def test_buffers_and_colo_only_cause_a_warning(buffer: int, colo: bool, disks: d
     assert codes(guest, host, colo=colo, memory_free=enough - 1) == ["peer-memory-tight"]
 
 
+def test_larger_definition_needs_the_difference_to_the_complete_replica() -> None:
+    guest, host = replace(GUEST, ram_pages=3 * GUEST.ram_pages), with_replica(UUID, RAM, epoch=1)
+    assert codes(guest, host, domains={UUID: RAM}, guest_memory_free=2 * RAM) == []
+    assert codes(guest, host, domains={UUID: RAM}, guest_memory_free=2 * RAM - 1) == ["insufficient-memory"]
+
+
 def test_address_space_is_bounded_by_the_guest_and_by_the_host() -> None:
     assert codes(replace(GUEST, nr_pfns=1 << 24)) == ["address-space-too-large"]
     assert codes(host=replace(HOST, memory_total=12 * GUEST.nr_pfns - 1)) == ["insufficient-memory"]
