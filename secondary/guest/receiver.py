@@ -121,7 +121,7 @@ class EpochReceiver:
         self,
         machine: SecondaryMachine,
         worker: ReplicaWorker,
-        jobs: JobQueue[ReceiverEvent],
+        jobs: JobQueue[ReceiverEvent | ev.DisksFlushed],
         connections: Connections,
         metrics: ReplicaMetrics,
     ) -> None:
