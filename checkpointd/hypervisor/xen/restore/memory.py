@@ -122,7 +122,7 @@ class MappedMemory:
         for extent in sorted({pfn // EXTENT_PAGES for pfn in pfns}):
             if extent not in self._extents:
                 self.reserve(extent)
-        # One call for each run of consecutive pages, because a call frees the interpreter lock.
+        # One call for each run of consecutive pages, because a call releases the interpreter lock.
         for _, run in groupby(enumerate(pfns), lambda page: page[1] - page[0]):
             (index, first), *rest = run
             lib.xen_copy_differing(self.address + first * PAGE_SIZE, source + index * PAGE_SIZE, 1 + len(rest))
