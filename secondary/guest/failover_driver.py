@@ -91,6 +91,7 @@ class FailoverDriver:
                 jobs.record.submit(self._store, machine.record, step)
             case ev.StartGuest(_, secondary_vm, may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
+                jobs.replica.submit(self._worker.unmap_promoted)
             case ev.ResumeFailover():
                 jobs.replica.submit(self._worker.resume)
             case ev.ClearFailoverRecord():

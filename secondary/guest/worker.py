@@ -91,6 +91,7 @@ class ReplicaWorker:
         self._key: DigestKey | None = None  # the session's
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # from the start of a session
+        self._promoted: Replica | None = None  # between start() and unmap_promoted()
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._snapshot: ReplicaSnapshot | None = None  # of the last drill
         self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
@@ -367,8 +368,16 @@ class ReplicaWorker:
                 self._uuid,
             )
             return StartFailed(repr(error), self._clock())
-        self._close_replica()  # the guest keeps the memory
+        self._close_vm()
+        self._promoted, self._replica, self.nbytes = self._replica, None, 0
         return GuestStarted(started.domid)
+
+    def unmap_promoted(self) -> None:
+        """Close the replica from which start() has started the guest, if any. The guest keeps the memory. This is a
+        separate job, because its duration grows with the guest's size, and the failover is already complete.
+        """
+        if self._promoted is not None:
+            self._close_replica()
 
     def _start_checkpoint(self, info: DomainInfo, replica: Replica) -> DomainInfo:
         self._close_vm()
@@ -467,7 +476,8 @@ class ReplicaWorker:
     def _close_replica(self) -> None:
         self._close_vm()
         self._detach_snapshot()
-        replica, self._replica = self._replica, None  # first: after an error, it must not be started again
+        replica = self._replica or self._promoted
+        self._replica = self._promoted = None  # first: after an error, it must not be started again
         self._intact, self._damage = True, None
         try:
             if replica is not None:

@@ -184,11 +184,23 @@ def test_prefetched_frame_is_decompressed_once(bench: Bench) -> None:
     bench.worker.commit(part)
 
 
+def test_start_returns_before_the_memory_is_unmapped(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    committed(bench)
+    replica = bench.worker._replica
+    assert replica is not None
+    monkeypatch.setattr(replica, "close", close := Mock(wraps=replica.close))
+    assert bench.worker.start(2) == GuestStarted(INFO.domid)
+    assert (close.call_count, bench.worker.intact_epoch) == (0, None)
+    bench.worker.unmap_promoted()
+    assert close.call_count == 1
+
+
 def test_failed_start_keeps_the_replica(bench: Bench) -> None:
     committed(bench)
     before = bench.worker.digests(0, 64)
     bench.restorer.start = Mock(side_effect=[HypervisorError("xl has failed."), INFO])
     assert isinstance(bench.worker.start(2), StartFailed)
+    bench.worker.unmap_promoted()
     bench.worker.destroy_unfinished_domain()  # for a cancellation that then cannot be stored
     assert (bench.worker.intact_epoch, bench.worker.digests(0, 64)) == (1, before)
     assert (bench.worker.start(2), bench.worker.nbytes) == (GuestStarted(INFO.domid), 0)
