@@ -33,7 +33,9 @@ PING = f"ping -c 1 -w 120 {ADDRESS}"
 PROBING = "/run/checkpointd/probing"  # created by the probe of start_endless_drill()
 BOOKINGS = 3  # per teller, before and after the drill
 STEPS = ("created", "pages-written@20", "copied", "started", "verified", "probed", "removing")
-DAMAGED_PFN = 0x1200  # in the kernel's code, which starts at 16 MiB; no epoch overwrites it
+# In the kernel's code, which starts at 16 MiB. No epoch contains it, because only the first page of each MiB can be a
+# canary of the dirty log. The delta of a canary would reveal the damage before the drill does.
+DAMAGED_PFN = 0x1201
 # Inverts one bit in the only domain.
 _DAMAGE = f"""
 import ctypes, mmap
@@ -42,7 +44,7 @@ from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 (domid,) = (info.domain for info in each_domain(open_libs()))
 domains, window = LocalXenDomains(open_libs()), mmap.mmap(-1, 2 << 20)
 address = ctypes.addressof(ctypes.c_char.from_buffer(window))
-domains.map_pages(domid, range({DAMAGED_PFN}, {DAMAGED_PFN + 512}), address)
+domains.map_pages(domid, range({DAMAGED_PFN}, {DAMAGED_PFN + 1}), address)
 window[99] ^= 1
 """
 
