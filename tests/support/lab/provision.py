@@ -32,6 +32,11 @@ def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
             done.result()
 
 
+def put_ramdisk(machine: Machine) -> None:
+    """Copy the ramdisk of a PVH guest to a host that was not provisioned."""
+    machine.put(GUEST_DIR, payload.guest(_image(machine)) / "initrd.gz")
+
+
 def put_boot_disk(machine: Machine, guest: Guest) -> None:
     """Copy the boot disk of an HVM guest to a host."""
     image = _image(machine)

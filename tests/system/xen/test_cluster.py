@@ -23,11 +23,12 @@ from typing import Any
 import pytest
 
 from deploy.demos.etcd import EtcdCluster, Member
-from tests.support.lab import database, image, machine, requirements
+from tests.support.lab import database, image, machine, provision, requirements
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.daemons import TIMEOUT_FACTOR
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
-from tests.support.lab.guests import MAC, STORE, STORE_UUID, Guest
+from tests.support.lab.disks import wait_disk_io
+from tests.support.lab.guests import ADDRESS, MAC, STORE, STORE_UUID, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
 from tests.support.lab.rig import EPOCH_MEMORY, FAILOVER_LIMIT, PEER_TIMEOUT, PROTECT_LIMIT, RELAXED_TIMEOUTS, Rig
@@ -35,6 +36,8 @@ from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books, kernel_log
 
 BOOKINGS = 3  # per teller, after each step
+COMMAND_LIMIT = 2 * PROTECT_LIMIT  # s; a command may include a boot or a second full sync
+GROWN = 32 << 20  # bytes of the small guest's disk after `disk resize`
 THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
 IO_ERROR = re.compile(r".*(?:I/O [Ee]rror|error, dev |EXT4-fs error).*")  # a line of a kernel's log
 CONFIGURATION: dict[str, Mapping[str, object]] = {
@@ -115,7 +118,7 @@ def checkpointd(host: Machine, arguments: str) -> str:
     """Run a command that must succeed, and log it. Return its output."""
     began = time.monotonic()
     # The daemons saturate the emulated processor. At the default priority, a command would take minutes to start.
-    result = host.ssh(f"nice -n -18 checkpointd {arguments}", timeout=PROTECT_LIMIT + 60)
+    result = host.ssh(f"nice -n -18 checkpointd {arguments}", timeout=COMMAND_LIMIT + 60)
     progress(f"{host.name}# checkpointd {arguments} ({time.monotonic() - began:.0f} s)\n{result.out}{result.err}")
     return result.out + result.err
 
@@ -133,7 +136,7 @@ def protect_database(rig: Rig, etcd: EtcdCluster, wire: Wire, addresses: Callabl
     join(rig, etcd, addresses)
     running.console.wait_for("database system is ready to accept connections", BOOTED)
     wire.run(*PSQL, f"--command={TABLES}")
-    checkpointd(rig.b, f"protect {DATABASE.name} --interval 1s --standby b --overwrite --timeout {PROTECT_LIMIT:.0f}s")
+    checkpointd(rig.b, f"protect {DATABASE.name} --interval 1s --standby b --overwrite --timeout {COMMAND_LIMIT:.0f}s")
 
 
 def wait_commits(tellers: Sequence[Teller]) -> None:
@@ -158,14 +161,14 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
         wait_commits(tellers)
 
         for target in (b, a):  # commands run on the standby, whose emulated processor is less busy
-            checkpointd(target, f"switchover {name} --timeout {PROTECT_LIMIT:.0f}s")
+            checkpointd(target, f"switchover {name} --timeout {COMMAND_LIMIT:.0f}s")
             wait_commits(tellers)
             assert "p" not in (rig.state(target, name) or "p"), f"the guest does not run on host {target.name}"
 
         a.pull_plug()
         wait_commits(tellers)
         power_on(a)
-        checkpointd(b, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
+        checkpointd(b, f"status --wait protected --timeout {COMMAND_LIMIT:.0f}s")
         wait_commits(tellers)
 
         b.pull_plug()
@@ -193,14 +196,14 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
 
 @pytest.mark.loses_host
 def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire) -> None:
-    """The procedures of docs/guide/changes.md. The hosts stay on between `cluster shutdown` and `cluster start`."""
+    """The procedures of docs/guide/changes.md, and a drill. The hosts stay on after `cluster shutdown`."""
     a, b, file, added = hosts["a"], hosts["b"], "/etc/xen/web.cfg", "/root/added.img"
     small = Guest("web", pages=64, rate=10, store=True, requests=5)
     large = replace(small, memory=192, network=True).config()
     second_disk = f"'format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={added}',"
 
-    def run(arguments: str) -> str:
-        return checkpointd(b, f"{arguments} --timeout {PROTECT_LIMIT:.0f}s")
+    def run(arguments: str, host: Machine = b) -> str:
+        return checkpointd(host, f"{arguments} --timeout {COMMAND_LIMIT:.0f}s")
 
     def edit(text: str) -> None:
         b.ssh(f"printf %s {shlex.quote(text)} >{file}")
@@ -211,15 +214,19 @@ def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: Et
 
     with Rig(a, b) as rig:
         a.ssh(f"truncate -s 16M {STORE} && head -c 4M /dev/urandom >{added}")
-        rig.create(small)
+        for host in (a, b):
+            provision.put_ramdisk(host)
+        console = rig.create(small).console
         join(rig, etcd, lambda host: host.address)
         run("protect web --interval 1s")
 
         edit(large.replace("disk=[", f"disk=[{second_disk}"))
         assert "is protected by b" in run(f"configure web {file} --restart")
         assert resources() == (192, 2, 1)
+        wait_disk_io(console, time.monotonic(), PROTECT_LIMIT)
         run("drain a")
-        assert "now runs on a" in run("undrain a --return-guests")
+        assert "now runs on a" in run("undrain a --return-guests", a)
+        wait_disk_io(console, time.monotonic(), PROTECT_LIMIT)
         assert "already has this definition" in run(f"configure web {file}")
 
         assert "b has all its disk writes" in run("cluster shutdown")
@@ -231,7 +238,18 @@ def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: Et
 
         assert "is protected by b" in run(f"configure web {file} --restart")
         assert resources() == (192, 1, 1)
-        rig.console(a, "web").wait_ticks(2)
+        wait_disk_io(console, time.monotonic(), PROTECT_LIMIT)
+
+        for host in (b, a):
+            host.ssh(f"truncate -s {GROWN} {STORE}")
+        assert f"to {GROWN} bytes" in checkpointd(b, "disk resize web")
+        console.wait_for(f"store resized to {GROWN}", PROTECT_LIMIT)
+        run("status --wait protected")
+        assert replication(b)["disks"]["bytes"] == GROWN
+
+        probe = shlex.quote(f"ping -c 1 -w 240 {ADDRESS}")
+        assert "has reconnected" in checkpointd(b, f"drill web --buffer 32MiB --probe {probe}")
+        console.wait_ticks(2, after=time.monotonic())
         run("stop web --force")
 
 
@@ -277,12 +295,12 @@ def test_database_survives_pulled_cables_and_a_failed_volume_without_an_operator
         after = replication(b)
         progress(f"links: {after['links']}")
 
-        checkpointd(b, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
+        checkpointd(b, f"status --wait protected --timeout {COMMAND_LIMIT:.0f}s")
         assert fail(a, "set_link wire off", "client_cable") == "b"
         a.monitor("set_link wire on")
         a.monitor("set_link link on")
 
-        checkpointd(a, f"status --wait protected --timeout {PROTECT_LIMIT:.0f}s")
+        checkpointd(a, f"status --wait protected --timeout {COMMAND_LIMIT:.0f}s")
         # The NVMe controller stays, and fails each request.
         assert fail(b, f"drive_del {DATABASE.name}", "volume_errors") == "a"
 
