@@ -48,6 +48,8 @@ WITH_REPLICA = (*PROMOTING, "syncing", "engine-lost", "failed")  # the states wi
 PRIMARY, SECONDARY = "main primary", "main secondary"  # in their command lines
 SECONDARY_VM = "checkpointd.hypervisor.embedded.secondary_host"  # its module
 DIVERGE = "random"  # a request to which the two VMs reply differently
+# The files of a new installation that are no credentials: the copy of etcd's content, and the history of commands.
+CHANGING = ("state.json", "commands.jsonl")
 KEY = re.compile(rb"write-(\d+)\0")
 
 
@@ -165,8 +167,7 @@ class Site(Deployment, ABC):
         self._install()
         for host in self.machines:
             files = (host.state_dir / name for name in files_in(host.state_dir))
-            # state.json is the agent's copy of etcd's content.
-            self._credentials[host] = {path: path.read_bytes() for path in files if path.name != "state.json"}
+            self._credentials[host] = {path: path.read_bytes() for path in files if path.name not in CHANGING}
         self.repair()
 
     @abstractmethod
