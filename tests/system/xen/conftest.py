@@ -115,6 +115,8 @@ def ready(lab: Place, config: pytest.Config, *, keep: bool, **special: HostConfi
     for name in chosen:
         if not (host := machine.Machine(lab, name)).record and not host.has_snapshot:
             host.delete_disk()
+        elif host.record and host.ssh("test -e /usr/bin/checkpointd", check=False).code == 0:
+            machine.down(lab)  # --keep-lab has left the hosts of test_cluster.py, with the package and its daemons
     configs = dict.fromkeys(chosen, HostConfig(cpus=config.getoption("--xen-cpus"))) | special
     booted = machine.boot(lab, chosen, log, configs=configs, from_snapshot=True)
     for host in booted:  # first, because a leftover guest would slow the installation down
