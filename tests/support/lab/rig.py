@@ -47,7 +47,7 @@ COLO = (
 CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes
 REBOOT_LIMIT = 900.0  # s from a reboot until the guest is up and protected again
-EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes the replica
+EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes COLO's checkpoint
 # s after which a failover would have happened: several heartbeat timeouts, plus fencing.
 NO_FAILOVER_WAIT = 45.0
 STATUS_EVERY = 6.0  # s between two status polls inside dom0; each costs the daemon a second

@@ -122,7 +122,7 @@ def test_drill_of_a_database_under_load(file_system: Path, rig: Rig, wire: Wire,
         assert "protected ->" not in primary.read_log()
         primary.end()
         secondary.end()
-        database.shut_down(rig, rig.a)
+        rig.a.ssh(f"xl destroy {running.domid}")  # the drive must be unused when it is detached
     volume = theirs.read_bytes()
     assert (volume.count(b"written by the guest") > 0, volume.count(b"written by the copy")) == (True, 0)
 
