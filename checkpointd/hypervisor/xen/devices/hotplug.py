@@ -24,7 +24,7 @@ from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
@@ -53,10 +53,7 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         raise VolumeError(
             f"{target} is read-only, and needs no replication. Remove `script=block-checkpointd` from it."
         )
-    if guest and guest[1].endswith(REPLICA_SHELL):
-        nodes = {"hotplug-status": "connected"}  # the backend waits for a device, which the promotion attaches
-    else:
-        nodes = attach(domid, guest, disk, target, state_dir, run_dir, root)
+    nodes = attach(domid, guest, disk, target, state_dir, run_dir, root)
     _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
 
 

@@ -236,15 +236,8 @@ def test_add_replica_is_refused(dom0: Dom0) -> None:
     assert dom0.store.read("hotplug-status") is None
 
 
-def test_add_for_the_shell_of_a_replica_attaches_nothing(dom0: Dom0) -> None:
-    dom0.guest("web--replica-shell")
-    dom0.stand_by()
-    before = dom0.records.load(WEB)
-    dom0.add()
-    assert (dom0.store.read("hotplug-status"), dom0.store.read("physical-device")) == ("connected", None)
-    assert not dom0.mapper.devices
-    assert dom0.records.load(WEB) == before
-    dom0.mapper.devices[DEVICE] = "linear", "/dev/vg/web"  # of another domain of the guest
+def test_remove_of_a_disk_without_a_device_keeps_that_of_another_domain(dom0: Dom0) -> None:
+    dom0.mapper.devices[DEVICE] = "linear", "/dev/vg/web"
     dom0.remove()
     assert DEVICE in dom0.mapper.devices
 
@@ -313,6 +306,22 @@ def test_add_with_failing_program_reports_its_name(dom0: Dom0) -> None:
 
 
 # -------------------------------------------------------------------- the script itself
+
+
+def test_script_starts_checkpointd_for_the_shell_of_a_replica_only_after_its_promotion(dom0: Dom0) -> None:
+    def run(action: str) -> None:
+        subprocess.run([INSTALLED, action], env={**os.environ, "XENBUS_PATH": BACKEND}, check=True, timeout=60)
+
+    calls = dom0.root / "calls"
+    program(dom0.store.programs / "checkpointd", f'echo "$@" >>{calls}')
+    dom0.guest("web--replica-shell")
+    run("add")
+    assert (dom0.store.read("hotplug-status"), dom0.store.read("physical-device")) == ("connected", None)
+    run("remove")
+    assert not calls.exists()
+    dom0.store.write(f"{BACKEND}/physical-device-path", f"/dev/mapper/{DEVICE}")
+    run("remove")
+    assert calls.read_text() == f"disk remove {BACKEND}\n"
 
 
 def test_script_reports_refusal_in_xenstore(dom0: Dom0) -> None:
