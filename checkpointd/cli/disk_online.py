@@ -107,8 +107,9 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
         disks.grow(run_dir, uuid)
         result.changed = True
     else:
-        _require_capacity(primary[0], wanted)
-        send_command(primary[0], requests.Resize())
+        factor = daemons.tolerant_timeout_factor()
+        _require_capacity(primary[0], wanted, factor)
+        send_command(primary[0], requests.Resize(), factor)
         result.changed = True
         if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
             raise DaemonError(
@@ -122,17 +123,18 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
     return 0
 
 
-def _require_capacity(primary: registry.DaemonEntry, wanted: Mapping[str, int]) -> None:
+def _require_capacity(primary: registry.DaemonEntry, wanted: Mapping[str, int], timeout_factor: int) -> None:
     """Raise VolumeSizeError if a volume of the secondary is smaller than `wanted` (bytes by disk)."""
     short: dict[str, int] = {}
 
     def fits() -> bool:
-        there = codec.decode(PrimaryStatus, send_command(primary, requests.Status()), lenient=True).secondary_volumes
+        reply = send_command(primary, requests.Status(), timeout_factor)
+        there = codec.decode(PrimaryStatus, reply, lenient=True).secondary_volumes
         short.clear()
         short.update({disk: size for disk, size in there.items() if size < wanted.get(disk, 0)})
         return not short
 
-    if not _wait(fits, CAPACITY_TIMEOUT):
+    if not _wait(fits, CAPACITY_TIMEOUT * timeout_factor):
         faults = (f"{size} bytes for {disk}, which needs {wanted[disk]}" for disk, size in short.items())
         raise VolumeSizeError(
             f"The secondary's volume is too small: it has {', and '.join(faults)}. Nothing was changed. Grow it "
