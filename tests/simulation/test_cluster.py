@@ -123,6 +123,7 @@ def test_switchover_without_its_command_completes(world: Cluster, target: int) -
     assert world.settle() is world.hosts[target]
     assert causes(world) == [Cause.SWITCHOVER]
     assert [host.problem for host in world.hosts] == [None] * 3
+    assert world.etcd.record.standby == world.hosts[0 if target == 1 else 1].id  # B is the preferred standby
 
 
 # -------------------------------------------------------------------- other schedules

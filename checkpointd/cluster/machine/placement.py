@@ -12,7 +12,7 @@ from typing import Final
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport
 from checkpointd.ha.schema import GuestSpec, Host
-from checkpointd.ha.term import HostId
+from checkpointd.ha.term import Cause, HostId, TermRecord
 
 # New standbys that one host prepares at a time. Each creates volumes, and its admission cannot allow for the others'
 # memory. Their syncs then join that host's queue (daemon/sync_queue.py).
@@ -38,24 +38,34 @@ class Placement:
         self._preparing[host] += 1
         self._promised[host] += spec.info.max_pages * PAGE_BYTES
 
-    def candidates(self, uuid: str) -> list[Host]:
-        """Return the hosts that can be the guest's standby, best first: the preferred one, those that have its volumes,
-        and then by free memory. A guest that is not in the cluster yet counts as owned by this host.
+    def ranking(self, uuid: str) -> list[Host]:
+        """Return the hosts that can be the guest's standby once they have no domain of it, best first: the preferred
+        one, the one that has just handed it over, those that have its volumes, and then by free memory. A guest that is
+        not in the cluster yet counts as owned by this host.
         """
         guest = self._view.cluster.guests.get(uuid)
         owner, preferred = (guest.record.owner, guest.spec.first_standby) if guest else (self._view.host, None)
+        former = _handed_over_by(guest.record) if guest else None
         ranked = []
         for host_id, host in self._view.cluster.hosts.items():
             report = self._host_report(host_id)
             if host_id == owner or host.drain or report is None or report.problem or not report.secondary_ready:
                 continue
             there = report.guests.get(uuid, NO_REPORT)
-            if (
-                there.domain is DomainState.ABSENT and not there.overdue
-            ):  # a former owner first destroys its stale domain
+            if not there.overdue:
                 free = self.free_memory(host_id)
-                ranked.append(((host_id != preferred, not there.has_volumes, -free, host.name), host))
+                rank = host_id != preferred, host_id != former, not there.has_volumes, -free, host.name
+                ranked.append((rank, host))
         return [host for _, host in sorted(ranked, key=lambda each: each[0])]
+
+    def candidates(self, uuid: str) -> list[Host]:
+        """Return the hosts of ranking() that can be the guest's standby now."""
+        return [host for host in self.ranking(uuid) if not self._has_domain(host.id, uuid)]
+
+    def awaits_former_owner(self, uuid: str) -> bool:
+        """Return whether the best host has handed the guest over, and has yet to destroy its stale domain."""
+        former = _handed_over_by(self._view.cluster.guests[uuid].record)
+        return any(best.id == former and self._has_domain(best.id, uuid) for best in self.ranking(uuid)[:1])
 
     def free_memory(self, host: HostId) -> int:
         """Return the bytes that a host has left for a further replica."""
@@ -65,6 +75,9 @@ class Placement:
     def has_capacity(self, host: HostId, uuid: str) -> bool:
         """Return whether this host may be asked now. One that has the guest's volumes always may."""
         return self._preparing[host] < PREPARING_MAX or self._guest_report(host, uuid).has_volumes
+
+    def _has_domain(self, host: HostId, uuid: str) -> bool:
+        return self._guest_report(host, uuid).domain is not DomainState.ABSENT
 
     def _is_copying(self, uuid: str, owner: HostId) -> bool:
         """A guest whose owner is down must not keep others waiting."""
@@ -78,3 +91,8 @@ class Placement:
     def _guest_report(self, host: HostId, uuid: str) -> GuestReport:
         report = self._host_report(host)
         return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
+
+
+def _handed_over_by(record: TermRecord) -> HostId | None:
+    """Return the former owner after a switchover. After a failover, that host or its link is probably still faulty."""
+    return record.previous if record.cause is Cause.SWITCHOVER else None

@@ -735,6 +735,9 @@ class _GuestStep:
             return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else None)
         if self.obstacle:
             return self._blocked(self.obstacle)
+        awaits_former = target is None and self.step.placement.awaits_former_owner(self.uuid)
+        if awaits_former and not self._has_lasted("former owner has a domain", PEER_GRACE):
+            return None  # any other host may need a full copy of the disks
         hosts = [host for host in self._candidates() if host.id != standby]
         if current and fault and hosts:
             memory.problem = problems.standby_replaced(current.name, fault)

@@ -455,6 +455,40 @@ def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
         assert placement.Placement(without_b).candidates(UUID) == [C]
 
 
+def taken_over(spec: GuestSpec = SPEC, cause: Cause = Cause.SWITCHOVER) -> a.View:
+    """The view of B, while the former owner A has its stale domain."""
+    return with_peer(view(replace(WON, cause=cause), spec, host=B), A, domain=DomainState.PAUSED, has_volumes=True)
+
+
+@pytest.mark.parametrize("third_has_volumes", [False, True])
+def test_former_owner_is_awaited_after_switchover(*, third_has_volumes: bool) -> None:
+    third = replace(IDLE, free_memory=9 * GIB, guests={UUID: GuestReport(has_volumes=third_has_volumes)})
+    current, reconciler = replace(taken_over(), peers={**taken_over().peers, C.id: third}), Reconciler()
+    assert (reconciler.step(current, 0), code(reconciler)) == ([], None)
+    assert reconciler.step(with_peer(current, A, has_volumes=True), SECOND) == [a.PrepareStandby(UUID, SPEC, A)]
+
+
+def test_former_owner_that_keeps_its_domain_is_awaited_once() -> None:
+    reconciler, prepare = Reconciler(), a.PrepareStandby(UUID, SPEC, C)
+    assert first_action(taken_over(), reconciler) == (prepare, r.PEER_GRACE)
+    reconciler.completed(prepare, None, r.PEER_GRACE)
+    assert reconciler.step(taken_over(), r.PEER_GRACE) == [a.StoreIntent(UUID, 7)]
+
+
+@pytest.mark.parametrize(
+    "current",
+    [
+        pytest.param(drained(taken_over(), A), id="drained"),
+        pytest.param(replace(taken_over(), peers={C.id: IDLE}), id="down"),
+        pytest.param(taken_over(cause=Cause.FAILOVER), id="failover"),
+        pytest.param(taken_over(replace(SPEC, preferred_standby=C.id)), id="other preferred"),
+        pytest.param(taken_over(replace(SPEC, move_to=C.id)), id="next switchover"),
+    ],
+)
+def test_former_owner_is_not_awaited(current: a.View) -> None:
+    assert first_action(current) == (a.PrepareStandby(UUID, current.cluster.guests[UUID].spec, C), 0)
+
+
 def test_refusing_hosts_are_asked_in_turn_with_a_back_off() -> None:
     current, reconciler, now, asked = view(ALONE), Reconciler(), 0, []
     for _ in range(6):
