@@ -297,7 +297,7 @@ class ClusterStore(Closing):
         """Replace the guest's spec if it equals `old`, and its record equals `record` if that is given. Return the spec
         that is now in etcd.
         """
-        conditions = [etcd.equals(record_key(uuid), codec.dumps(record))] if record else []
+        conditions = [etcd.equals(record_key(uuid), self._as_stored(record_key(uuid), record))] if record else []
         return self._replace(spec_key(uuid), old, new, conditions)
 
     def update_host(self, old: Host, new: Host) -> Host:
@@ -332,8 +332,7 @@ class ClusterStore(Closing):
 
     def _replace(self, key: str, old: T, new: T, conditions: Sequence[Clause] = (), also: Sequence[Clause] = ()) -> T:
         """Compare and swap, with the further changes `also`, and return the value that is now in etcd."""
-        known = self._snapshot.values if self._snapshot else {}
-        raw = known[key] if decode(type(old), key, known) == old else codec.dumps(old)
+        raw = self._as_stored(key, old)
         while True:
             change = etcd.put(key, updated(raw, old, new))
             reply = self._write([etcd.equals(key, raw), *conditions], [change, *also], [etcd.get(key)])
@@ -346,6 +345,11 @@ class ClusterStore(Closing):
             if found != old or values[key] == raw:
                 return found
             raw = values[key]  # the same value, as another release encodes it
+
+    def _as_stored(self, key: str, value: object) -> bytes:
+        """Encode `value` for a comparison: as it was last read, because another release may have written it."""
+        known = self._snapshot.values if self._snapshot else {}
+        return known[key] if decode(type(value), key, known) == value else codec.dumps(value)
 
     def _refusal(self, uuid: str) -> Problem:
         """Return why a condition of a write for this guest was false."""

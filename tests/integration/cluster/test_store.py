@@ -157,6 +157,14 @@ def test_update_keeps_fields_of_newer_release(alpha: ClusterStore, read_first: b
     assert alpha.read().guests[UUID].spec == new
 
 
+def test_update_spec_compares_record_of_newer_release(alpha: ClusterStore) -> None:
+    execute(alpha, etcd.put(store.record_key(UUID), codec.dumps(codec.encode(WEB.record) | {"priority": 3})))
+    alpha.read()
+    new = replace(WEB.spec, options={"interval": "70ms"})
+    assert alpha.update_spec(UUID, WEB.spec, new, replace(WEB.record, term=99)) == WEB.spec
+    assert alpha.update_spec(UUID, WEB.spec, new, WEB.record) == new
+
+
 @pytest.mark.parametrize("key", [store.spec_key(UUID), store.record_key(UUID), store.frozen_key(UUID)])
 def test_undecodable_value_freezes_only_its_guest(alpha: ClusterStore, key: str) -> None:
     execute(alpha, etcd.put(key, b"\xff{"), etcd.put(store.host_key(C.id), b""))
