@@ -1,0 +1,133 @@
+"""An example of each JSON state file and etcd value.
+
+`python -m tests.support.state_examples` records a new state version. The recording of a released one never changes.
+"""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from checkpointd.cluster import store as etcd_store
+from checkpointd.cluster.membership import Membership
+from checkpointd.daemon.drill import DrillOutcome, DrillResult
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.devices.block.tracking import change_log
+from checkpointd.devices.block.tracking.baseline import SyncPoints
+from checkpointd.devices.block.tracking.write_evidence import ExtentSample, Stamp
+from checkpointd.ha import ownership as o
+from checkpointd.ha import store
+from checkpointd.ha.fingerprint import Fingerprint
+from checkpointd.ha.schema import Change, ClusterState, Drain, Guest, GuestSpec, Host, Identity, Shutdown
+from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.secondary.disk import baselines
+from checkpointd.util import codec, state_file
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.fitness import Resource
+from checkpointd.util.problem import Problem
+from tests.support import ROOT
+
+RECORDINGS = ROOT / "tests/support/data/state"
+UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
+FILE_ID = "12:34"
+
+_SESSION, _EPOCH, _STAMP = "5e" * 16, EpochId(3, 70), Stamp("boot", 5, 6, 7)
+_PROBLEM = Problem("out-of-space", "The volume group is full.", "Extend it.")
+_MACHINE = Fingerprint("system", ("02:00:00:00:00:01",), "/var/lib/checkpointd")
+_INFO = DomainInfo(UUID, 4, "web", 512, 256, "xen", HostIdentity("boot", 0, 0), {"xl": "{}"}, {"xvda": 1 << 30})
+
+OWNERSHIP = o.Ownership(
+    UUID,
+    3,
+    cause=Cause.FAILOVER,
+    failover=o.FailoverRecord(UUID, "web", "192.0.2.2", 3, 70, o.FailoverPhase.SEALED, "boot"),
+    generations=("first", "second"),
+    volumes=(o.VolumeRecord("/dev/vg/web", "volume", o.VolumeContent.GUEST, "xvda"),),
+    peer=o.PeerAddress("192.0.2.2", 2),
+    conflict=_PROBLEM,
+    last_yield=o.LastYield(Resource.STORAGE, 9),
+)
+SUPERBLOCK = Superblock(
+    8, DiskState.INCONSISTENT, _EPOCH, _INFO.disks, "store", b"samples", 1.5, UndoState.ACTIVE, UndoEnd(4096, b"digest")
+)
+MEMBERSHIP = Membership(
+    state_dir=Path(),
+    host="a",
+    name="alpha",
+    endpoints=("https://192.0.2.1:2379",),
+    cluster_id="1f",
+    fingerprint=_MACHINE,
+)
+_CHANGES = change_log.ChangeRecord(
+    "/dev/vg/web",
+    "volume",
+    _STAMP,
+    points=(SyncPoints(_SESSION, 1, 70),),
+    dirty=b"\0\1",
+    samples=(ExtentSample(0, 4096, 9),),
+)
+_SESSIONS = baselines._SessionsFile(
+    "store", [baselines.SessionRange(_SESSION, 3, 1)], baselines._Merge(_EPOCH, 71, {"xvda": b"\1\0"})
+)
+# The type and the value of the other files' JSON.
+DOCUMENTS: dict[str, tuple[type[object], object]] = {
+    "changes": (change_log._RecordFile, change_log._RecordFile(_CHANGES, FILE_ID)),
+    "sessions": (baselines._SessionsFile, _SESSIONS),
+    "stamps": (dict[str, Stamp], {"volume": _STAMP}),
+    "drill": (DrillResult, DrillResult(outcome=DrillOutcome.FAILED, time=1.5, duration_ns=9, problem=_PROBLEM)),
+}
+
+_HOST = Host(
+    name="alpha",
+    key="key",
+    address="192.0.2.1",
+    agent_port=1,
+    control_port=2,
+    bulk_port=3,
+    drain=Drain.OPERATOR,
+    fingerprint=_MACHINE,
+)
+_SPEC = GuestSpec(
+    info=_INFO,
+    options={"interval": "50ms"},
+    preferred_standby="b",
+    move_to="c",
+    ended=EndReason.POWEROFF,
+    shutdown=Shutdown.RESTART,
+    change=Change(_INFO, _HOST.id),
+    failure=_PROBLEM,
+    next_standby="d",
+    starts_with_cluster=True,
+    drained_from="e",
+)
+_RECORD = TermRecord(3, _HOST.id, None, Cause.SWITCHOVER, "b")
+IDENTITY = Identity("1f", ("1e",), "cluster")
+CLUSTER = ClusterState(
+    hosts={_HOST.id: _HOST}, guests={UUID: Guest(_SPEC, _RECORD)}, frozen=_PROBLEM, frozen_guests={UUID: _PROBLEM}
+)
+
+
+def _written(state_dir: Path) -> dict[str, bytes]:
+    membership = replace(MEMBERSHIP, state_dir=state_dir)
+    membership.save()
+    return {
+        "ownership": store._encode(OWNERSHIP, FILE_ID, 1),
+        "superblock": SUPERBLOCK.render().rstrip(b"\0"),
+        "membership": membership.path.read_bytes(),
+        **{name: state_file.dumps(value) for name, (_, value) in DOCUMENTS.items()},
+        etcd_store.IDENTITY: codec.dumps(IDENTITY),
+        etcd_store.FROZEN: codec.dumps(_PROBLEM),
+        etcd_store.host_key(_HOST.id): codec.dumps(_HOST),
+        etcd_store.spec_key(UUID): codec.dumps(_SPEC),
+        etcd_store.record_key(UUID): codec.dumps(_RECORD),
+        etcd_store.frozen_key(UUID): codec.dumps(_PROBLEM),
+    }
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as directory:
+        texts = {name: data.decode("ascii") for name, data in _written(Path(directory)).items()}
+    with (RECORDINGS / f"{state_file.VERSION}.json").open("x", encoding="ascii") as file:
+        file.write(json.dumps(texts, indent=1) + "\n")
