@@ -31,7 +31,7 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.store import DiskError, DiskFailedError
 from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
-from checkpointd.util.errors import OwnershipError, UsageError, VolumeError
+from checkpointd.util.errors import OwnershipError, StateError, UsageError, VolumeError
 from checkpointd.util.problem import Problem
 from checkpointd.util.state_file import NewerStateError
 
@@ -99,20 +99,20 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
     """Return the record of a guest, by UUID or name. Embedded guests may have one in several namespaces; without
     `namespace` the one that `prefer` accepts is taken. Raises UsageError if there is none, or more than one.
 
-    A damaged record that is specified by its UUID is replaced by one with an unknown copy.
+    A damaged record that is specified by its UUID is replaced by one with an unknown copy. Raises StateError after an
+    I/O error, and for a damaged or newer record if no other one matches.
     """
-    found, damaged = [], None
+    found: list[StoredGuest] = []
+    unreadable: dict[str, StateError] = {}
     for records in OwnershipStore.all_in(state_dir):
-        for uuid in records.uuids() if namespace in (None, records.namespace) else ():
-            if uuid == guest:
-                records.replace_damaged(uuid)
-            try:
-                if selector.matches(guest, record := records.load(uuid)):
-                    found.append(StoredGuest(records, record))
-            except (DamagedRecordError, NewerStateError) as error:
-                damaged = error
-    if damaged and not found:
-        raise damaged
+        if namespace in (None, records.namespace):
+            if guest in records.uuids():
+                records.replace_damaged(guest)
+            matches = (each for each in records.records(unreadable) if selector.matches(guest, each))
+            found += (StoredGuest(records, each) for each in matches)
+    for error in unreadable.values():
+        if not (found and isinstance(error, DamagedRecordError | NewerStateError)):
+            raise error
     if not found:
         raise UsageError(
             f"{state_dir} has no ownership record of {guest}. This command acts only on this host's copy. "

@@ -72,6 +72,19 @@ def test_find_unknown_or_ambiguous_guest_is_refused(host: OwnedHost) -> None:
     assert ownership_overrides.find(host.state_dir, "web", "a", lambda guest: guest.is_replica).records.namespace == "a"
 
 
+def test_find_ignores_damaged_record_of_another_guest_but_no_io_error(host: OwnedHost) -> None:
+    host.stand_by()
+    other = OwnershipStore(host.state_dir).path("00000000-0000-4000-8000-000000000099")
+    other.write_bytes(b"damaged")
+    assert ownership_overrides.find(host.state_dir, WEB, None, lambda _: True).record == host.record
+    with pytest.raises(StateError, match="is damaged"):
+        ownership_overrides.find(host.state_dir, "db", None, lambda _: True)
+    other.unlink()
+    other.mkdir()
+    with pytest.raises(StateError, match="cannot be read"):
+        ownership_overrides.find(host.state_dir, WEB, None, lambda _: True)
+
+
 # -------------------------------------------------------------------- standalone
 
 
