@@ -137,6 +137,8 @@ class SecondaryPeer:
         match received.message:
             case messages.HelloAck() as ack:
                 return self._on_hello_ack(ack)
+            case messages.NoReplica():
+                return e.NoReplicaReceived()
             case messages.Refused() as refusal:
                 return e.RefusedReceived(refusal.code, refusal.text, refusal.term)
             case messages.Ack(epoch, part):

@@ -97,6 +97,7 @@ class Kind(IntEnum):
     COLO_REPORT = 0x4E
     CONTENT_REQUEST = 0x4F
     SYNC_GRANT = 0x50
+    NO_REPLICA = 0x51
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
@@ -195,6 +196,7 @@ _SHAPES: Final = {
     Kind.HANDOVER_REPLY: _json(),
     Kind.COLO_REPORT: _json(),
     Kind.SYNC_GRANT: _json(),
+    Kind.NO_REPLICA: _shape(),
     Kind.CONTENT_REQUEST: _json(),
     Kind.CHECK_REQUEST: _json(),
     Kind.CHECK_REPLY: _json(),

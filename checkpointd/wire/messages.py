@@ -468,6 +468,13 @@ class EngineLostAck:
 
 
 @dataclass(frozen=True, slots=True)
+class NoReplica:
+    """Precedes a HelloAck that is delayed, and whose `replica_epoch` will be None. Output need not wait for it."""
+
+    session: int
+
+
+@dataclass(frozen=True, slots=True)
 class ShutdownRequest:
     """Requests an Invalidate, without which a secondary that is shutting down must not drop the replica."""
 
@@ -631,6 +638,7 @@ FromSecondary: TypeAlias = (
     | CheckReply
     | EngineLostAck
     | ShutdownRequest
+    | NoReplica
     | RegionsReply
     | ContentRequest
     | StartReply
@@ -675,6 +683,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.HANDOVER_REPLY: HandoverReply,
     Kind.COLO_REPORT: ColoReport,
     Kind.SYNC_GRANT: SyncGrant,
+    Kind.NO_REPLICA: NoReplica,
     Kind.CONTENT_REQUEST: ContentRequest,
     Kind.CHECK_REPLY: CheckReply,
     Kind.START_REPLY: StartReply,

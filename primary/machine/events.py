@@ -216,6 +216,11 @@ class ReplicaDropped(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class NoReplicaReceived(PrimaryEvent):
+    """The secondary has no replica, and is still preparing the session. HelloAcked or a refusal follows."""
+
+
+@dataclass(frozen=True, slots=True)
 class InvalidatedReceived(PrimaryEvent):
     """The secondary will never promote its replica. Reply to SendInvalidate or SendEnd."""
 

@@ -26,7 +26,7 @@ Invariants enforced here (see docs/design/invariants.md):
 
 1. *Output commit.* `ReleaseOutput(n)` is issued only after the secondary has acked all of the epoch that closed n.
    Parts are acked in the order in which they were staged. `UnplugOutput` is issued only while no replica exists: the
-   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), or has restarted without one (`HelloAcked`).
+   secondary has invalidated it (`Invalidated`, `ReplicaRejected`), or has none (`HelloAcked`, `NoReplicaReceived`).
 3. *No dirty page is lost.* The dirty bits of a part are cleared only at the ack of its epoch's final part. Every other
    outcome goes through `DiscardInFlight`, which marks the pages as pending again before an arena is reused. An arena is
    free only when its part is acked *and* delivered, because the sender reads it until then.
@@ -245,6 +245,8 @@ class PrimaryMachine:
                 self._on_tick(event)
             case e.HelloAcked():
                 self._on_hello_ack(event)
+            case e.NoReplicaReceived() if self.state is PrimaryState.CONNECTING:  # no epoch can be in flight
+                self._peer_has_no_replica()
             case e.RefusedReceived("storage", text):
                 self._retry_session(problems.peer_storage_unusable(text))
             case e.RefusedReceived("peer-memory-tight" | "replica-unavailable" as code, text):

@@ -643,6 +643,8 @@ class GuestDriver:
                 self._start_session(step)
             case ev.SendHelloAck():
                 self._send_hello_ack(step)
+            case ev.SendNoReplica():
+                self._send(messages.NoReplica(self._session))
             case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
                 conflict = Problem(step.code, text)
                 self._raise_new_alarm(conflict)

@@ -356,6 +356,11 @@ class SendResyncRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class SendNoReplica:
+    pass
+
+
+@dataclass(frozen=True, slots=True)
 class SendInvalidated:
     pass
 
@@ -415,6 +420,7 @@ class LogExitDelay:
 # The messages to a primary.
 Reply = (
     SendHelloAck
+    | SendNoReplica
     | SendRefused
     | SendAck
     | SendOutputAck

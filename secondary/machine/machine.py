@@ -233,6 +233,8 @@ class SecondaryMachine(MachineState):
             self._emit(reply)
         else:
             self.session.delayed_replies[type(reply)] = reply
+            if self.session.replica_epoch is None:  # blocked output must not wait for the creation of a domain
+                self._emit(ev.SendNoReplica())
 
     def _refuse(self, session: int, problem: Problem) -> None:
         self._emit(ev.SendRefused(session, problem.code, str(problem)))

@@ -81,6 +81,7 @@ CONTROL: list[m.Message] = [
     m.Invalidated(SESSION),
     m.EngineLostAck(SESSION),
     m.ShutdownRequest(SESSION),
+    m.NoReplica(SESSION),
     m.RegionsReply(1, 10, m.IN_MEMORY + m.UNREADABLE),
     m.ContentRequest({"xvda": ((512, 512),)}),
     m.SwitchoverReply(_PROBLEM),

@@ -34,6 +34,7 @@ def test_session_waits_for_its_domain_while_heartbeats_are_answered(
     monkeypatch.setattr(EmbeddedRestorer, "open_memory", build)
     engine = lab.engine(info=ON_XEN)
     engine.wait(m.HeartbeatAck, 3)
+    assert m.NoReplica(engine.session) in engine.got, "blocked output would wait for the domain"
     assert not any(isinstance(got, m.HelloAck) for got in list(engine.got)), "the ack timeout would start"
     built.set()
     engine.protect()

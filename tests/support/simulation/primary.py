@@ -223,6 +223,8 @@ class Engine(Process):
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None
                 self.handle(e.HelloAcked(same, False, replica is not None, last_epoch, replica))
+            case m.NoReplica():
+                self.handle(e.NoReplicaReceived())
             case m.Refused(_, term, code, text):
                 self._refused = True
                 self.loop.log(f"{self.host}: engine refused ({code}): {text}")

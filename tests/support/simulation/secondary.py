@@ -217,6 +217,8 @@ class Secondary(Process):
                 if self.machine.accepts_epochs:
                     oracles.on_term_used(self.host, term)
                 reply(m.HelloAck(session, term, last_epoch, replica, False, 1, process))
+            case ev.SendNoReplica():
+                reply(m.NoReplica(self.machine.session.number or 0))
             case ev.SendRefused(session, code, text):
                 if code == RefusalCode.SPLIT_BRAIN:
                     oracles.on_split_brain(self.host, text)

@@ -39,6 +39,13 @@ def test_receive_reports_dropped_replica_once(messages: list[m.Message], drops: 
     ]
 
 
+def test_no_replica_reaches_the_machine() -> None:
+    peer = new_peer()
+    received = peer.receive(peer.session.number, m.NoReplica(peer.session.number))
+    assert received is not None
+    assert peer.to_event(received) == e.NoReplicaReceived()
+
+
 def test_receive_reports_synced_epoch_once_without_dropping_replica() -> None:
     synced: list[int] = []
     peer = new_peer()

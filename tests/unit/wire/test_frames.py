@@ -102,6 +102,7 @@ def test_kind_values_match_specification() -> None:
         "SETTINGS": 0x0C,
         "SYNC_REQUEST": 0x0D,
         "SYNC_GRANT": 0x50,
+        "NO_REPLICA": 0x51,
         "COLO_REPORT": 0x4E,
         "MIRROR": 0x8D,
         "OUTPUT_ACK": 0xC3,

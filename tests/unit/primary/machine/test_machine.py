@@ -127,6 +127,20 @@ def test_restarted_secondary_without_replica_unplugs_output() -> None:
     assert not machine.output.replicated
 
 
+@pytest.mark.parametrize("new_engine", [False, True])
+def test_output_does_not_wait_for_the_setup_of_a_new_session(new_engine: bool) -> None:
+    if new_engine:
+        machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
+    else:
+        machine = protected()
+        assert machine.handle(e.NoReplicaReceived(), 0) == [], "an epoch may be in flight"
+        machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=False), 0)
+    assert kinds(machine.handle(e.NoReplicaReceived(), 0)) == [e.UnplugOutput]
+    assert machine.handle(e.NoReplicaReceived(), 0) == []
+    assert machine.handle(e.Tick(600_000 * MS), 600_000 * MS) == []
+    assert not machine.peer_lost, "the agent would replace a standby that answers heartbeats"
+
+
 def test_new_engine_keeps_buffering_while_replica_exists() -> None:
     machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
     steps = machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)

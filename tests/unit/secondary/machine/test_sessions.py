@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.hypervisor.base import EndReason
@@ -308,10 +310,18 @@ def test_clone_on_other_machine_does_not_replace_only_copy() -> None:
 def test_hello_ack_with_disks_waits_until_they_are_open() -> None:
     secondary = machine()
     assert not of_kind(ev.SendHelloAck, feed(secondary, hello(needs_setup=True)))
-    assert feed(secondary, hello(needs_setup=True, repeated=True)) == []
+    assert feed(secondary, hello(needs_setup=True, repeated=True)) == [ev.SendNoReplica()]
     assert feed(secondary, ev.SessionOpened(9)) == []
     assert feed(secondary, ev.SessionOpened(1)) == [ev.SendHelloAck(1, 0, None)]
     assert feed(secondary, hello(resume=True, needs_setup=True)) == [ev.SendHelloAck(1, 0, None)]
+
+
+@pytest.mark.parametrize("acked", [False, True])
+def test_no_replica_is_reported_before_the_setup_unless_an_epoch_is_acked(acked: bool) -> None:
+    secondary = machine()
+    feed(secondary, hello(), *[final(1)] * acked)
+    assert secondary.committed is None
+    assert (ev.SendNoReplica() in feed(secondary, hello(session=2, needs_setup=True))) is not acked
 
 
 def test_storage_stall_ends_session_only_if_it_blocks_and_refuses_next_hello() -> None:
