@@ -20,6 +20,7 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity, Hypervisor
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, available_memory, total_memory
+from checkpointd.native import checksums
 from checkpointd.util.check_result import MIB, CheckResult, first_refusal, mib, ok, refused, unknown, warning
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
@@ -33,6 +34,8 @@ PAGING_SHARE: Final = 128
 PER_DOMAIN: Final = 4 * MIB
 # Bytes of host memory per pfn of the largest p2m. Six bitmaps then take at most a sixteenth of the memory.
 MEMORY_PER_PFN: Final = 12
+# Bytes of checksums for each page: the replica's, and the pre-copy buffer's, which may cover every page in a resync.
+PER_PAGE: Final = 2 * checksums.SIZE
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +93,7 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     """
     options, ram, own = host.options, guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
     others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
-    needed = _local_cost(ram - (own.replica_bytes if own else 0), capacity)
+    needed = _replica_cost(ram - (own.replica_bytes if own else 0), capacity)
     needed += 0 if own else PER_PFN * guest.nr_pfns
     reserved = _reserved(others, capacity)
     free = max(0, capacity.memory_free - reserved)
@@ -155,9 +158,14 @@ def _local_cost(ram: int, capacity: Capacity) -> int:
     return max(0, ram) // PAGE_SIZE * (capacity.mapping_cost if capacity.xen else PAGE_SIZE)
 
 
+def _replica_cost(ram: int, capacity: Capacity) -> int:
+    """Like _local_cost(), with the checksums that a replica has and a drill's copy does not."""
+    return _local_cost(ram, capacity) + max(0, ram) // PAGE_SIZE * PER_PAGE
+
+
 def _reserved(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:
     """Return the bytes of `memory_free` that these replicas have yet to allocate."""
-    return sum(_local_cost(each.reserved_bytes - each.replica_bytes, capacity) for each in replicas)
+    return sum(_replica_cost(each.reserved_bytes - each.replica_bytes, capacity) for each in replicas)
 
 
 def _unassigned(replicas: Iterable[ReplicaStatus], capacity: Capacity) -> int:

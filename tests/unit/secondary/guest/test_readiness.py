@@ -26,6 +26,8 @@ CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
 GUEST = DomainInfo(UUID, 4, "web", 1_044_480, RAM // PAGE_SIZE, "xen", HostIdentity("b", 0, 0), {"xen": "4.17"})
 GUEST = GUEST.requiring(CPU, None)
 BITMAPS = 2 * GUEST.nr_pfns
+CHECKSUMS = 8 * GUEST.ram_pages
+REST = 100 * MIB + 100 * MIB // 512  # of a replica that has 60 MiB, with its checksums
 DOMAIN = RAM + RAM // 128 + MIB + 4 * MIB
 CAPACITY = Capacity(2 * GIB, GIB, "4.17", CPU)
 HOST = HostFacts(SecondaryOptions(receive_buffer=256 * MIB, disk_journal=64 * MIB), "xen", 4 * GIB, capacity=CAPACITY)
@@ -44,10 +46,10 @@ def with_replica(uuid: str, size: int, epoch: int | None = None, host: HostFacts
 @pytest.mark.parametrize(
     ("host", "needed"),
     [
-        pytest.param(HOST, RAM + BITMAPS, id="new"),
-        pytest.param(with_replica(UUID, 60 * MIB), 100 * MIB, id="own sync"),
-        pytest.param(with_replica("other", 60 * MIB), RAM + BITMAPS + 100 * MIB, id="other sync"),
-        pytest.param(with_replica("other", RAM), RAM + BITMAPS, id="other complete"),
+        pytest.param(HOST, RAM + BITMAPS + CHECKSUMS, id="new"),
+        pytest.param(with_replica(UUID, 60 * MIB), REST, id="own sync"),
+        pytest.param(with_replica("other", 60 * MIB), RAM + BITMAPS + CHECKSUMS + REST, id="other sync"),
+        pytest.param(with_replica("other", RAM), RAM + BITMAPS + CHECKSUMS, id="other complete"),
     ],
 )
 def test_replica_needs_what_is_yet_to_be_allocated(host: HostFacts, needed: int) -> None:
@@ -76,8 +78,8 @@ def test_domain_needs_what_xen_has_yet_to_assign(
 def test_complete_replica_needs_more_memory_only_if_the_guest_runs_in_it() -> None:
     host = with_replica(UUID, 60 * MIB, epoch=1)
     assert codes(host=host, memory_free=0, guest_memory_free=0, domains={UUID: RAM}) == ["peer-memory-tight"]
-    assert codes(host=host, xen="", memory_free=100 * MIB) == ["peer-memory-tight"]
-    assert codes(host=host, xen="", memory_free=100 * MIB - 1) == ["insufficient-memory"]
+    assert codes(host=host, xen="", memory_free=REST) == ["peer-memory-tight"]
+    assert codes(host=host, xen="", memory_free=REST - 1) == ["insufficient-memory"]
 
 
 @pytest.mark.parametrize(
@@ -90,7 +92,7 @@ def test_complete_replica_needs_more_memory_only_if_the_guest_runs_in_it() -> No
     ],
 )
 def test_buffers_and_colo_only_cause_a_warning(buffer: int, colo: bool, disks: dict[str, int], more: int) -> None:
-    guest, enough = replace(GUEST, disks=disks), RAM // 512 + BITMAPS + more * MIB
+    guest, enough = replace(GUEST, disks=disks), RAM // 512 + BITMAPS + CHECKSUMS + more * MIB
     host = replace(HOST, options=replace(HOST.options, receive_buffer=buffer * MIB))
     assert codes(guest, host, colo=colo, memory_free=enough) == []
     assert codes(guest, host, colo=colo, memory_free=enough - 1) == ["peer-memory-tight"]
@@ -199,8 +201,8 @@ def test_failed_measurement_is_not_ready_but_refuses_no_session(xen: Mock) -> No
 
 def test_drill_needs_a_second_domain_and_its_buffers_beside_a_sync() -> None:
     replicas = [*with_replica(UUID, RAM).replicas.values(), *with_replica("other", 0).replicas.values()]
-    mappings = 2 * GUEST.ram_pages * CAPACITY.mapping_cost
-    enough = replace(CAPACITY, memory_free=MIB + mappings, guest_memory_free=2 * DOMAIN, domains={UUID: RAM})
+    local = 2 * GUEST.ram_pages * CAPACITY.mapping_cost + CHECKSUMS
+    enough = replace(CAPACITY, memory_free=MIB + local, guest_memory_free=2 * DOMAIN, domains={UUID: RAM})
     assert drill_shortage(GUEST, MIB, enough, replicas) is None
     assert "--buffer" in str(drill_shortage(GUEST, MIB + 1, enough, replicas))
     assert "max_map_count" in str(drill_shortage(GUEST, MIB, replace(enough, mappable=2 * RAM - 1), replicas))
