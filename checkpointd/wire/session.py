@@ -15,7 +15,7 @@ from checkpointd.wire import versions
 from checkpointd.wire.frames import U32_MAX, BytesLike, Channel, Kind, unpack_message
 from checkpointd.wire.messages import Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused, decode_payload
 
-# ns until an unanswered HELLO is repeated. A secondary replies immediately, and this rate does not flood a busy one.
+# ns until an unanswered HELLO is repeated. This rate does not flood a secondary that is creating a domain.
 HELLO_RETRY_NS: Final = 1_000_000_000
 # ns without a reply, and at least three heartbeats, after which the connection is replaced regardless of TCP's state.
 # This does not declare the secondary dead. 3 s exceed any pause of a healthy one.

@@ -68,7 +68,7 @@ if TYPE_CHECKING:
 FULL_SYNC_TIMEOUT_FACTOR = 10
 # The same for the secondary to accept a session while output is buffered. It covers one repeated HELLO.
 BLOCKED_CONNECT_TIMEOUT_FACTOR = 2
-# ns; the first and the longest delay before retrying a session that was refused because of the secondary's storage.
+# ns; the first and the longest delay before retrying a session that was refused for a temporary cause.
 FIRST_RETRY_NS = 1_000_000_000
 LAST_RETRY_NS = 30_000_000_000
 # ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
@@ -135,7 +135,7 @@ class PrimaryMachine:
         # until an epoch is captured in a single checkpoint.
         self._alarmed: set[type[e.PrimaryEvent]] = set()
         self._hello_ns = now  # when the last HELLO was sent to resume the session
-        self._retry_ns: int | None = None  # when to retry after a refusal with the code `storage`
+        self._retry_ns: int | None = None  # when to retry after a temporary refusal
         self._retry_after_ns = FIRST_RETRY_NS  # doubles with each such refusal; reset by an acked epoch
         # The time of the current event, and the instructions that result from it. Set by handle().
         self._now = now

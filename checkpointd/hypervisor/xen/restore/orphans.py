@@ -340,8 +340,8 @@ def _is_complete(record: FailoverRecord, found: DomainEntry) -> bool:
 def _already_ran(record: FailoverRecord) -> str:
     return (
         f"The failover of {record.name} finished, but domain {record.domid} has since terminated or migrated. "
-        "To run the guest here, start it with `xl create`; it is detected "
-        f"within 10 s. Otherwise run `checkpointd discard {record.name}`."
+        "To run the guest here, start it with `xl create`; it is detected within 10 s. "
+        f"Otherwise run `checkpointd discard {record.name}`."
     )
 
 
