@@ -292,17 +292,18 @@ class Machine(Closing):
         return found
 
     def pids(self) -> Iterator[tuple[int, int]]:
-        """Yield the outer and inner PID of each process of this host, except init."""
+        """Yield the outer and inner PID of each process of this host, except init and zombies."""
         try:
             space = os.stat(f"/proc/{self._init}/ns/pid").st_ino
         except OSError:
             return  # it is off
         for path in Path("/proc").glob("[0-9]*"):
+            pid = int(path.name)
             with suppress(OSError):
-                if os.stat(path / "ns" / "pid").st_ino == space and int(path.name) != self._init:
+                if os.stat(path / "ns" / "pid").st_ino == space and pid != self._init and not is_gone(pid):
                     text = (path / "status").read_text()
                     inner = next(line for line in text.splitlines() if line.startswith("NSpid:")).split()[-1]
-                    yield int(path.name), int(inner)
+                    yield pid, int(inner)
 
     def signal(self, pid: int, number: int) -> None:
         """Signal a process of this host by its outer PID."""
