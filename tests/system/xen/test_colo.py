@@ -122,7 +122,7 @@ def check_normal_guest(host: Machine) -> None:
     """Check that the guest has its own kernel in libxl's configuration, and its disk on dm-era with a write cache."""
     (listed,) = json.loads(host.ssh(f"xl list -l {GUEST.name}").out)
     assert listed["config"]["b_info"]["kernel"] == "/root/vmlinuz"
-    below = host.ssh(f"cd /sys/block/$(basename $(readlink -f /dev/mapper/{DEVICE})) && cat slaves/*/dm/name").out
+    below = host.ssh(f"cd $(dirname $(grep -lx {DEVICE} /sys/block/*/dm/name)) && cat ../slaves/*/dm/name").out
     assert below.strip() == DEVICE.replace("ckpt-", "ckpt-era-")
     backend = f"/local/domain/0/backend/vbd/{listed['domid']}/51712"
     assert host.ssh(f"xenstore-read {backend}/feature-flush-cache").out.strip() == "1"

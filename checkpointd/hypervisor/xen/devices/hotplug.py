@@ -34,6 +34,8 @@ TIMEOUT: Final = 20.0  # s for a dom0 program that normally takes milliseconds; 
 # While a backend keeps guest pages mapped, the dirty log misses its reads into them. The kernel reads this parameter
 # when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
+# The backend's node with the name of the device. Its number may belong to another device by the time of the removal.
+DEVICE_NODE: Final = "checkpointd-device"
 _BOOT: Final = "boot"  # replaces the UUID in the name of a device for a boot loader
 _BLOCK_LOCK: Final = "var/run/xen-hotplug/block"  # of Xen's own script for disks (tools/hotplug/Linux/locking.sh)
 
@@ -100,7 +102,9 @@ def attach(
     major, minor = dm.number(device)
     return {
         "discard-enable": "0",  # the content of a discarded block may differ between the hosts
-        "physical-device-path": f"/dev/mapper/{device}",
+        DEVICE_NODE: device,
+        # QEMU and pygrub open this at once. udev creates a link in /dev/mapper later, and only with dmsetup's rules.
+        "physical-device-path": dm.path_of((major, minor)),
         "physical-device": f"{major:x}:{minor:x}",  # from here on the backend may connect
         "hotplug-status": "connected",
     }
@@ -178,10 +182,9 @@ def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
     reboots and reuses it, or the engine removes it. Raises HypervisorError.
     """
     try:
-        (path,) = _run("xenstore-read", f"{backend}/physical-device-path")
+        (device,) = _run("xenstore-read", f"{backend}/{DEVICE_NODE}")
     except HypervisorError:
         return  # the disk was never attached
-    device = os.path.basename(path)
     if backend.split("/")[2] == "0" and dm.guest_of(device) != _BOOT:
         return  # the boot loader used the guest's own device
     if not _is_protected(device, state_dir, run_dir) and _exists(device):

@@ -55,7 +55,7 @@ def copy_config(config: str, name: str, uuid: str, spice_port: int) -> str:
     fields["c_info"].pop("domid", None)
     fields |= dict.fromkeys(_EVENTS, "preserve")  # no restart and no core dump, and Xen keeps the reason
     for disk in fields.get("disks", ()):
-        if is_replicated(disk.get("script")):
+        if is_replicated(disk.get("script")):  # the script ignores this path, but it must not be the volume's
             disk["pdev_path"] = f"/dev/mapper/{dm.device_name(uuid, disk['vdev'])}"
     fields["nics"] = [
         {key: nic[key] for key in _NIC_HARDWARE if key in nic} | {"script": _NO_SCRIPT, "bridge": _NO_BRIDGE}

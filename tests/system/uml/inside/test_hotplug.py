@@ -45,7 +45,9 @@ class Dom0:
         self.store.put(params=str(volume), mode="w", dev="xvda")
         hotplug.add(BACKEND, self.state_dir, self.run_dir)
         major, minor = (int(part, 16) for part in (self.store.read("physical-device") or "").split(":"))
-        return Path("/dev") / os.path.basename(os.readlink(f"/sys/dev/block/{major}:{minor}"))
+        path = self.store.read("physical-device-path") or ""
+        assert os.stat(path).st_rdev == os.makedev(major, minor), "QEMU and pygrub open this path, and no udev runs"
+        return Path(path)
 
     def remove(self) -> None:
         hotplug.remove(BACKEND, self.state_dir, self.run_dir)

@@ -75,7 +75,7 @@ class Host:
             self.store.write(f"{backend}/{key}", value)
         hotplug.add(backend, self.state_dir, self.run_dir)
         (path,) = hotplug._run("xenstore-read", f"{backend}/physical-device-path")
-        return Path(dm.path_of(dm.number(os.path.basename(path))))
+        return Path(path)
 
     def remove(self, backend: str = BACKEND) -> None:
         hotplug.remove(backend, self.state_dir, self.run_dir)

@@ -62,6 +62,10 @@ class Mapper:
     def number(self, name: str) -> tuple[int, int]:
         return 253, 16 + [*self.devices].index(name)
 
+    @staticmethod
+    def path_of(device: dm.Device) -> str:
+        return f"/dev/dm-{device[1]}"
+
     def remove(self, name: str) -> None:
         del self.devices[name]
 
@@ -125,7 +129,7 @@ def test_add_raw_file_creates_device_and_remove_deletes_it(dom0: Dom0) -> None:
         "--detach /dev/loop7",  # the kernel does it once the device above is gone
     ]
     assert dom0.store.read("physical-device") == "fd:10"
-    assert dom0.store.read("physical-device-path") == f"/dev/mapper/{DEVICE}"
+    assert dom0.store.read("physical-device-path") == "/dev/dm-16", "a link in /dev/mapper would depend on udev"
     assert dom0.store.read("discard-enable") == "0"
     assert dom0.store.read("hotplug-status") == "connected"
     assert dom0.switch.read_text() == "N\n", "or the dirty log misses what the guest reads"
@@ -319,7 +323,7 @@ def test_script_starts_checkpointd_for_the_shell_of_a_replica_only_after_its_pro
     assert (dom0.store.read("hotplug-status"), dom0.store.read("physical-device")) == ("connected", None)
     run("remove")
     assert not calls.exists()
-    dom0.store.write(f"{BACKEND}/physical-device-path", f"/dev/mapper/{DEVICE}")
+    dom0.store.write(f"{BACKEND}/{hotplug.DEVICE_NODE}", DEVICE)
     run("remove")
     assert calls.read_text() == f"disk remove {BACKEND}\n"
 
