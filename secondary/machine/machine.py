@@ -454,7 +454,9 @@ class SecondaryMachine(MachineState):
 
     def _on_storage_stalled(self, event: ev.StorageStalled) -> None:
         """End a session that hung storage blocks, so that the guest's output does not wait for it."""
-        if self.state is SecondaryState.SYNCING or (self.state is SecondaryState.STANDBY and event.journal_full):
+        # The primary has no timeout for HELLO_ACK. Unless its storage works, the replica may be the better copy.
+        blocks = event.journal_full or (self.session.delayed_replies is not None and self.peer_fitness.storage.ok)
+        if self.state is SecondaryState.SYNCING or (self.state is SecondaryState.STANDBY and blocks):
             self._on_disks_unusable(ev.DisksUnusable(event.session, event.text, temporary=True))
 
     def _on_session_end(self, event: ev.InvalidateReceived | ev.EndReceived) -> None:

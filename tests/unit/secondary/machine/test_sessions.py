@@ -13,6 +13,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind
+from checkpointd.util.fitness import NO_EVIDENCE, OK, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
 from tests.support.rigs.secondary_machine import (
     DEAD,
@@ -330,6 +331,17 @@ def test_storage_stall_ends_session_only_if_it_blocks_and_refuses_next_hello() -
     assert refused(feed(secondary, ev.StorageStalled(1, "hung", journal_full=True))) == ["storage"]
     assert refused(feed(secondary, hello(session=2, storage_stall="hung"))) == ["storage"]
     assert of_kind(ev.SendHelloAck, feed(secondary, hello(session=2)))
+
+
+@pytest.mark.parametrize("opened", [False, True])
+@pytest.mark.parametrize("owner_storage", [OK, UNKNOWN])
+def test_storage_stall_ends_a_session_whose_setup_it_blocks(owner_storage: Evidence, opened: bool) -> None:
+    secondary = in_standby()
+    feed(secondary, hello(session=2, needs_setup=True), *[ev.SessionOpened(2)] * opened)
+    feed(secondary, ev.FitnessChanged(NO_EVIDENCE, replace(NO_EVIDENCE, storage=owner_storage)))
+    codes = refused(feed(secondary, ev.StorageStalled(2, "hung", journal_full=False)))
+    ends = owner_storage.ok and not opened
+    assert (codes, secondary.has_replica) == ((["storage"], False) if ends else ([], True))
 
 
 def test_first_epoch_that_arrives_after_a_permitted_boot_is_not_acked() -> None:
