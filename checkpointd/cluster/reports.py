@@ -117,6 +117,7 @@ class GuestReport:
     restored: bool = False  # the ownership record was restored from a backup, or is unreadable
     permitted: bool = False  # the start gate has a permit, which is lost when the host reboots
     never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
+    by_yield: bool = False  # this host's last claim followed the yield of an unfit owner
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
     domain: DomainState = DomainState.ABSENT
     held: bool = False  # PauseGuest, a handover or a refused engine has stopped the domain; an operator has not

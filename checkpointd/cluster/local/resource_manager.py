@@ -313,6 +313,7 @@ class LocalHost:
             restored=record.copy is Copy.UNKNOWN,
             permitted=permits.is_permitted(self.records, self._run_dir, record),
             never_ran=record.never_ran,
+            by_yield=record.last_yield is not None,
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )

@@ -12,7 +12,7 @@ from typing import Final
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport
 from checkpointd.ha.schema import GuestSpec, Host
-from checkpointd.ha.term import Cause, HostId, TermRecord
+from checkpointd.ha.term import Cause, HostId
 
 # New standbys that one host prepares at a time. Each creates volumes, and its admission cannot allow for the others'
 # memory. Their syncs then join that host's queue (daemon/sync_queue.py).
@@ -45,7 +45,7 @@ class Placement:
         """
         guest = self._view.cluster.guests.get(uuid)
         owner, preferred = (guest.record.owner, guest.spec.first_standby) if guest else (self._view.host, None)
-        former = _handed_over_by(guest.record) if guest else None
+        former = self._handed_over_by(uuid) if guest else None
         ranked = []
         for host_id, host in self._view.cluster.hosts.items():
             report = self._host_report(host_id)
@@ -64,7 +64,7 @@ class Placement:
 
     def awaits_former_owner(self, uuid: str) -> bool:
         """Return whether the best host has handed the guest over, and has yet to destroy its stale domain."""
-        former = _handed_over_by(self._view.cluster.guests[uuid].record)
+        former = self._handed_over_by(uuid)
         return any(best.id == former and self._has_domain(best.id, uuid) for best in self.ranking(uuid)[:1])
 
     def free_memory(self, host: HostId) -> int:
@@ -75,6 +75,12 @@ class Placement:
     def has_capacity(self, host: HostId, uuid: str) -> bool:
         """Return whether this host may be asked now. One that has the guest's volumes always may."""
         return self._preparing[host] < PREPARING_MAX or self._guest_report(host, uuid).has_volumes
+
+    def _handed_over_by(self, uuid: str) -> HostId | None:
+        """Return the former owner after a planned switchover. After a failover or a yield, it is probably faulty."""
+        record = self._view.cluster.guests[uuid].record
+        is_planned = record.cause is Cause.SWITCHOVER and not self._guest_report(record.owner, uuid).by_yield
+        return record.previous if is_planned else None
 
     def _has_domain(self, host: HostId, uuid: str) -> bool:
         return self._guest_report(host, uuid).domain is not DomainState.ABSENT
@@ -91,8 +97,3 @@ class Placement:
     def _guest_report(self, host: HostId, uuid: str) -> GuestReport:
         report = self._host_report(host)
         return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
-
-
-def _handed_over_by(record: TermRecord) -> HostId | None:
-    """Return the former owner after a switchover. After a failover, that host or its link is probably still faulty."""
-    return record.previous if record.cause is Cause.SWITCHOVER else None

@@ -280,6 +280,7 @@ class ClusterHost(Host):
             restored=record.copy is Copy.UNKNOWN,
             permitted=self._permit,
             never_ran=record.never_ran,
+            by_yield=record.last_yield is not None,
             has_volumes=bool(record.volumes),
             domain=state,
             held=domain is not None and domain.held,

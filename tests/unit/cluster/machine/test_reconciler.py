@@ -455,9 +455,10 @@ def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
         assert placement.Placement(without_b).candidates(UUID) == [C]
 
 
-def taken_over(spec: GuestSpec = SPEC, cause: Cause = Cause.SWITCHOVER) -> a.View:
+def taken_over(spec: GuestSpec = SPEC, cause: Cause = Cause.SWITCHOVER, *, by_yield: bool = False) -> a.View:
     """The view of B, while the former owner A has its stale domain."""
-    return with_peer(view(replace(WON, cause=cause), spec, host=B), A, domain=DomainState.PAUSED, has_volumes=True)
+    current = view(replace(WON, cause=cause), spec, host=B, by_yield=by_yield)
+    return with_peer(current, A, domain=DomainState.PAUSED, has_volumes=True)
 
 
 @pytest.mark.parametrize("third_has_volumes", [False, True])
@@ -481,6 +482,7 @@ def test_former_owner_that_keeps_its_domain_is_awaited_once() -> None:
         pytest.param(drained(taken_over(), A), id="drained"),
         pytest.param(replace(taken_over(), peers={C.id: IDLE}), id="down"),
         pytest.param(taken_over(cause=Cause.FAILOVER), id="failover"),
+        pytest.param(taken_over(by_yield=True), id="yield"),
         pytest.param(taken_over(replace(SPEC, preferred_standby=C.id)), id="other preferred"),
         pytest.param(taken_over(replace(SPEC, move_to=C.id)), id="next switchover"),
     ],
