@@ -103,14 +103,16 @@ def find(state_dir: Path, guest: str, namespace: str | None, prefer: Callable[[S
     I/O error, and for a damaged or newer record if no other one matches.
     """
     found: list[StoredGuest] = []
-    unreadable: dict[str, StateError] = {}
+    errors: list[StateError] = []
     for records in OwnershipStore.all_in(state_dir):
         if namespace in (None, records.namespace):
             if guest in records.uuids():
                 records.replace_damaged(guest)
+            unreadable: dict[str, StateError] = {}
             matches = (each for each in records.records(unreadable) if selector.matches(guest, each))
             found += (StoredGuest(records, each) for each in matches)
-    for error in unreadable.values():
+            errors += unreadable.values()
+    for error in errors:
         if not (found and isinstance(error, DamagedRecordError | NewerStateError)):
             raise error
     if not found:

@@ -81,6 +81,9 @@ def test_find_ignores_damaged_record_of_another_guest_but_no_io_error(host: Owne
         ownership_overrides.find(host.state_dir, "db", None, lambda _: True)
     other.unlink()
     other.mkdir()
+    namesake = OwnershipStore(host.state_dir, "z").path(other.stem)  # its damage must not hide the I/O error
+    namesake.parent.mkdir(parents=True)
+    namesake.write_bytes(b"damaged")
     with pytest.raises(StateError, match="cannot be read"):
         ownership_overrides.find(host.state_dir, WEB, None, lambda _: True)
 
