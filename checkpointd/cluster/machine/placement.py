@@ -65,7 +65,9 @@ class Placement:
     def awaits_former_owner(self, uuid: str) -> bool:
         """Return whether the best host has handed the guest over, and has yet to destroy its stale domain."""
         former = self._handed_over_by(uuid)
-        return any(best.id == former and self._has_domain(best.id, uuid) for best in self.ranking(uuid)[:1])
+        if former is None or not self._has_domain(former, uuid):
+            return False
+        return any(best.id == former for best in self.ranking(uuid)[:1])
 
     def free_memory(self, host: HostId) -> int:
         """Return the bytes that a host has left for a further replica."""
