@@ -23,7 +23,7 @@ from tests.bench.real_guest import meter, plan
 from tests.bench.real_guest.plan import COLO, DEFAULT, FIXED, INSIDE, UNPROTECTED, Case
 from tests.bench.real_guest.results import Trial
 from tests.support.docs import report
-from tests.support.lab import daemons, database, emulator, machine, provision
+from tests.support.lab import daemons, database, machine, provision
 from tests.support.lab.database import DRIVE, UUID
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.machine import Machine
@@ -65,8 +65,6 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
         stack.callback(machine.down, place)
         configs = dict.fromkeys(HOSTS, machine.HostConfig(virtual_time=True))
         a, b = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, configs=configs)
-        if not emulator.patched(place):
-            log("this build of QEMU cannot be patched, and may crash the guest (docs/design/lab.md)")
         provision.provision((a, b), log)
         daemons.exchange_keys(a, b)
         _make_drive(image, directory / "drive")

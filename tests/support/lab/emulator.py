@@ -1,7 +1,7 @@
-"""A private copy of QEMU that does not deliver an injected interrupt twice (docs/design/lab.md#faults-of-the-emulator).
+"""A private copy of QEMU without two faults that crash guests (docs/design/lab.md#faults-of-the-emulator).
 
-QEMU's helper_vmrun() delivers such an interrupt at once, but also stores its vector in `cs->exception_index`, which
-marks it as pending. The copy omits that one store. A build from source would take longer than most runs.
+Each fault is one store, which the copy omits. A build from source would take longer than most runs. The patterns match
+Debian 12's build, in which only relative addresses may differ.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.support.lab.paths import Place, digest
 
 PROGRAM = Path("/usr/bin/qemu-system-x86_64")
-# The case SVM_EVTINJ_TYPE_INTR in Debian 12's build. Only relative addresses may differ.
+# helper_vmrun() delivers an injected interrupt at once, but also marks it as pending, so it may be delivered twice.
 INJECTION = re.compile(
     rb"""
     \x41\x0f\xb6\xf4                               # esi = vector
@@ -25,15 +25,28 @@ INJECTION = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
-NOP = bytes.fromhex("660f1f440000")  # as long as the store
+# Each processor calls cpu_clear_ignne() when it restores its FPU state. That rewrites the first processor's hflags2
+# without a lock, and may undo the switch of nested paging at a VM entry or exit. Only DOS programs need IGNNE.
+CLEAR_IGNNE = re.compile(
+    rb"""
+    \xe8....                                            # env = &X86_CPU(first_cpu)->env
+    (?P<store> \x81\xa0\x64\x14\0\0 \x7f\xff\xff\xff )  # env->hflags2 &= ~HF2_IGNNE_MASK
+    \x48\x83\xc4\x08 \xc3                               # return
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+NOP = b"\x90"
 
 
 def patch(program: bytes) -> bytes | None:
-    """Return the program without the store. None: it does not contain the known code exactly once."""
-    found = list(INJECTION.finditer(program))
-    if len(found) != 1:
-        return None
-    return program[: found[0].start("store")] + NOP + program[found[0].end("store") :]
+    """Return the program without the stores. None: it does not contain each pattern exactly once."""
+    for pattern in (INJECTION, CLEAR_IGNNE):
+        found = list(pattern.finditer(program))
+        if len(found) != 1:
+            return None
+        start, end = found[0].span("store")
+        program = program[:start] + NOP * (end - start) + program[end:]
+    return program
 
 
 def patched(place: Place) -> Path | None:

@@ -20,8 +20,6 @@ STORE_UUID = "7c1b7c0e-52a6-4b1f-9b3a-3d1c5a0e9f42"  # the guest to which that v
 MEMORY = 160  # MiB; the minimum for Debian's kernel, with some margin
 
 # QEMU's TSC is not invariant, so by default Xen emulates every read, and a guest that polls the clock does little else.
-# QEMU's emulation of AMD-V also crashes a guest once in some million VM entries (tests/system/xen/conftest.py), which
-# under such a load took one minute.
 TSC = 'tsc_mode="native"'
 
 _TICK = re.compile(

@@ -374,11 +374,12 @@ class Machine:
 
 def _emulator(place: Place, *, virtual_time: bool) -> list[str]:
     """Return the start of QEMU's command line. TCG behaves identically on every machine."""
+    program = str(emulator.patched(place) or emulator.PROGRAM)
     if not virtual_time:
-        return ["qemu-system-x86_64", "-accel", f"tcg,thread=multi,tb-size={TRANSLATED}"]
+        return [program, "-accel", f"tcg,thread=multi,tb-size={TRANSLATED}"]
     slow_clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{IDLE_RATE}"]
     counted = ["-accel", f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
-    return [*slow_clock, str(emulator.patched(place) or emulator.PROGRAM), *counted]
+    return [*slow_clock, program, *counted]
 
 
 def _until_prompt(connection: socket.socket) -> str:
@@ -410,6 +411,8 @@ def boot(
         if not (record := machine.record):
             path = image.ensure(place, suite, log)
             log(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
+            if not emulator.patched(place):
+                log("this build of QEMU cannot be patched, and may crash guests (docs/design/lab.md)")
             restore = from_snapshot and machine.has_snapshot
             machine.power_on(suite, path, config, from_snapshot=restore)
         elif record.facts["suite"] != suite.name:

@@ -173,60 +173,6 @@ def file_system(lab: Place) -> Path:
     return database.ensure(lab, log)
 
 
-# QEMU's emulation of AMD-V occasionally kills a guest with a triple fault, also under `xl remus` and `xl migrate`.
-# Some of these guests have the hypervisor's instruction pointer and segments in their state; others are in their own
-# kernel. Linux itself causes no triple faults. The engine only reads guest memory, and restores the same registers
-# after each epoch except for rax (resume.c), so a bug there would not hit just one epoch in thousands. The state of a
-# restored guest could be wrong just once, so its triple fault is attributed to QEMU only if it shows the hypervisor's
-# state.
-TRIPLE_FAULT = re.compile(r"d(\d+)v\d+ Triple fault.*(?:\n.*){0,8}")
-HYPERVISOR_STATE = re.compile(r"RIP:\s+e008:.*\n.*CONTEXT: hvm guest")
-_log_offsets = pytest.StashKey[dict[Path, int]]()
-
-
-def emulator_fault(item: pytest.Item) -> str:
-    """Return Xen's log of such a fault since the start of the test, or "" if there is none."""
-    for serial, before in item.stash.get(_log_offsets, {}).items():
-        if serial.exists():
-            output = serial.read_bytes()
-            # A reboot of the host truncates the log.
-            text = output[before if before <= len(output) else 0 :].decode(errors="replace")
-            text = text.replace("\r", "")
-            for found in TRIPLE_FAULT.finditer(text):
-                restored = f"HVM{found[1]} restore: LAPIC" in text  # other "restore" lines come from its creation
-                if not restored or HYPERVISOR_STATE.search(found[0]):
-                    return found[0]
-    return ""
-
-
-def skip_past_faults(item: pytest.Item) -> None:
-    """Ignore the hosts' serial logs up to their current end."""
-    item.stash[_log_offsets] = {
-        host.serial: host.serial.stat().st_size
-        for host in getattr(item, "funcargs", {}).get("hosts", {}).values()
-        if host.serial.exists()
-    }
-
-
-@pytest.fixture
-def qemu_crashed_guest(request: pytest.FixtureRequest) -> Callable[[], bool]:
-    """A function that returns whether QEMU has crashed a guest since its last call or the start of the test. For tests
-    that then continue with a new guest.
-    """
-
-    def asked() -> bool:
-        fault = emulator_fault(request.node)
-        skip_past_faults(request.node)
-        return bool(fault)
-
-    return asked
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_runtest_call(item: pytest.Item) -> None:
-    skip_past_faults(item)
-
-
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_makereport(
     item: pytest.Item, call: pytest.CallInfo[None]
@@ -236,8 +182,6 @@ def pytest_runtest_makereport(
     if call.when == "call" and report.failed and "hosts" in fixtures:
         into = collect(item, fixtures["hosts"])
         report.sections.append((f"end of the hosts' logs; more in {os.path.relpath(into, ROOT)}/", log_tails(into)))
-        if fault := emulator_fault(item):
-            report.sections.append(("QEMU has crashed a guest (docs/design/lab.md, Faults of the emulator)", fault))
         if "wire" in fixtures:
             report.sections.append(("the last frames on the wire", fixtures["wire"].last_frames()))
 

@@ -60,6 +60,7 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
     for _ in range(FLOODS):
         started, echoed = time.monotonic(), running.console.ticks[-1][1].echo
         rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS + 120)
+        assert rig.running(rig.a, BUSY, running.console).domid == running.domid, "the guest has rebooted"
         wait_disk_io(running.console, started, SECONDS)
         assert running.console.ticks[-1][1].echo > echoed
         if (audited := counter(rig, "audit_pages") - first) >= 2 * PAGES:

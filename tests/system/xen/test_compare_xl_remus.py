@@ -33,7 +33,6 @@ from tests.support.lab.daemons import python_program
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
-from tests.support.lab.paths import LabError
 from tests.support.lab.rig import Rig, RunningGuest
 
 pytestmark = [pytest.mark.slow, pytest.mark.campaign]
@@ -43,7 +42,6 @@ WINDOW = 12.0  # minimum measured s per trial
 REPORT_LIMIT = 120.0  # s without the guest's report, which is due every second
 FULL_ROUNDS = 3  # trials per method in a campaign
 LATE = 1.2  # share of the interval; with longer epochs the guest had less load than intended
-MAX_REPEATS = 10  # maximum trials that are repeated because QEMU crashed the guest
 EPOCHS_LEAST = 3  # per window, for a valid measurement
 BEGIN_LIMIT = 240.0  # s until a method has completed its initial sync and takes checkpoints
 # Spinning page writes over 32 MiB. The first write to a page after an epoch traps into Xen's dirty log, which takes
@@ -267,7 +265,6 @@ def evaluate_rate(trials: Trials) -> Verdict:
 )
 def test_overhead_relative_to_xl_remus_meets_the_goal(
     rig: Rig,
-    qemu_crashed_guest: Callable[[], bool],
     rounds: Callable[[int], int],
     interval: int,
     evaluate: Callable[[Trials], Verdict],
@@ -276,12 +273,12 @@ def test_overhead_relative_to_xl_remus_meets_the_goal(
     """All methods are interleaved FULL_ROUNDS times. The medians decide whether the goal is met."""
     rig.b.monitor("stop")
     try:
-        trials, broken = compare(rig, qemu_crashed_guest, interval, rounds(FULL_ROUNDS))
+        trials = compare(rig, interval, rounds(FULL_ROUNDS))
     finally:
         rig.b.monitor("cont")
     verdict = evaluate(trials)
     section = f"beside xl remus: {request.node.callspec.id}"
-    write_section(section, f"{table(trials, broken, rig.a)}\n{verdict.text}\n")
+    write_section(section, f"{table(trials, rig.a)}\n{verdict.text}\n")
     if verdict.holds is None:
         pytest.skip(verdict.text)
     assert verdict.holds, verdict.text
@@ -295,31 +292,21 @@ def create(rig: Rig) -> RunningGuest:
     return running
 
 
-def compare(rig: Rig, qemu_crashed_guest: Callable[[], bool], interval: int, rounds: int) -> tuple[Trials, int]:
-    """Run all methods interleaved. Also returns how many trials were repeated because QEMU crashed the guest."""
-    running, broken = create(rig), 0
+def compare(rig: Rig, interval: int, rounds: int) -> Trials:
+    """Run all methods interleaved."""
+    running = create(rig)
     trials: Trials = {method: [] for method in METHODS}
     for _, method in product(range(rounds), METHODS):
-        while True:
-            try:
-                trials[method].append(trial(rig, running, method, interval))
-                break
-            except (LabError, AssertionError):
-                broken += 1
-                if not qemu_crashed_guest() or broken > MAX_REPEATS:
-                    raise
-                # An engine treats the triple fault as a reboot, and follows it.
-                rig.a.ssh(f"xl destroy {LOAD.name}", check=False)
-                running = create(rig)
-    return trials, broken
+        trials[method].append(trial(rig, running, method, interval))
+    return trials
 
 
-def table(trials: Trials, broken: int, host: Machine) -> str:
+def table(trials: Trials, host: Machine) -> str:
     lines = [
         f"Commit {commit()}. {machine()}; Xen {host.ssh('xl info xen_version').out.strip()} in software emulation.",
         f"PVH guest, {LOAD.memory} MiB, {LOAD.rate} page writes per second over {LOAD.pages * 4 // 1024} MiB; "
         f"{len(trials['baseline'])} trials of {WINDOW:.0f} s or more each, medians (min to max). "
-        f"{broken} trials were repeated because QEMU crashed the guest. dom0's CPU time includes the measurement.",
+        "dom0's CPU time includes the measurement.",
         "",
         "| method | time in stalls | stall, ms per epoch | longest stall, ms"
         " | suspended, ms per epoch | load's rate | epochs per trial | dom0 CPU, ms per epoch |",

@@ -215,7 +215,9 @@ def test_make_disk_writes_unique_words(work: Path, tmp_path: Path) -> None:
 def test_emulator_is_patched_only_if_it_has_the_known_code_once() -> None:
     before, store = bytes.fromhex("410fb6f4 4489ab80330000"), bytes.fromhex("89b354efffff")
     after = bytes.fromhex("c7838433000000000000 48c78388330000ffffffff f605ba45b60002 0f856c010000 ba01000000 4889dfe8")
-    known = before + store + after
-    assert emulator.patch(store + known) == store + before + emulator.NOP + after
-    assert emulator.patch(known[:-1]) is None
-    assert emulator.patch(known * 2) is None
+    call, clear, leave = map(bytes.fromhex, ("e876e11a00", "81a0641400007fffffff", "4883c408c3"))
+    injection, ignne = before + store + after, call + clear + leave
+    expected = before + emulator.NOP * len(store) + after + call + emulator.NOP * len(clear) + leave
+    assert emulator.patch(store + clear + injection + ignne) == store + clear + expected
+    for unknown in (injection, ignne, injection[1:] + ignne, injection * 2 + ignne, injection + ignne * 2):
+        assert emulator.patch(unknown) is None
