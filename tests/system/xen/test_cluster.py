@@ -24,6 +24,7 @@ import pytest
 
 from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.lab import database, image, machine, provision, requirements
+from tests.support.lab.clients import Client
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.daemons import TIMEOUT_FACTOR
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
@@ -251,6 +252,33 @@ def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: Et
         assert "has reconnected" in checkpointd(b, f"drill web --buffer 32MiB --probe {probe}")
         console.wait_ticks(2, after=time.monotonic())
         run("stop web --force")
+
+
+@pytest.mark.loses_host
+def test_reboot_of_the_owner_moves_its_guest_live(
+    hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire, power_on: Callable[[Machine], None]
+) -> None:
+    """The guest's connection would also survive a failover, so the journal must show that the host was drained."""
+    a, b = hosts["a"], hosts["b"]
+    with Rig(a, b) as rig:
+        a.ssh(f"truncate -s 16M {STORE}")
+        for host in (a, b):
+            provision.put_ramdisk(host)
+        rig.create(Guest("web", pages=64, rate=10, store=True, requests=5, network=True, service=True, beacons=False))
+        join(rig, etcd, lambda host: host.address)
+        checkpointd(b, f"protect web --interval 1s --timeout {COMMAND_LIMIT:.0f}s")
+        with Client(wire) as client:
+            client.wait(3)
+            a.power_off(COMMAND_LIMIT)  # QEMU would also exit at a reboot
+            power_on(a)
+            client.wait(3, after=time.monotonic())
+            a.wait_up()
+            progress(journal := a.ssh("journalctl --boot -1 --unit 'checkpointd*' --lines 100").out)
+            assert "web -> b" in journal
+            assert "a is empty." in journal
+            checkpointd(b, f"status --wait protected --timeout {COMMAND_LIMIT:.0f}s")
+            client.wait(3, after=time.monotonic())
+        wait_disk_io(rig.console(b, "web"), time.monotonic(), PROTECT_LIMIT)
 
 
 def replication(host: Machine) -> dict[str, Any]:
