@@ -9,14 +9,15 @@ from dataclasses import dataclass
 from checkpointd.util.closing import Closing
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import ADDRESS, MAC, SERVICE_PORT
+from tests.support.lab.machine import SLOWDOWN
 from tests.support.lab.paths import LabError
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT
 from tests.support.lab.switch import Wire
 
-PACE = 0.2  # s between a reply and the next request
+PACE = 0.2 * SLOWDOWN  # s between a reply and the next request
 PROTOCOLS = 5  # beacon frames rotate through this many protocols
-TRANSIT_TIME = 3.0  # s until a released frame reaches the switch; milliseconds on real hosts
-QUIET_TIME = 6.0  # s in which no frame may arrive; the guest sends 30 meanwhile, or 6 with an emulated NIC
+TRANSIT_TIME = 3.0 * SLOWDOWN  # s until a released frame reaches the switch; milliseconds on real hosts
+QUIET_TIME = 6.0 * SLOWDOWN  # s in which no frame may arrive; the guest sends 30 meanwhile, or 6 with an emulated NIC
 
 
 @dataclass(frozen=True, slots=True)

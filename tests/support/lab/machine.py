@@ -38,6 +38,8 @@ EXTRA_CPU_VARIABLE = "CHECKPOINTD_LAB_CPU"  # environment variable with addition
 # In virtual time, an idle host's clock runs at this share of the wall clock's rate. A busy host's does about the same,
 # so that waiting for the peer takes as long as the peer's work.
 IDLE_RATE = 0.1
+# Otherwise, the seconds of the wall clock in one second of a host (docs/design/lab.md#a-slow-machine).
+SLOWDOWN = float(os.environ.get("CHECKPOINTD_LAB_SLOWDOWN", "1"))
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 
 XEN_LINE = "console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
@@ -374,12 +376,12 @@ class Machine:
 
 def _emulator(place: Place, *, virtual_time: bool) -> list[str]:
     """Return the start of QEMU's command line. TCG behaves identically on every machine."""
-    program = str(emulator.patched(place) or emulator.PROGRAM)
-    if not virtual_time:
-        return [program, "-accel", f"tcg,thread=multi,tb-size={TRANSLATED}"]
-    slow_clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{IDLE_RATE}"]
-    counted = ["-accel", f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
-    return [*slow_clock, program, *counted]
+    rate = IDLE_RATE if virtual_time else 1 / SLOWDOWN
+    clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{rate}"] if rate != 1 else []
+    command = [*clock, str(emulator.patched(place) or emulator.PROGRAM), "-accel"]
+    if virtual_time:
+        return [*command, f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
+    return [*command, f"tcg,thread=multi,tb-size={TRANSLATED}"]
 
 
 def _until_prompt(connection: socket.socket) -> str:

@@ -24,7 +24,7 @@ PROGRAMS = {
     "xz": "xz-utils",
 }
 EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # the boot loader of UEFI guests
-FAKETIME = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")  # slows QEMU's clock in virtual time
+FAKETIME = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")  # slows QEMU's clock
 # Required files, and their Debian packages. The guest's programs are linked statically against libc.
 FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi", FAKETIME: "libfaketime"}
 APT = ("apt-get", "-q", "-o", "DPkg::Lock::Timeout=600")  # s; deploy/setup may be installing packages too

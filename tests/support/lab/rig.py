@@ -16,7 +16,7 @@ from tests.support.lab.console import TICK_LIMIT, Console, Follower
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import ADDRESS, BOOT, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.image import VENV
-from tests.support.lab.machine import Machine
+from tests.support.lab.machine import SLOWDOWN, Machine
 from tests.support.lab.paths import SUITES, LabError
 from tests.support.lab.provision import put_boot_disk
 
@@ -49,7 +49,7 @@ STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of
 REBOOT_LIMIT = 900.0  # s from a reboot until the guest is up and protected again
 EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes COLO's checkpoint
 # s after which a failover would have happened: several heartbeat timeouts, plus fencing.
-NO_FAILOVER_WAIT = 45.0
+NO_FAILOVER_WAIT = 45.0 * SLOWDOWN
 STATUS_EVERY = 6.0  # s between two status polls inside dom0; each costs the daemon a second
 
 

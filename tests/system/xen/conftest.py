@@ -203,6 +203,8 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
                 notes = [f"{name} {value}" for name, value in report.user_properties]
                 if (seed := config.getoption("--seed")) != SEED:
                     notes.append(f"seed {seed}")
+                if machine.SLOWDOWN != 1:
+                    notes.append(f"slowdown {machine.SLOWDOWN:g}")
                 rows[f"| `{row_name(report.nodeid)}` | {hosts} |"] = (
                     f" {outcome} | {report.duration:.0f} | {commit()} | {processor()} | {', '.join(notes)} |"
                 )

@@ -12,14 +12,14 @@ import pytest
 from checkpointd.daemon.config import SECONDARY_METRICS_PORT
 from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import ADDRESS, ECHO_PORT, Guest
-from tests.support.lab.machine import HostConfig
+from tests.support.lab.machine import SLOWDOWN, HostConfig
 from tests.support.lab.rig import Rig
 
 BUSY = Guest("busy", vcpus=2, pages=64, rate=0, network=True, store=True, requests=20)
 AUDITED = 1024  # pages per second
 PAGES = (BUSY.memory << 20) // 4096
-SECONDS = 60  # of one flood
-FLOODS = 15  # at most; an idle machine needs two to audit each page twice
+SECONDS = 30  # of one flood
+FLOODS = 30  # at most; an idle machine needs four to audit each page twice
 FLOOD = f"""
 import random, socket, time
 guest = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -59,7 +59,7 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
     first = counter(rig, "audit_pages")
     for _ in range(FLOODS):
         started, echoed = time.monotonic(), running.console.ticks[-1][1].echo
-        rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS + 120)
+        rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS * SLOWDOWN + 120)
         assert rig.running(rig.a, BUSY, running.console).domid == running.domid, "the guest has rebooted"
         wait_disk_io(running.console, started, SECONDS)
         assert running.console.ticks[-1][1].echo > echoed
