@@ -10,6 +10,7 @@ import pytest
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.failover import lose_host
 from tests.support.lab.guests import Guest
+from tests.support.lab.machine import SLOWDOWN
 from tests.support.lab.paths import LabError
 from tests.support.lab.rig import Rig, RunningGuest
 
@@ -21,7 +22,7 @@ FULL, SMALL = 160, 130  # MiB
 RESIZE_LIMIT = 600  # s for the guest's kernel to reach a target
 BALLOON_IN_LIMIT = 120.0  # s; several times what ballooning in normally takes
 SLACK = 2048  # KiB of tolerance: Xen rounds, and keeps some of a guest's pages for itself
-BALLOON_WAKES = 2.0  # s for the balloon thread to see each target
+BALLOON_WAKES = 2.0 * SLOWDOWN  # s for the balloon thread to see each target
 AFTER = 3  # epochs; at most two can already be in flight
 FULL_ROUNDS = 3  # balloon cycles in a campaign
 

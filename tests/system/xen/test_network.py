@@ -16,7 +16,7 @@ import pytest
 from tests.support.lab.clients import Client, check_blocked_without_acks, check_no_output, check_no_rollback, numbers
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import ADDRESS, MAC, Guest
-from tests.support.lab.machine import Machine
+from tests.support.lab.machine import SLOWDOWN, Machine
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import RARP, Wire
 
@@ -24,7 +24,7 @@ SERVED = Guest("served", pages=256, rate=50, network=True, service=True)
 FULL_ROUNDS = 10  # power failures in a campaign
 ANNOUNCED = 10.0  # s under emulation on a busy machine; below 1 s on an idle one. The test records the time
 LATE_MAC = "00:16:3e:00:00:05"
-CUT = 90.0  # s; by then either host would have fenced the other
+CUT = 90.0 * SLOWDOWN  # s; by then either host would have fenced the other
 KILL_LIMIT = 60  # s from SIGKILL to the daemon's exit
 LEASED = f"lease of {ADDRESS} obtained"  # printed by the guest's DHCP client
 DHCP_SERVER = f"""
