@@ -37,7 +37,7 @@ from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books, kernel_log
 
 BOOKINGS = 3  # per teller, after each step
-COMMAND_LIMIT = 2 * PROTECT_LIMIT  # s; a command may include a boot or a second full sync
+COMMAND_LIMIT = 2 * PROTECT_LIMIT  # s; one full sync of the busy database has taken 763 s on a slow machine
 GROWN = 32 << 20  # bytes of the small guest's disk after `disk resize`
 THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
 IO_ERROR = re.compile(r".*(?:I/O [Ee]rror|error, dev |EXT4-fs error).*")  # a line of a kernel's log
