@@ -6,6 +6,7 @@ drive, and an empty drive of the same size to host b, so that no emulated proces
 
 from __future__ import annotations
 
+import secrets
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -123,11 +124,11 @@ def built_in(drive: Path) -> list[str]:
 @contextmanager
 def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
     """Hot-plug the file `drive` into a running host as DRIVE, and install the guest's ramdisk."""
-    name = DATABASE.name
+    name = f"drive-{secrets.token_hex(4)}"  # QEMU may not have released the ID of the previous drive yet
     put_ramdisk(host)
-    host.monitor(f"drive_add 0 if=none,id={name},file={drive},format=raw")
-    if output := host.monitor(f"device_add nvme,id={name},drive={name},serial={name}"):
-        raise LabError(f"host {host.name}: QEMU cannot attach {drive}: {output}")
+    added = host.monitor(f"drive_add 0 if=none,id={name},file={drive},format=raw")
+    if output := host.monitor(f"device_add nvme,id={name},drive={name},serial={DATABASE.name}"):
+        raise LabError(f"host {host.name}: QEMU cannot attach {drive}: drive_add: {added}; device_add: {output}")
     host.ssh(f"modprobe nvme; until [ -b {DRIVE} ]; do sleep 0.2; done", timeout=UNPLUGGED)
     try:
         yield
@@ -135,7 +136,7 @@ def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
         if host.record:
             host.monitor(f"device_del {name}")
             host.ssh(f"while [ -b {DRIVE} ]; do sleep 0.2; done", timeout=UNPLUGGED)
-            host.monitor(f"drive_del {name}")  # otherwise the next test would get this file
+            host.monitor(f"drive_del {name}")  # closes the file
 
 
 def boot(rig: Rig, host: Machine, guest: DatabaseGuest = DATABASE) -> RunningGuest:

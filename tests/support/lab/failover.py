@@ -7,6 +7,7 @@ import time
 from dataclasses import dataclass
 
 from tests.support.lab.daemons import Daemon
+from tests.support.lab.machine import SLOWDOWN
 from tests.support.lab.rig import FAILOVER_LIMIT, Rig, RunningGuest
 
 # s of guest time that a failover may roll back: the time since the last acknowledged epoch. That is a few intervals and
@@ -42,7 +43,8 @@ def lose_host(rig: Rig, running: RunningGuest, secondary: Daemon, acked: int, de
     assert all(tick.ok for _, tick in ticks), there.text
     assert numbers == list(range(first.number, first.number + len(ticks)))
     advanced = (first.uptime - before.uptime, first.number - before.number)  # a tick takes a second or more
-    assert all(-LOST < by < at - seen + AHEAD for by in advanced), (advanced, at - seen)
+    elapsed = (at - seen) / SLOWDOWN
+    assert all(-LOST < by < elapsed + AHEAD for by in advanced), (advanced, elapsed)
     assert rig.uuid(rig.b, running.guest.name) == running.uuid
     began = STARTED.search(secondary.read_log())
     assert began, secondary.read_log()

@@ -7,6 +7,7 @@ import re
 import shlex
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -378,7 +379,9 @@ def _emulator(place: Place, *, virtual_time: bool) -> list[str]:
     """Return the start of QEMU's command line. TCG behaves identically on every machine."""
     rate = IDLE_RATE if virtual_time else 1 / SLOWDOWN
     clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{rate}"] if rate != 1 else []
-    command = [*clock, str(emulator.patched(place) or emulator.PROGRAM), "-accel"]
+    if not (program := emulator.patched(place)):
+        sys.stderr.write("[lab] this build of QEMU cannot be patched, and may crash guests (docs/design/lab.md)\n")
+    command = [*clock, str(program or emulator.PROGRAM), "-accel"]
     if virtual_time:
         return [*command, f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
     return [*command, f"tcg,thread=multi,tb-size={TRANSLATED}"]
@@ -413,8 +416,6 @@ def boot(
         if not (record := machine.record):
             path = image.ensure(place, suite, log)
             log(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
-            if not emulator.patched(place):
-                log("this build of QEMU cannot be patched, and may crash guests (docs/design/lab.md)")
             restore = from_snapshot and machine.has_snapshot
             machine.power_on(suite, path, config, from_snapshot=restore)
         elif record.facts["suite"] != suite.name:
