@@ -42,6 +42,8 @@ IDLE_RATE = 0.1
 # Otherwise, the seconds of the wall clock in one second of a host (docs/design/lab.md#a-slow-machine).
 SLOWDOWN = float(os.environ.get("CHECKPOINTD_LAB_SLOWDOWN", "1"))
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
+# For each `info` command of QEMU's monitor, the lines that are reported of a hung host.
+EMULATOR_STATE = {"status": "", "registers": "^(RIP|CR0)=", "lapic": "^(Timer|ISR|IRR)", "pic": "IRR"}
 
 XEN_LINE = "console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
 # Without cx16, the slab allocator's fast path relies on `cli`, which does not mask a PV kernel's interrupts. Any debug
@@ -235,6 +237,27 @@ class Machine:
             connection.sendall(f"{command}\n".encode())
             _echo, *lines, _prompt = _until_prompt(connection).replace("\r", "").split("\n")
             return "\n".join(lines)
+
+    def emulator_state(self) -> str:
+        """Return two samples of the processor and the interrupt controllers. They distinguish a loop in Xen or dom0
+        from a lost interrupt, a failed network, and a stopped or hung QEMU.
+        """
+        lines = []
+        try:
+            for _ in range(2):
+                for subject, pattern in EMULATOR_STATE.items():
+                    lines += [line for line in self.monitor(f"info {subject}").splitlines() if re.search(pattern, line)]
+                time.sleep(1)
+        except (OSError, LabError) as error:
+            lines.append(f"QEMU's monitor does not respond: {error}")
+        return "\n".join(lines)
+
+    def responds(self, limit: float) -> bool:
+        """Whether dom0 runs a command within `limit` seconds."""
+        with suppress(LabError, subprocess.TimeoutExpired):
+            self.ssh("true", timeout=limit)
+            return True
+        return False
 
     def wait_up(self, limit: float = BOOT_LIMIT) -> None:
         """Wait until ssh and the toolstack work."""

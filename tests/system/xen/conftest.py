@@ -40,7 +40,9 @@ EVIDENCE = {
     "status.log": "nice -n -18 checkpointd status",
     "system.log": "dmesg | tail -n 100; journalctl -n 200 --no-pager; ps axf; free -m",
 }
-LOG_TAILS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16}  # lines per file in the failure report
+EVIDENCE_LIMIT = 120.0  # s for each of those commands
+# Lines per file in the failure report.
+LOG_TAILS = {"serial.log": 4, "consoles.log": 6, "checkpointd.log": 16, "emulator.log": 40}
 LINE = 240  # characters per line
 
 
@@ -225,7 +227,9 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
 
 
 def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:
-    """Collect files from both hosts that may explain why a test failed. Returns their directory."""
+    """Collect files from both hosts that may explain why a test failed. Returns their directory. A hung host is
+    powered off, so that the next test boots a new one.
+    """
     into = FAILURES / re.sub(r"[^\w.-]+", "_", item.name)
     shutil.rmtree(into, ignore_errors=True)
     into.mkdir(parents=True)
@@ -234,9 +238,14 @@ def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:
             shutil.copyfile(host.serial, into / f"{name}-serial.log")
         if not host.record:
             continue
+        if not host.responds(EVIDENCE_LIMIT):
+            (into / f"{name}-emulator.log").write_text(host.emulator_state())
+            if not item.config.getoption("--keep-lab"):
+                host.pull_plug()
+            continue
         for file, command in EVIDENCE.items():
             try:
-                (into / f"{name}-{file}").write_text(host.ssh(command, check=False, timeout=120).out)
+                (into / f"{name}-{file}").write_text(host.ssh(command, check=False, timeout=EVIDENCE_LIMIT).out)
             except (LabError, OSError, subprocess.TimeoutExpired) as error:
                 (into / f"{name}-{file}").write_text(f"not available: {error}\n")
     return into
