@@ -32,12 +32,21 @@ from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import ADDRESS, MAC, STORE, STORE_UUID, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
-from tests.support.lab.rig import EPOCH_MEMORY, FAILOVER_LIMIT, PEER_TIMEOUT, PROTECT_LIMIT, RELAXED_TIMEOUTS, Rig
+from tests.support.lab.rig import (
+    EPOCH_MEMORY,
+    FAILOVER_LIMIT,
+    PEER_TIMEOUT,
+    PROTECT_LIMIT,
+    RELAXED_TIMEOUTS,
+    Rig,
+    RunningGuest,
+)
 from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books, kernel_log
 
 BOOKINGS = 3  # per teller, after each step
 COMMAND_LIMIT = 2 * PROTECT_LIMIT  # s; one full sync of the busy database has taken 763 s on a slow machine
+SMALL = Guest("web", pages=64, rate=10, store=True, requests=5)
 GROWN = 32 << 20  # bytes of the small guest's disk after `disk resize`
 THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
 IO_ERROR = re.compile(r".*(?:I/O [Ee]rror|error, dev |EXT4-fs error).*")  # a line of a kernel's log
@@ -140,6 +149,17 @@ def protect_database(rig: Rig, etcd: EtcdCluster, wire: Wire, addresses: Callabl
     checkpointd(rig.b, f"protect {DATABASE.name} --interval 1s --standby b --overwrite --timeout {COMMAND_LIMIT:.0f}s")
 
 
+def protect_small(rig: Rig, etcd: EtcdCluster, guest: Guest) -> RunningGuest:
+    """Like protect_database(), for a variant of SMALL."""
+    rig.a.ssh(f"truncate -s 16M {STORE}")
+    for host in (rig.a, rig.b):
+        provision.put_ramdisk(host)
+    running = rig.create(guest)
+    join(rig, etcd, lambda host: host.address)
+    checkpointd(rig.b, f"protect {guest.name} --interval 1s --timeout {COMMAND_LIMIT:.0f}s")
+    return running
+
+
 def wait_commits(tellers: Sequence[Teller]) -> None:
     """Wait for further commits on each of the connections that the tellers have opened at their start."""
     for teller, count in [(teller, teller.confirmed) for teller in tellers]:
@@ -199,8 +219,7 @@ def test_database_survives_switchovers_and_the_loss_of_each_host_without_an_oper
 def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire) -> None:
     """The procedures of docs/guide/changes.md, and a drill. The hosts stay on after `cluster shutdown`."""
     a, b, file, added = hosts["a"], hosts["b"], "/etc/xen/web.cfg", "/root/added.img"
-    small = Guest("web", pages=64, rate=10, store=True, requests=5)
-    large = replace(small, memory=192, network=True).config()
+    large = replace(SMALL, memory=192, network=True).config()
     second_disk = f"'format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={added}',"
 
     def run(arguments: str, host: Machine = b) -> str:
@@ -214,12 +233,8 @@ def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: Et
         return config["b_info"]["max_memkb"] >> 10, len(config["disks"]), len(config["nics"])
 
     with Rig(a, b) as rig:
-        a.ssh(f"truncate -s 16M {STORE} && head -c 4M /dev/urandom >{added}")
-        for host in (a, b):
-            provision.put_ramdisk(host)
-        console = rig.create(small).console
-        join(rig, etcd, lambda host: host.address)
-        run("protect web --interval 1s")
+        a.ssh(f"head -c 4M /dev/urandom >{added}")
+        console = protect_small(rig, etcd, SMALL).console
 
         edit(large.replace("disk=[", f"disk=[{second_disk}"))
         assert "is protected by b" in run(f"configure web {file} --restart")
@@ -261,12 +276,7 @@ def test_reboot_of_the_owner_moves_its_guest_live(
     """The guest's connection would also survive a failover, so the journal must show that the host was drained."""
     a, b = hosts["a"], hosts["b"]
     with Rig(a, b) as rig:
-        a.ssh(f"truncate -s 16M {STORE}")
-        for host in (a, b):
-            provision.put_ramdisk(host)
-        rig.create(Guest("web", pages=64, rate=10, store=True, requests=5, network=True, service=True, beacons=False))
-        join(rig, etcd, lambda host: host.address)
-        checkpointd(b, f"protect web --interval 1s --timeout {COMMAND_LIMIT:.0f}s")
+        protect_small(rig, etcd, replace(SMALL, network=True, service=True, beacons=False))
         with Client(wire) as client:
             client.wait(3)
             a.power_off(COMMAND_LIMIT)  # QEMU would also exit at a reboot
