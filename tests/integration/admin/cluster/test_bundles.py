@@ -8,7 +8,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -22,6 +22,7 @@ from checkpointd.cluster import etcd
 from checkpointd.cluster.agent.certificate_expiry import read_expiries
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.membership import Membership
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from deploy.demos.cluster_rig import ClusterHost
 from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, send_signal, until
@@ -166,6 +167,45 @@ def test_documented_restore_and_member_replacement_work(machines: Machines) -> N
     result = machines.setup("d", "--in-place-of c")
     assert result.returncode == 0, result.stderr
     assert machines.request("d", "d", etcd.get("/key")).cluster_id == reply.cluster_id
+
+
+@pytest.mark.campaign
+def test_documented_replacement_of_a_lost_host_protects_its_guest(machines: Machines, short_tmp_path: Path) -> None:
+    """Step 8 of docs/guide/cluster.md. Host d gets the address and the ports of the lost host b."""
+    start_three(machines)
+    urls = ",".join(f"https://{machines.address(name)}:2379" for name in "abc")
+    ports = {name: [f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk")] for name in "ab"}
+    with ExitStack() as stack:
+
+        def join(name: str, options: list[str]) -> ClusterHost:
+            host = stack.enter_context(ClusterHost(short_tmp_path / name, name))
+            bundle = f"--certificates={machines.directory}/out/{name}"
+            host.run("cluster", "join", f"--etcd={urls}", bundle, f"--name={name}", "--no-start", *options)
+            host.power_on()
+            return host
+
+        def lose(host: ClusterHost) -> None:
+            host.power_off()
+            machines.shell(host.name, "systemctl stop etcd")
+
+        a, b = join("a", ports["a"]), join("b", ports["b"])
+        address = str(b.create_guest("web", "--memory", "4MiB", "--disk", "4MiB").config["address"])
+        until(lambda: not b.call("protect", "web").returncode, "a ready standby")
+        client = KvClient(stack.enter_context(closing(UdpTransport(address))), "client", timeout=TIMEOUT)
+        client.set("k", "only in memory")
+        lose(b)
+        a.wait_for(lambda status: any(host["state"] == "down" for host in status["hosts"]), "the lost host")
+        assert client.get("k").value == "only in memory"
+
+        a.run("cluster", "remove", "b")
+        assert machines.certificates("a", f"d={machines.address('b')}", f"c={machines.address('c')}") == 0
+        result = machines.setup("d", "--in-place-of b")
+        assert result.returncode == 0, result.stderr
+        d = join("d", ports["b"])
+        d.wait_for(lambda status: status["health"] == "healthy" and status["protected"], "a healthy cluster")
+
+        lose(a)  # the failover needs the new host's replica, and its etcd member for the quorum
+        assert client.get("k").value == "only in memory"
 
 
 @pytest.mark.parametrize("used", ["etc/default/etcd", "etc/systemd/system/etcd.service.d/own.conf"])
