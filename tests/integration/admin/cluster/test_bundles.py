@@ -194,7 +194,7 @@ def test_documented_replacement_of_a_lost_host_protects_its_guest(machines: Mach
         client = KvClient(stack.enter_context(closing(UdpTransport(address))), "client", timeout=TIMEOUT)
         client.set("k", "only in memory")
         lose(b)
-        a.wait_for(lambda status: any(host["state"] == "down" for host in status["hosts"]), "the lost host")
+        until(lambda: "b down" in a.call("status").stdout, "the lost host in the status")
         assert client.get("k").value == "only in memory"
 
         a.run("cluster", "remove", "b")
