@@ -109,6 +109,24 @@ def test_forced_failover_boots_disks_after_both_hosts_lost_power(site: Site) -> 
     site.wait_protected_on(beta)
 
 
+def test_override_of_former_owner_after_a_failover_stays_frozen_until_discard(site: Site) -> None:
+    alpha, beta = site.alpha, site.beta
+    alpha.power_off()
+    site.client.set("later", "1")  # on beta
+    site.rig.etcd.kill(0)
+    beta.power_off()
+    alpha.run("standalone", "web", "--force")
+    alpha.power_off()
+    site.rig.etcd.start()
+    beta.power_on()
+    assert site.client.get("k").value == "kept"
+    alpha.power_on()
+    until(lambda: "split brain" in beta.call("cluster", "rebuild").stdout, "the conflict")
+    alpha.run("discard", "web")
+    until(lambda: "web: owner beta" in beta.call("cluster", "rebuild").stdout, "a report without the discarded copy")
+    site.wait_protected_on(beta)
+
+
 def test_overrides_on_both_hosts_stay_frozen_until_discard(site: Site) -> None:
     alpha, beta = site.alpha, site.beta
     site.rig.etcd.kill(0)

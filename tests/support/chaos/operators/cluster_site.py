@@ -94,6 +94,8 @@ class ClusterSite(Site):
         elif "runbook volume-path-changed" in status:
             self.ask_agents(keep, "switchover")
         elif "cluster rebuild`" in status:
+            if "`checkpointd discard" in status:
+                self.discard(self.other(keep))
             self.call(keep, "cluster", "rebuild")
         elif "--force`" in status or "`checkpointd runbook" in status:
             refusal = self.force(keep, "failover")

@@ -273,7 +273,9 @@ class Site(Deployment, ABC):
         pids = self.pids(host, command)
         for pid in pids:
             host.signal(pid, number)
-        wait(lambda: all(map(is_gone, pids)), SETTLE / 2)
+        # A process is a zombie before it has an exit code, and power_on() restarts only a daemon that has one.
+        programs = [program for program in host.programs if program.pid in pids]
+        wait(lambda: all(map(is_gone, pids)) and all(each.code is not None for each in programs), SETTLE / 2)
         return bool(pids)
 
     def replica(self, host: Machine) -> dict[str, Any]:
