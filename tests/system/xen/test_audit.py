@@ -13,7 +13,7 @@ from checkpointd.daemon.config import SECONDARY_METRICS_PORT
 from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import ADDRESS, ECHO_PORT, Guest
 from tests.support.lab.machine import SLOWDOWN, HostConfig
-from tests.support.lab.rig import PROTECT_LIMIT, Rig
+from tests.support.lab.rig import Rig
 
 BUSY = Guest("busy", vcpus=2, pages=64, rate=0, network=True, store=True, requests=20)
 AUDITED = 1024  # pages per second
@@ -61,7 +61,7 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
         started, echoed = time.monotonic(), running.console.ticks[-1][1].echo
         rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS * SLOWDOWN + 120)
         assert rig.running(rig.a, BUSY, running.console).domid == running.domid, "the guest has rebooted"
-        wait_disk_io(running.console, started, PROTECT_LIMIT)
+        wait_disk_io(running.console, started, 2 * SECONDS * SLOWDOWN)
         assert running.console.ticks[-1][1].echo > echoed
         if (audited := counter(rig, "audit_pages") - first) >= 2 * PAGES:
             break
