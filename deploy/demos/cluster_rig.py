@@ -36,10 +36,10 @@ class ClusterHost(Closing):
         self.metrics = f"{HOST}:{free_port()}"  # the address of the agent's metrics
         self.hypervisor = EmbeddedHypervisor(name, self.rig.run_dir)
 
-    def join(self, endpoints: str) -> str:
-        """Join the cluster whose etcd is at `endpoints`. Return the command's output."""
+    def join(self, endpoints: str, *options: str) -> str:
+        """Join the cluster whose etcd is at `endpoints`, on free ports unless `options` set them. Return the output."""
         ports = (f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk"))
-        return self.run("cluster", "join", "--etcd", endpoints, "--name", self.name, *ports, "--no-start")
+        return self.run("cluster", "join", "--etcd", endpoints, "--name", self.name, *ports, "--no-start", *options)
 
     def power_on(self) -> None:
         """Start the agent, as a boot would. It starts everything else."""

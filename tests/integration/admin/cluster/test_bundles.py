@@ -174,13 +174,12 @@ def test_documented_replacement_of_a_lost_host_protects_its_guest(machines: Mach
     """Step 8 of docs/guide/cluster.md. Host d gets the address and the ports of the lost host b."""
     start_three(machines)
     urls = ",".join(f"https://{machines.address(name)}:2379" for name in "abc")
-    ports = {name: [f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk")] for name in "ab"}
+    ports = [f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk")]
     with ExitStack() as stack:
 
-        def join(name: str, options: list[str]) -> ClusterHost:
+        def join(name: str, *options: str) -> ClusterHost:
             host = stack.enter_context(ClusterHost(short_tmp_path / name, name))
-            bundle = f"--certificates={machines.directory}/out/{name}"
-            host.run("cluster", "join", f"--etcd={urls}", bundle, f"--name={name}", "--no-start", *options)
+            host.join(urls, f"--certificates={machines.directory}/out/{name}", *options)
             host.power_on()
             return host
 
@@ -188,7 +187,7 @@ def test_documented_replacement_of_a_lost_host_protects_its_guest(machines: Mach
             host.power_off()
             machines.shell(host.name, "systemctl stop etcd")
 
-        a, b = join("a", ports["a"]), join("b", ports["b"])
+        a, b = join("a"), join("b", *ports)
         address = str(b.create_guest("web", "--memory", "4MiB", "--disk", "4MiB").config["address"])
         until(lambda: not b.call("protect", "web").returncode, "a ready standby")
         client = KvClient(stack.enter_context(closing(UdpTransport(address))), "client", timeout=TIMEOUT)
@@ -201,7 +200,7 @@ def test_documented_replacement_of_a_lost_host_protects_its_guest(machines: Mach
         assert machines.certificates("a", f"d={machines.address('b')}", f"c={machines.address('c')}") == 0
         result = machines.setup("d", "--in-place-of b")
         assert result.returncode == 0, result.stderr
-        d = join("d", ports["b"])
+        d = join("d", *ports)
         d.wait_for(lambda status: status["health"] == "healthy" and status["protected"], "a healthy cluster")
 
         lose(a)  # the failover needs the new host's replica, and its etcd member for the quorum
