@@ -540,7 +540,8 @@ class Agent(Closing):
             else:
                 peer.close()
         self._reports = {id_: report for id_, report in self._reports.items() if id_ in peers}
-        for id_ in hosts.keys() - peers.keys():
+        added = hosts.keys() - peers.keys()
+        for id_ in added:
             peers[id_] = Peer(
                 hosts[id_],
                 self._host.id,
@@ -550,9 +551,10 @@ class Agent(Closing):
                 on_change=partial(self._post, self._on_peer),
                 on_fatal=self._fail,
             )
+        self._peers = peers  # before the first polls, so that _wake() loses no wake-up that follows them
+        for id_ in added:
             peers[id_].notify()  # its last poll may have failed, because this host did not have its key yet
             peers[id_].start()
-        self._peers = peers
 
     def _peer_interval(self, replied: bool) -> float:
         """Return the seconds until a peer's next poll, in its thread."""

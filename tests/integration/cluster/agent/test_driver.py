@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import patch
 
 import pytest
 
@@ -20,7 +21,7 @@ from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import driver, heartbeat
 from checkpointd.cluster.agent.driver import Agent
 from checkpointd.cluster.agent.metrics import AgentMetrics
-from checkpointd.cluster.agent.peer import digest
+from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.reports import DomainState, EngineState, HostReport, StoredRecord
@@ -99,6 +100,11 @@ class Member:
     def stop(self) -> None:
         self.stack.close()
 
+    def is_ready(self) -> bool:
+        """Return whether this agent could choose either peer as a standby. A host is unfit until it has read etcd."""
+        status = self.agent.status()
+        return sum(report is not None and not report.problem for report in (status.report, *status.peers.values())) == 3
+
     def settle(self) -> None:
         """Return once the agent has drained its queue, and has published and recorded the results."""
         for _ in range(2):  # the second call runs after the step that follows the first
@@ -142,7 +148,7 @@ class Cluster:
     def start(self) -> list[Member]:
         for member in self.members:
             member.start()
-        until(lambda: all(len(member.agent.status().peers) == 2 for member in self.members), "all reports")
+        until(lambda: all(member.is_ready() for member in self.members), "three fit hosts")
         return self.members
 
     def lose(self, lost: Member) -> None:
@@ -190,6 +196,34 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     until(lambda: beta.has_event("host-up"), "the return of alpha")
 
 
+def test_host_that_has_not_read_etcd_is_not_chosen(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    alpha, beta, gamma = cluster.members
+    replies, probe = threading.Event(), beta.probe
+    monkeypatch.setattr(beta, "probe", lambda: replies.wait() and probe())
+    for member in cluster.members:
+        member.start()
+    until(lambda: len(alpha.agent.status().peers) == 2, "both reports")
+    assert alpha.wait_protected(alpha.protect(1)).standby == gamma.host.id
+    assert not alpha.is_ready()
+    replies.set()
+    until(alpha.is_ready, "beta's first read")
+    assert alpha.wait_protected(alpha.protect(2)).standby == beta.host.id
+
+
+def test_wake_up_during_first_poll_of_a_peer_is_not_lost(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    alpha, woken = cluster.members[0], list[bool]()
+
+    def start(peer: Peer) -> None:
+        with patch.object(peer.poller, "wake") as wake:
+            alpha.call(requests.Wake(peer.host.id))
+        woken.append(wake.called)
+
+    monkeypatch.setattr(Peer, "start", start)
+    alpha.start()
+    alpha.settle()
+    assert woken == [True, True]
+
+
 def test_peer_interval_is_longer_only_for_an_idle_agent_of_a_large_cluster() -> None:
     assert [driver.peer_interval(peers, idle=True) for peers in (1, 3, 6, 15, 63)] == [2, 2, 4, 10, 10]
     assert driver.peer_interval(15, idle=False) == 2
@@ -197,7 +231,6 @@ def test_peer_interval_is_longer_only_for_an_idle_agent_of_a_large_cluster() -> 
 
 def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     alpha, _, _ = cluster.start()
-    until(lambda: alpha.agent.status().quorum, "the first read")
     on_read, seen = alpha.agent._on_read, list[tuple[bool, bool, bool]]()
 
     def observe() -> tuple[bool, bool, bool]:
