@@ -10,18 +10,24 @@ import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from checkpointd.cluster.reports import HostReport
+from checkpointd.daemon import registry
+from checkpointd.daemon.control import send_command
+from checkpointd.ha import requests
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
+from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import HOST, free_port
-from deploy.demos.rig import PATIENCE, Rig, RigError
+from deploy.demos.rig import PATIENCE, POLL, Rig, RigError
 
 COMMAND_LIMIT = 3 * PATIENCE  # s; a command may wait for several processes to start, one after the other
 
@@ -93,6 +99,13 @@ class ClusterHost(Closing):
                 raise self._failed(["status"], f"did not show {what}:\n{self.call('status').stdout}")
         return status
 
+    def agent_status(self) -> dict[str, Any]:
+        """Return the agent's own status; {} if it has none."""
+        with suppress(CheckpointdError):
+            if agent := registry.agent(self.rig.run_dir):
+                return send_command(agent, requests.Status()) or {}
+        return {}
+
     def _failed(self, arguments: Sequence[str], how: str) -> RigError:
         return RigError(
             f"`checkpointd {' '.join(arguments)}` on {self.name} {how}\nFix the cause in the logs below, then retry.\n"
@@ -101,6 +114,29 @@ class ClusterHost(Closing):
 
     def close(self) -> None:
         self.power_off()
+
+
+def ready_hosts(name: str, status: dict[str, Any]) -> set[str]:
+    """Return the names of the hosts that could be a standby, by the status of the agent on the host `name`."""
+    encoded = {**status.get("peers", {}), name: status.get("report")}
+    reports = {host: codec.decode(HostReport, each) for host, each in encoded.items() if each}
+    return {host for host, report in reports.items() if report.secondary_ready and not report.problem}
+
+
+def wait_ready(*hosts: ClusterHost) -> None:
+    """Wait until each host's agent could choose any other as a standby. `status` may show that earlier, because it
+    queries the hosts itself. Raises RigError.
+    """
+    deadline = time.monotonic() + COMMAND_LIMIT
+    for host in hosts:
+        while missing := {each.name for each in hosts} - ready_hosts(host.name, host.agent_status()):
+            if time.monotonic() > deadline:
+                logs = "\n".join(each.rig.logs() for each in hosts)
+                raise RigError(
+                    f"The agent on {host.name} does not show {', '.join(sorted(missing))} as ready.\n"
+                    f"Fix the cause in the logs below, then retry.\n{logs}"
+                )
+            time.sleep(POLL)
 
 
 class ClusterRig(Closing):
@@ -117,6 +153,7 @@ class ClusterRig(Closing):
             for host in self.hosts.values():
                 host.join(self.etcd.endpoints)
                 host.power_on()
+            wait_ready(*self.hosts.values())
             self._stack = stack.pop_all()
 
     def close(self) -> None:

@@ -18,7 +18,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.ha import requests
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo
-from deploy.demos.cluster_rig import ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import ClusterHost, ClusterRig, wait_ready
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.etcd import client_of
@@ -40,7 +40,6 @@ def web(rig: ClusterRig) -> DomainInfo:
     """A protected guest on alpha, with k=old on its disk."""
     alpha = rig.hosts["alpha"]
     info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "1MiB")
-    alpha.wait_for(lambda status: all(host["version"] for host in status["hosts"]), "both agents")
     alpha.run("protect", "web")
     save(info, "old")
     return info
@@ -139,7 +138,7 @@ def test_running_guest_and_a_foreign_record_move_to_a_new_cluster(rig: ClusterRi
     for host in (alpha, beta):
         host.join(rig.etcd.endpoints)
         host.power_on()
-    alpha.wait_for(lambda status: all(host["version"] for host in status["hosts"]), "both agents")
+    wait_ready(alpha, beta)
     assert OwnershipStore(state_dir(beta), "beta").load(web.uuid).arbiter is ArbiterKind.PAIR
     alpha.run("protect", "web")
     assert ask(web, "get k") == "new"

@@ -34,6 +34,7 @@ from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
 from checkpointd.util.spawn import module_command
+from deploy.demos.cluster_rig import ready_hosts
 from deploy.demos.etcd import EtcdCluster, Member
 from tests.support import ROOT
 from tests.support.chaos.operators.machines import (
@@ -190,7 +191,11 @@ class Cluster(Closing):
                 names = ("--name", host.name, "--certificates", str(self._bundles / host.name))
                 self.run(host, "cluster", "join", "--etcd", self.etcd.endpoints, *names, *join(host), "--no-start")
                 until(host.start_agent().is_ready, f"the agent of {host.name}")
+            until(self._is_ready, "fit hosts on every agent")
             self._stack = stack.pop_all()
+
+    def _is_ready(self) -> bool:
+        return all(len(ready_hosts(host.name, host.status("agent"))) == len(self.hosts) for host in self.hosts)
 
     def _members(self, count: int) -> list[Member]:
         """Create the addresses of etcd's members, and all certificates."""

@@ -18,7 +18,7 @@ from checkpointd.daemon import registry
 from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.util.errors import StateError
 from checkpointd.wire.keys import KeyStore
-from deploy.demos.cluster_rig import ClusterHost
+from deploy.demos.cluster_rig import ClusterHost, wait_ready
 from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
@@ -66,6 +66,7 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         for host in (alpha, beta):
             host.join(",".join(etcd.urls))
         beta.power_on()
+        wait_ready(alpha, beta)
         until(lambda: 'checkpointd_cluster_host_reachable{host="beta",role="agent"} 1.0' in scrape(port), "both agents")
 
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "1MiB")
