@@ -18,6 +18,7 @@ from typing import Final
 from checkpointd.admin import daemons
 from checkpointd.daemon import paths
 from checkpointd.daemon.control import send_command
+from checkpointd.daemon.dispatch import Reply, Request
 from checkpointd.daemon.drill import DrillPhase, DrillProgress, DrillResult, DrillSettings
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.status import ReplicaStatus
@@ -76,15 +77,19 @@ def drill(
     after this process has exited. Raises DrillAbortedError if the drill is refused or the secondary fails.
     """
     client, factor = identify(), daemons.tolerant_timeout_factor()
-    send_command(secondary, requests.StartDrill(guest.uuid, client, settings), factor)
+
+    def send(request: Request[Reply]) -> Reply:
+        try:
+            return send_command(secondary, request, factor)
+        except DaemonError as error:
+            raise DrillAbortedError(f"The drill was aborted. {error}") from error
+
+    send(requests.StartDrill(guest.uuid, client, settings))
     probe: Probe | None = None
     with ExitStack() as probing:
         while True:
             started = time.monotonic()
-            try:
-                progress = send_command(secondary, requests.PollDrill(client, probe.status if probe else None), factor)
-            except DaemonError as error:
-                raise DrillAbortedError(f"The drill was aborted. {error}") from error
+            progress = send(requests.PollDrill(client, probe.status if probe else None))
             if progress.phase is DrillPhase.PROBING:
                 probe = probe or probing.enter_context(Probe(command, guest, progress))
             elif probe:

@@ -1,16 +1,16 @@
-"""Which installed file may run as a drill's probe, and how a probe ends."""
+"""Which installed file may run as a drill's probe, and how a probe and a drill end."""
 
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
-from checkpointd.admin.drill import Probe, installed_probe
+from checkpointd.admin.drill import Probe, drill, installed_probe
 from checkpointd.daemon.drill import DrillPhase, DrillProgress
 from checkpointd.daemon.paths import CONFIG_VARIABLE
-from checkpointd.util.errors import UsageError
+from checkpointd.util.errors import DaemonError, DrillAbortedError, UsageError
 from tests.support.processes import wait_stopped
 
 
@@ -43,3 +43,10 @@ def test_probe_whose_process_group_is_stopped_is_killed() -> None:
         assert wait_stopped(running._process.pid)
         assert running.output() == ["Password:"]
     assert running.status == 137
+
+
+@pytest.mark.parametrize("replies", range(3))
+def test_secondary_that_exits_during_any_request_aborts_the_drill(replies: int) -> None:
+    results = [*[None, DrillProgress(phase=DrillPhase.COPYING)][:replies], DaemonError("It has exited.")]
+    with patch("checkpointd.admin.drill.send_command", side_effect=results), pytest.raises(DrillAbortedError):
+        drill(Mock(), Mock(), Mock(), "", Mock())
