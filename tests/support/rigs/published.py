@@ -51,8 +51,13 @@ class SecondaryObserver:
         """Run a tick. Return once all jobs and readiness checks, and those that their results start, are complete and
         published. Messages that are still in the network are not awaited.
         """
-        self._between_events(self._service._server._on_tick)
-        until(self._drain, "the end of the secondary's jobs")
+        server = self._service._server
+        tick = server._on_tick
+        # Ticks submit periodic jobs. On a slow machine, one of them would be due during every _drain().
+        with patch.object(server, "_on_tick", lambda: None):
+            until(self._drain, "the end of the secondary's earlier jobs")  # their results can make a check due
+            self._between_events(tick)
+            until(self._drain, "the end of the secondary's jobs")
 
     def _drain(self) -> bool:
         """Wait for the present jobs and their results. Return whether no job was submitted meanwhile."""
