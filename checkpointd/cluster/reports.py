@@ -176,3 +176,8 @@ class HostReport:
     def problem(self) -> Problem | None:
         """Why this host could not change a guest's record now."""
         return self.state_problem or self.etcd_problem
+
+    @property
+    def can_be_standby(self) -> bool:
+        """Whether this host could accept a replica, and claim its guest."""
+        return self.secondary_ready and not self.problem

@@ -120,7 +120,7 @@ def ready_hosts(name: str, status: dict[str, Any]) -> set[str]:
     """Return the names of the hosts that could be a standby, by the status of the agent on the host `name`."""
     encoded = {**status.get("peers", {}), name: status.get("report")}
     reports = {host: codec.decode(HostReport, each) for host, each in encoded.items() if each}
-    return {host for host, report in reports.items() if report.secondary_ready and not report.problem}
+    return {host for host, report in reports.items() if report.can_be_standby}
 
 
 def wait_ready(*hosts: ClusterHost) -> None:

@@ -54,7 +54,7 @@ class Operations(Procedure):
         """Add a running guest to the cluster, or change one that is in it. `overwrite`: the standby's existing volumes.
         `options` returns the guest's new options for its old ones, or raises UsageError.
         """
-        survey = self._await_secondaries(standby)
+        survey = self._await_standbys(standby)
         wanted = survey.host(standby) if standby else None
         if known := survey.find(guest):
             uuid = self._select(survey, guest)
@@ -68,17 +68,17 @@ class Operations(Procedure):
         if wait and should_run and known:
             self._await_options(uuid)
 
-    def _await_secondaries(self, standby: str | None) -> Survey:
-        """Return the current state. If the only possible standbys have just joined or booted, first wait for their
-        secondaries, at most PATIENCE.
+    def _await_standbys(self, standby: str | None) -> Survey:
+        """Return the current state. If the only possible standbys have just joined or booted, first wait until they
+        are ready, at most PATIENCE.
         """
         while True:
             survey = self._begin()
-            ready = {host.name: survey.reports[host.id].secondary_ready for host in survey.hosts_up if not host.drain}
+            ready = {host.name: survey.reports[host.id].can_be_standby for host in survey.hosts_up if not host.drain}
             enough = ready.get(standby, True) if standby else sum(ready.values()) >= min(2, len(ready))
-            if enough or self._has_lasted("secondaries", True):
+            if enough or self._has_lasted("standbys", True):
                 return survey
-            self._output.progress("Waiting for the secondaries to start.")
+            self._output.progress("Waiting until a host is ready to be the standby.")
             time.sleep(self.interval)
 
     def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, *, overwrite: bool) -> str:
@@ -404,7 +404,7 @@ class Operations(Procedure):
         if away and not returning:
             self._output.line(f"To move {names} back, run `checkpointd undrain {host.name} --return-guests`.")
         elif away:
-            self._await_secondaries(host.name)
+            self._await_standbys(host.name)
         elif returning:
             self._output.line("No running guest has to move back.")
         return list(away)

@@ -318,7 +318,7 @@ def _missing_hosts(survey: Survey) -> list[str]:
         if not _is_up(survey, owner) or survey.reports[owner].problem:
             missing.add(owner)
         elif standby and standby != owner:
-            is_ready = _is_up(survey, standby) and survey.reports[standby].secondary_ready
-            if not is_ready or survey.reports[standby].problem or standby not in survey.reports[owner].peers:
+            is_ready = _is_up(survey, standby) and survey.reports[standby].can_be_standby
+            if not is_ready or standby not in survey.reports[owner].peers:
                 missing.add(standby)
     return sorted(host.name for host in survey.state.hosts.values() if host.id in missing)

@@ -49,7 +49,7 @@ class Placement:
         ranked = []
         for host_id, host in self._view.cluster.hosts.items():
             report = self._host_report(host_id)
-            if host_id == owner or host.drain or report is None or report.problem or not report.secondary_ready:
+            if host_id == owner or host.drain or report is None or not report.can_be_standby:
                 continue
             there = report.guests.get(uuid, NO_REPORT)
             if not there.overdue:

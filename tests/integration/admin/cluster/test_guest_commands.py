@@ -284,6 +284,22 @@ def test_protect_in_colo_mode_of_unsupported_guest_changes_nothing(cluster: Fake
     assert cluster.web.spec.options == {}
 
 
+@pytest.mark.parametrize("option", ["", "--standby beta"])
+def test_protect_waits_for_a_standby_that_has_just_booted(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, option: str
+) -> None:
+    cluster.beta.etcd_problem = cluster.gamma.etcd_problem = problems.ETCD_UNRESPONSIVE
+    cluster.refuses("protect web", 22, "No other host is up and ready")
+
+    def read_etcd(seconds: float) -> None:
+        assert not cluster.beta.prepared
+        cluster.beta.etcd_problem = None
+
+    monkeypatch.setattr(cluster, "sleep", read_etcd)
+    code, output = cluster.run(f"protect web --no-wait {option}")
+    assert (code, "Standby: beta" in output, cluster.beta.etcd_problem) == (0, True, None)
+
+
 def test_protect_when_hosts_refuse_lists_reasons_or_uses_next(cluster: FakeCluster) -> None:
     cluster.beta.refusal = cluster.gamma.refusal = NO_SPACE
     cluster.refuses("protect web", 9, f"beta: {NO_SPACE}\n  gamma: {NO_SPACE}")
