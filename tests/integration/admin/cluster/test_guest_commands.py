@@ -297,7 +297,7 @@ def test_protect_waits_for_a_standby_that_has_just_booted(
 
     monkeypatch.setattr(cluster, "sleep", read_etcd)
     code, output = cluster.run(f"protect web --no-wait {option}")
-    assert (code, "Standby: beta" in output, cluster.beta.etcd_problem) == (0, True, None)
+    assert (code, "Standby: beta" in output, cluster.beta.report().problem) == (0, True, None)
 
 
 def test_protect_when_hosts_refuse_lists_reasons_or_uses_next(cluster: FakeCluster) -> None:
