@@ -54,7 +54,7 @@ another file, or none with `/dev/null`. `check` uses the table `[primary]`, and 
 options that affect its result. `state-dir` and `run-dir` apply to the entire host: a value in any
 table is used by all daemons and commands, and by the hotplug scripts.
 
-Each `[[fence]]` table describes one [fence device](../guide/install.md#4-set-up-fencing) for both
+Each `[[fence]]` table describes one [fence device](../guide/pair.md#2-set-up-fencing) for both
 daemons: `host` is the peer's IP address, `agent` a fence agent, and `options` its options file or a
 list of them.
 

@@ -1,4 +1,4 @@
-"""After a failover the lost host returns, as the primary or as the secondary (docs/guide/operations.md)."""
+"""After a failover the lost host returns, as the primary or as the secondary (docs/guide/pair.md)."""
 
 from __future__ import annotations
 

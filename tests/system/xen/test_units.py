@@ -18,7 +18,7 @@ from tests.support.lab.paths import ROOT
 from tests.support.lab.rig import FAILOVER_LIMIT, PEER_TIMEOUT, RELAXED_TIMEOUTS, Rig
 
 UNITS = sorted((ROOT / "deploy" / "systemd").glob("*.service"))
-GUIDE = ROOT / "docs/guide/operations.md"
+GUIDE = ROOT / "docs/guide/pair.md"
 SMALL_GUEST = Guest("kept", pages=256, rate=50)
 WITH_DEVICES = Guest("whole", pages=256, rate=50, network=True, store=True)
 START_LIMIT = "600"  # s; systemd's default of 90 is too short under emulation
