@@ -41,7 +41,7 @@ from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.orphans import PAUSES_MAX, IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.paused_domain import PausedDomain
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.shell.replica import ReplicaShell
@@ -373,8 +373,8 @@ class XenHypervisor:
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         return autostart.starts_at_boot(uuid, name) is not None
 
-    def restorer(self, failover_log: FailoverLog) -> XlRestorer:
-        return XlRestorer(
+    def restorer(self, failover_log: FailoverLog) -> XenRestorer:
+        return XenRestorer(
             self._xl_domains(),
             self._run_dir / "xen",
             failover_log,
@@ -389,7 +389,7 @@ class XenHypervisor:
 
         def new_domain(info: DomainInfo, directory: Path) -> PausedDomain:
             # With the copy's own directory, so that it reaches no record of a guest.
-            restorer = XlRestorer(domains, directory, FailoverLog(OwnershipStore(directory)), shell=ReplicaShell)
+            restorer = XenRestorer(domains, directory, FailoverLog(OwnershipStore(directory)), shell=ReplicaShell)
             return restorer.candidates(replace(info, uuid=directory.name))[0]
 
         state_of = partial(CopyState, self._libs)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 
-class XlRestorer:
+class XenRestorer:
     """Implements Restorer for one guest.
 
     There are never two domains of one guest: none is built while another local domain has its UUID. The exception is

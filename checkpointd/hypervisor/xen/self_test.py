@@ -1,4 +1,4 @@
-"""The self-test: runs the engine's C code against a scratch domain whose behaviour is known (program.py).
+"""The self-test: runs the engine's C code against a scratch domain with known behaviour (scratch/hypercall_guest.py).
 
 It shows that this Xen and its libraries behave as that code requires. It does not cover device models, backends, the
 extended processor state, or a restore by xl.

@@ -16,7 +16,7 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO
@@ -104,12 +104,12 @@ class Clock:
         return self.now
 
 
-def guest_of(restorer: XlRestorer, info: DomainInfo = INFO) -> Guest:
+def guest_of(restorer: XenRestorer, info: DomainInfo = INFO) -> Guest:
     """Return a guest without an epoch, whose replica is in a new domain. The caller closes the replica."""
     return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24), restorer.open_memory(info, STATIC)))
 
 
-def maintain(restorer: XlRestorer, guest: Guest) -> None:
+def maintain(restorer: XenRestorer, guest: Guest) -> None:
     """Call prepare(), and wait for the replacement of the domain that it may start."""
     assert restorer.prepare(guest.replica) is None
     restorer._opened._replacing.wait()
@@ -140,7 +140,7 @@ def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.FEEDING) -> Failo
 def run_secondary(folder: Path) -> None:
     """Resume a recorded failover. If there is none, commit three epochs and fail over."""
     domains, failover_log = FakeDomains(folder), failover_log_in(folder)
-    restorer = XlRestorer(domains, folder / "incoming", failover_log, limits=PATIENT)
+    restorer = XenRestorer(domains, folder / "incoming", failover_log, limits=PATIENT)
     left = failover_log.load(UUID)
     if left is not None:
         restorer.resume(left)

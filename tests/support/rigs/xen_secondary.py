@@ -20,7 +20,7 @@ from checkpointd.hypervisor.base import Capacity, DomainInfo, HostIdentity, Hype
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.toolstack import permissions, requirements
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.service import SecondaryService
@@ -44,8 +44,8 @@ class FakeXen:
     def __init__(self, folder: Path) -> None:
         self._folder = folder
 
-    def restorer(self, failover_log: FailoverLog) -> XlRestorer:
-        return XlRestorer(FakeDomains(self._folder), self._folder / "incoming", failover_log, limits=PATIENT)
+    def restorer(self, failover_log: FailoverLog) -> XenRestorer:
+        return XenRestorer(FakeDomains(self._folder), self._folder / "incoming", failover_log, limits=PATIENT)
 
     def has_crashed(self, uuid: str, name: str, since: float) -> bool:
         return False

@@ -22,7 +22,7 @@ from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.shell.replica import ReplicaShell
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
@@ -107,7 +107,7 @@ class Recorded:
         self.domains = LocalXenDomains(open_libs())
         self.activations = FailoverLog(OwnershipStore(notes.parent))
         kind = ReplicaShell if shell else None  # None: the path of HVM guests, with a guest that boots faster
-        self.restorer = XlRestorer(self.domains, notes, self.activations, limits=limits, shell=kind)
+        self.restorer = XenRestorer(self.domains, notes, self.activations, limits=limits, shell=kind)
         self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY), self.restorer.open_memory(self.info, self.static))
         self._commit(first)
 
@@ -258,7 +258,7 @@ def test_interrupted_failover_is_finished_after_a_restart(recording: Path, tmp_p
     try:
         left = activations.load(uuid)
         assert left is not None
-        domid = XlRestorer(domains, tmp_path / "incoming", activations).resume(left)
+        domid = XenRestorer(domains, tmp_path / "incoming", activations).resume(left)
         until(lambda: tick_count() >= before + 2, "the guest does not run")
         found = find(domains, uuid)
         assert found is not None

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import PATIENT, Clock, Guest, failover_log_in, guest_of
 
 
 @pytest.fixture
-def guest(restorer: XlRestorer) -> Guest:
+def guest(restorer: XenRestorer) -> Guest:
     """A guest with one epoch in a domain of `restorer`."""
     made = guest_of(restorer)
     made.run(100)
@@ -35,12 +35,12 @@ def old_xl() -> Iterator[subprocess.Popen[bytes]]:
 
 
 @pytest.fixture
-def make(xen: FakeDomains, clock: Clock) -> Iterator[Callable[..., XlRestorer]]:
-    made: list[XlRestorer] = []
+def make(xen: FakeDomains, clock: Clock) -> Iterator[Callable[..., XenRestorer]]:
+    made: list[XenRestorer] = []
 
-    def make(limits: XlTimeouts = PATIENT) -> XlRestorer:
+    def make(limits: XlTimeouts = PATIENT) -> XenRestorer:
         failover_log = failover_log_in(xen.folder)
-        made.append(XlRestorer(xen, xen.folder / "incoming", failover_log, limits=limits, clock=clock))
+        made.append(XenRestorer(xen, xen.folder / "incoming", failover_log, limits=limits, clock=clock))
         return made[-1]
 
     yield make
@@ -50,5 +50,5 @@ def make(xen: FakeDomains, clock: Clock) -> Iterator[Callable[..., XlRestorer]]:
 
 
 @pytest.fixture
-def restorer(make: Callable[..., XlRestorer]) -> XlRestorer:
+def restorer(make: Callable[..., XenRestorer]) -> XenRestorer:
     return make()

@@ -17,7 +17,7 @@ from checkpointd.hypervisor.xen.restore import orphans
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import identify
@@ -79,7 +79,7 @@ def stored(xen: FakeDomains) -> FailoverRecord:
         ("xl.before-unpause", True),
     ],
 )
-def test_crash_never_starts_guest(xen: FakeDomains, restorer: XlRestorer, point: str, here: bool) -> None:
+def test_crash_never_starts_guest(xen: FakeDomains, restorer: XenRestorer, point: str, here: bool) -> None:
     """The pipe closes, and the domain stays paused or disappears. The next process destroys it."""
     die(xen, point)
     if here:
@@ -93,7 +93,7 @@ def test_crash_never_starts_guest(xen: FakeDomains, restorer: XlRestorer, point:
     assert_restored(xen, guest)
 
 
-def test_purge_destroys_orphaned_domain(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_purge_destroys_orphaned_domain(xen: FakeDomains, restorer: XenRestorer) -> None:
     """The orphan would otherwise occupy the guest's memory indefinitely."""
     die(xen, "xl.finished")
     restorer.purge(UUID)
@@ -103,7 +103,7 @@ def test_purge_destroys_orphaned_domain(xen: FakeDomains, restorer: XlRestorer) 
 
 @pytest.mark.parametrize(("domid", "pauses"), [(9, 1), (3, 0)])
 def test_purge_keeps_migrated_or_running_domain(
-    xen: FakeDomains, restorer: XlRestorer, domid: int, pauses: int
+    xen: FakeDomains, restorer: XenRestorer, domid: int, pauses: int
 ) -> None:
     restorer._incoming_files.write(UUID, None, 3)
     xen.put(UUID, domid=domid, name="guest--incoming", pauses=pauses)
@@ -112,7 +112,7 @@ def test_purge_keeps_migrated_or_running_domain(
     assert not list((xen.folder / "incoming").iterdir())
 
 
-def test_purge_keeps_possible_orphan_and_its_incoming_file(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_purge_keeps_possible_orphan_and_its_incoming_file(xen: FakeDomains, restorer: XenRestorer) -> None:
     """The process died before it recorded the domid. The next process needs the file to destroy the domain."""
     restorer._incoming_files.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=1)
@@ -158,7 +158,7 @@ def test_orphan_unpaused_concurrently_is_not_destroyed(tmp_path: Path, monkeypat
 
 
 @pytest.mark.parametrize("pauses", [1, 0])
-def test_resume_destroys_domain_without_registers(xen: FakeDomains, restorer: XlRestorer, pauses: int) -> None:
+def test_resume_destroys_domain_without_registers(xen: FakeDomains, restorer: XenRestorer, pauses: int) -> None:
     """xl was killed with the secondary."""
     restorer._incoming_files.write(UUID, None, 3)
     xen.put(UUID, domid=3, name="guest--incoming", pauses=pauses)
@@ -170,7 +170,7 @@ def test_resume_destroys_domain_without_registers(xen: FakeDomains, restorer: Xl
 
 
 def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
-    xen: FakeDomains, make: Callable[..., XlRestorer]
+    xen: FakeDomains, make: Callable[..., XenRestorer]
 ) -> None:
     die(xen, "xl.finished")
     failover_log_in(xen.folder).advance(UUID, FailoverPhase.FEEDING, domid=None)  # SEALED could not be stored
@@ -200,7 +200,7 @@ def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
     ],
 )
 def test_resume_with_complete_epoch_unpauses_domain(
-    xen: FakeDomains, make: Callable[..., XlRestorer], point: str, phase: FailoverPhase
+    xen: FakeDomains, make: Callable[..., XenRestorer], point: str, phase: FailoverPhase
 ) -> None:
     die(xen, point)
     assert stored(xen).phase is phase
@@ -213,7 +213,7 @@ def test_resume_with_complete_epoch_unpauses_domain(
 
 @pytest.mark.parametrize("point", ["xl.before-unpause", "xl.incoming-removed", "xl.after-unpause"])
 def test_resume_after_second_crash_finishes_failover(
-    xen: FakeDomains, make: Callable[..., XlRestorer], point: str
+    xen: FakeDomains, make: Callable[..., XenRestorer], point: str
 ) -> None:
     die(xen, "xl.stream-ended")
     die(xen, point)
@@ -221,7 +221,7 @@ def test_resume_after_second_crash_finishes_failover(
     assert runs(xen)
 
 
-def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: Callable[..., XlRestorer]) -> None:
+def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: Callable[..., XenRestorer]) -> None:
     xen.inject("no-finish")
     die(xen, "xl.stream-ended")
     restorer = make(SHORT_EXIT)
@@ -235,7 +235,7 @@ def test_resume_kills_hung_xl_and_distrusts_its_domain(xen: FakeDomains, make: C
 
 
 def test_resume_without_domain_kills_earlier_xl(
-    make: Callable[..., XlRestorer], old_xl: subprocess.Popen[bytes]
+    make: Callable[..., XenRestorer], old_xl: subprocess.Popen[bytes]
 ) -> None:
     restorer = make(SHORT_EXIT)
     restorer._incoming_files.write(UUID, identify(old_xl.pid))
@@ -244,7 +244,7 @@ def test_resume_without_domain_kills_earlier_xl(
     assert old_xl.wait(PATIENCE) == -signal.SIGKILL
 
 
-def test_resume_without_domain_reports_lost_epoch(xen: FakeDomains, make: Callable[..., XlRestorer]) -> None:
+def test_resume_without_domain_reports_lost_epoch(xen: FakeDomains, make: Callable[..., XenRestorer]) -> None:
     with pytest.raises(HypervisorError, match=r"lost because the secondary died.*guest is not running on either host"):
         make().resume(fenced(EPOCH))
     with pytest.raises(HypervisorError, match=r"lost because this host was rebooted"):
@@ -261,7 +261,7 @@ def test_resume_without_domain_reports_lost_epoch(xen: FakeDomains, make: Callab
     ],
 )
 def test_resume_does_not_unpause_domain_unknown_to_record(
-    xen: FakeDomains, make: Callable[..., XlRestorer], record: FailoverRecord
+    xen: FakeDomains, make: Callable[..., XenRestorer], record: FailoverRecord
 ) -> None:
     xen.put(UUID, domid=3, name="guest", pauses=1)
     with pytest.raises(HypervisorError, match="not started automatically"):
@@ -269,7 +269,7 @@ def test_resume_does_not_unpause_domain_unknown_to_record(
     assert xen.the(UUID)["pauses"] == 1
 
 
-def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
     """The domain is lost after the seal. The record must not claim that a complete domain exists."""
     xen.inject("bad-device")
     failover_log = failover_log_in(xen.folder)

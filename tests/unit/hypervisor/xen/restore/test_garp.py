@@ -11,7 +11,7 @@ import pytest
 from checkpointd.devices.net import garp as announce
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.xen.restore import garp
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from tests.support.fakes.xl import FakeDomains
@@ -107,7 +107,7 @@ def network(xen: FakeDomains, monkeypatch: pytest.MonkeyPatch) -> Network:
 
 
 def test_start_announces_guest_without_waiting(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, network: Network
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, network: Network
 ) -> None:
     guest.run()
     restorer.start(INFO, guest.replica)
@@ -119,7 +119,7 @@ def test_start_announces_guest_without_waiting(
 
 @pytest.mark.parametrize("pauses", [1, 0])
 def test_resume_announces_guest(
-    xen: FakeDomains, make: Callable[..., XlRestorer], network: Network, pauses: int
+    xen: FakeDomains, make: Callable[..., XenRestorer], network: Network, pauses: int
 ) -> None:
     """The process that unpaused the guest may have died before announcing it."""
     network.ready.set()

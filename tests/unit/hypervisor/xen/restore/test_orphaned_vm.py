@@ -14,7 +14,7 @@ from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
 from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
 from checkpointd.util.errors import HypervisorError, VolumeError
@@ -48,13 +48,13 @@ def test_running_vm_is_destroyed_at_the_start(xen: FakeDomains, host: ShellHost)
 
 
 @pytest.mark.usefixtures("host")
-def test_running_vm_is_replaced_by_the_domain_of_a_replica(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_running_vm_is_replaced_by_the_domain_of_a_replica(xen: FakeDomains, restorer: XenRestorer) -> None:
     guest_of(restorer)
     assert xen.the(UUID)["name"] == "guest--incoming"
 
 
 @pytest.mark.parametrize("pauses", [1, 0])
-def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: ShellHost, restorer: XlRestorer, pauses: int) -> None:
+def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: ShellHost, restorer: XenRestorer, pauses: int) -> None:
     xen.put(UUID, pauses=pauses)
     record = begin(host.failover_log, FailoverPhase.SEALED, DOMID)
     host.destroy_orphans({UUID})
@@ -64,7 +64,7 @@ def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: ShellHost, resto
 
 @pytest.mark.parametrize("pauses", [1, 0])
 def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
-    xen: FakeDomains, host: ShellHost, restorer: XlRestorer, pauses: int
+    xen: FakeDomains, host: ShellHost, restorer: XenRestorer, pauses: int
 ) -> None:
     xen.put(UUID, pauses=pauses)
     with pytest.raises(NoCompleteCheckpointError):
@@ -72,7 +72,7 @@ def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
     assert xen.get(UUID) is None
 
 
-def test_paused_domain_is_not_resumed_after_a_boot(xen: FakeDomains, host: ShellHost, restorer: XlRestorer) -> None:
+def test_paused_domain_is_not_resumed_after_a_boot(xen: FakeDomains, host: ShellHost, restorer: XenRestorer) -> None:
     xen.put(UUID, name="guest", pauses=1)
     with pytest.raises(NoCompleteCheckpointError):
         restorer.resume(replace(begin(host.failover_log, FailoverPhase.FINISHED, DOMID), booted=True))
@@ -90,7 +90,7 @@ def test_promoted_guest_is_kept_beside_leftover_overlay_devices(
 
 @pytest.mark.parametrize("ended", [None, EndReason.CRASH])
 def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
-    xen: FakeDomains, host: ShellHost, restorer: XlRestorer, ended: EndReason | None
+    xen: FakeDomains, host: ShellHost, restorer: XenRestorer, ended: EndReason | None
 ) -> None:
     info = mock.Mock(uuid=UUID)
     vm = XenSecondaryVm(host, info, b"", None, (), lambda _: None)
@@ -116,7 +116,7 @@ def test_vm_whose_state_cannot_be_queried_has_not_ended(host: ShellHost) -> None
 
 
 @pytest.mark.usefixtures("host")
-def test_boot_requires_allowed_settings_and_no_other_domain(restorer: XlRestorer) -> None:
+def test_boot_requires_allowed_settings_and_no_other_domain(restorer: XenRestorer) -> None:
     def guest(**build: str) -> mock.Mock:
         info = mock.Mock(uuid=UUID, disks={}, config={"xl": json.dumps({"c_info": {}, "b_info": build})})
         info.name = "guest"

@@ -1,4 +1,4 @@
-"""XlRestorer on a fake host: normal promotion, conflicting domains, lost domains and failed promotions."""
+"""XenRestorer on a fake host: normal promotion, conflicting domains, lost domains and failed promotions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from checkpointd.hypervisor.xen.restore import replica_domain
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlReceiver
 from checkpointd.hypervisor.xen.restore.replica_domain import RETRY
-from checkpointd.hypervisor.xen.restorer import XlRestorer
+from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.proc import identify
 from tests.support.fakes.xl import FakeDomains
@@ -45,7 +45,7 @@ def configured(**build: int) -> DomainInfo:
     return replace(INFO, config={"xl": json.dumps({**json.loads(CONFIG), "b_info": {"max_memkb": 4400, **build}})})
 
 
-def promote(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> int:
+def promote(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> int:
     """Start the guest, check it, and return its domid."""
     domid = restorer.start(INFO, guest.replica).domid
     guest.replica.close()
@@ -76,7 +76,7 @@ def kill_xl(xen: FakeDomains) -> None:
 # ---------------------------------------------------------------- normal promotion
 
 
-def test_start_runs_last_committed_epoch_in_same_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_start_runs_last_committed_epoch_in_same_domain(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
     domid = restorer.domid
     for precopy in (0, 30, 0, 50):
         guest.run(precopy=precopy)
@@ -88,19 +88,19 @@ def test_start_runs_last_committed_epoch_in_same_domain(xen: FakeDomains, guest:
     assert xen.the(UUID)["target"] == len(guest.memory) * 4, "or it would balloon to its configured size"
 
 
-def test_start_with_incomplete_replica_raises(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_start_with_incomplete_replica_raises(xen: FakeDomains, restorer: XenRestorer) -> None:
     with pytest.raises(StateError, match="does not hold a complete epoch"):
         restorer.start(INFO, guest_of(restorer).replica)
     assert not runs(xen)
 
 
-def test_closed_replica_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_closed_replica_leaves_no_domain(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
     guest.replica.close()
     assert (xen.get(UUID), restorer.domid, restorer.is_preparing) == (None, None, False)
     assert not list((xen.folder / "incoming").iterdir())
 
 
-def test_domain_is_replaced_only_for_another_configuration(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_domain_is_replaced_only_for_another_configuration(xen: FakeDomains, restorer: XenRestorer) -> None:
     guest, first = guest_of(restorer, configured(target_memkb=400)), restorer.domid
     guest.run()
     assert xen.the(UUID)["target"] == 4400, "it has ballooned up"
@@ -116,7 +116,7 @@ def test_domain_is_replaced_only_for_another_configuration(xen: FakeDomains, res
 
 
 @pytest.mark.parametrize("name", ["guest", "guest--incoming"])
-def test_name_conflict_appends_uuid_prefix(xen: FakeDomains, restorer: XlRestorer, name: str) -> None:
+def test_name_conflict_appends_uuid_prefix(xen: FakeDomains, restorer: XenRestorer, name: str) -> None:
     """Two primaries may each have a guest with that name, and libxl refuses duplicate names."""
     other = "11111111-2222-4333-8444-555555555555"
     xen.put(other, domid=8, name=name, pauses=0)
@@ -126,14 +126,14 @@ def test_name_conflict_appends_uuid_prefix(xen: FakeDomains, restorer: XlRestore
     assert xen.the(UUID)["name"] == "guest-6f1c1bd4"
 
 
-def test_foreign_domain_with_same_uuid_blocks_replica_and_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_foreign_domain_with_same_uuid_blocks_replica_and_is_kept(xen: FakeDomains, restorer: XenRestorer) -> None:
     xen.put(UUID, domid=3, name="guest", pauses=1)
     with pytest.raises(HypervisorError, match=r"Domain 3 .* already exists.*xl destroy 3"):
         guest_of(restorer)
     assert xen.get(UUID) is not None
 
 
-def test_guest_that_arrived_after_a_crash_of_the_secondary_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_guest_that_arrived_after_a_crash_of_the_secondary_is_kept(xen: FakeDomains, restorer: XenRestorer) -> None:
     restorer._incoming_files.write(UUID, None, 2)
     xen.put(UUID, domid=3, name="guest", pauses=1)
     assert not restorer._incoming_files.is_orphan(xen, replace(INFO, domid=3))
@@ -144,7 +144,7 @@ def test_guest_that_arrived_after_a_crash_of_the_secondary_is_kept(xen: FakeDoma
 
 @pytest.mark.parametrize("ours", ["kept", "destroyed"])
 def test_manually_started_guest_blocks_start_and_is_kept(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, ours: str
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, ours: str
 ) -> None:
     """The replica's domain has a different name, so nothing prevents an `xl create` of the guest."""
     if ours == "destroyed":
@@ -157,7 +157,7 @@ def test_manually_started_guest_blocks_start_and_is_kept(
     promote(xen, guest, restorer)
 
 
-def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, restorer: XenRestorer) -> None:
     restorer._incoming_files.write(UUID)
     xen.put(UUID, domid=3, name="guest", pauses=0)
     with pytest.raises(HypervisorError, match="already exists"):
@@ -165,7 +165,7 @@ def test_running_domain_with_incoming_file_is_kept(xen: FakeDomains, restorer: X
     assert runs(xen)
 
 
-def test_domain_of_running_secondary_process_is_kept(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_domain_of_running_secondary_process_is_kept(xen: FakeDomains, restorer: XenRestorer) -> None:
     xen.put(UUID, domid=3, name="guest--incoming", pauses=2)
     (xen.folder / "incoming").mkdir()
     path = xen.folder / "incoming" / f"incoming-{UUID}.json"
@@ -176,7 +176,7 @@ def test_domain_of_running_secondary_process_is_kept(xen: FakeDomains, restorer:
 
 
 def test_earlier_xl_is_killed_before_new_xl_starts(
-    xen: FakeDomains, restorer: XlRestorer, old_xl: subprocess.Popen[bytes]
+    xen: FakeDomains, restorer: XenRestorer, old_xl: subprocess.Popen[bytes]
 ) -> None:
     """The old xl could still create a domain, which create() would mistake for that of the new xl."""
     gone = replace(identify(), start_time=1)
@@ -188,7 +188,7 @@ def test_earlier_xl_is_killed_before_new_xl_starts(
 
 
 def test_process_that_reuses_pid_of_dead_xl_is_not_killed(
-    restorer: XlRestorer, old_xl: subprocess.Popen[bytes]
+    restorer: XenRestorer, old_xl: subprocess.Popen[bytes]
 ) -> None:
     was = replace(identify(old_xl.pid), start_time=1)
     restorer._incoming_files.write(UUID, was)
@@ -197,7 +197,7 @@ def test_process_that_reuses_pid_of_dead_xl_is_not_killed(
 
 
 def test_earlier_xl_of_running_guest_is_not_killed(
-    xen: FakeDomains, restorer: XlRestorer, old_xl: subprocess.Popen[bytes]
+    xen: FakeDomains, restorer: XenRestorer, old_xl: subprocess.Popen[bytes]
 ) -> None:
     """An operator has unpaused the domain, so the start is refused without side effects."""
     restorer._incoming_files.write(UUID, identify(old_xl.pid))
@@ -208,7 +208,7 @@ def test_earlier_xl_of_running_guest_is_not_killed(
     assert restorer._incoming_files.builder(UUID) == identify(old_xl.pid)
 
 
-def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: XenRestorer) -> None:
     guest_of(restorer)
     assert restorer._incoming_files.builder(UUID) == identify(xen.the(UUID)["xl"])
 
@@ -219,7 +219,7 @@ def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: 
 @pytest.mark.parametrize("lose", [destroy, suspend, rename, kill_xl])
 @pytest.mark.parametrize("noticed", [True, False])
 def test_replica_outlives_its_domain(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, lose: Callable[[FakeDomains], None], *, noticed: bool
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, lose: Callable[[FakeDomains], None], *, noticed: bool
 ) -> None:
     first = restorer.domid
     lose(xen)
@@ -230,7 +230,7 @@ def test_replica_outlives_its_domain(
     assert promote(xen, guest, restorer) != first
 
 
-def test_replica_grows_before_the_loss_of_its_domain_is_detected(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_replica_grows_before_the_loss_of_its_domain_is_detected(xen: FakeDomains, restorer: XenRestorer) -> None:
     guest = guest_of(restorer)
     guest.run(1)
     destroy(xen)
@@ -240,7 +240,7 @@ def test_replica_grows_before_the_loss_of_its_domain_is_detected(xen: FakeDomain
 
 @pytest.mark.parametrize(("pauses", "noticed"), [(-1, True), (-1, False), (2, True)])
 def test_operator_pause_or_unpause_has_no_effect(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, pauses: int, *, noticed: bool
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, pauses: int, *, noticed: bool
 ) -> None:
     first = restorer.domid
     xen.add_pauses(UUID, pauses)
@@ -252,7 +252,7 @@ def test_operator_pause_or_unpause_has_no_effect(
 
 @pytest.mark.parametrize(("fault", "message"), [("bad-policy", "CPUID policy"), ("memory", "no free memory")])
 def test_failed_replacement_is_a_problem_until_a_retry_succeeds(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, clock: Clock, fault: str, message: str
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, clock: Clock, fault: str, message: str
 ) -> None:
     destroy(xen)
     xen.inject(fault, "700")
@@ -269,7 +269,7 @@ def test_failed_replacement_is_a_problem_until_a_retry_succeeds(
     promote(xen, guest, restorer)
 
 
-def test_close_interrupts_a_replacement(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_close_interrupts_a_replacement(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
     destroy(xen)
     xen.inject("no-domain")
     restorer.prepare(guest.replica)
@@ -278,7 +278,7 @@ def test_close_interrupts_a_replacement(xen: FakeDomains, guest: Guest, restorer
     assert not list((xen.folder / "incoming").iterdir())
 
 
-def test_purge_keeps_the_pages(xen: FakeDomains, guest: Guest, restorer: XlRestorer) -> None:
+def test_purge_keeps_the_pages(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
     restorer.purge(UUID)
     assert xen.get(UUID) is None
     promote(xen, guest, restorer)
@@ -286,7 +286,7 @@ def test_purge_keeps_the_pages(xen: FakeDomains, guest: Guest, restorer: XlResto
 
 @pytest.mark.parametrize("extents", [1, 9])
 def test_secondary_vm_replaces_the_domain_until_it_is_closed(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, extents: int
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, extents: int
 ) -> None:
     """`extents`: how many are moved to dom0 before the VM is interrupted."""
     with closing(restorer.secondary_vm(INFO, None)) as vm:
@@ -301,7 +301,7 @@ def test_secondary_vm_replaces_the_domain_until_it_is_closed(
 
 
 def test_secondary_vm_without_memory_in_dom0_keeps_the_domain(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replica_domain, "available_memory", lambda: 5 << 20)
     with closing(restorer.secondary_vm(INFO, None)) as vm, pytest.raises(HypervisorError, match="dom0_mem"):
@@ -314,7 +314,7 @@ def test_secondary_vm_without_memory_in_dom0_keeps_the_domain(
 
 @pytest.mark.parametrize("faults", [["bad-device"], ["no-finish"], ["no-finish", "no-destroy"]], ids=str)
 def test_failed_promotion_keeps_the_replica(
-    xen: FakeDomains, make: Callable[..., XlRestorer], faults: list[str]
+    xen: FakeDomains, make: Callable[..., XenRestorer], faults: list[str]
 ) -> None:
     restorer = make(SHORT_EXIT)
     guest = guest_of(restorer)
@@ -332,7 +332,7 @@ def test_failed_promotion_keeps_the_replica(
 
 @pytest.mark.parametrize("fails", [True, False])
 def test_domain_unpaused_during_promotion_is_never_started_twice(
-    xen: FakeDomains, guest: Guest, restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch, *, fails: bool
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, monkeypatch: pytest.MonkeyPatch, *, fails: bool
 ) -> None:
     finish = XlReceiver.finish
 
@@ -355,7 +355,7 @@ def test_domain_unpaused_during_promotion_is_never_started_twice(
 
 @pytest.mark.parametrize("step", ["create", "finish"])
 def test_failure_of_preferred_domain_falls_back_to_xl(
-    xen: FakeDomains, restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch, step: str
+    xen: FakeDomains, restorer: XenRestorer, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     failing = Mock(side_effect=HypervisorError("no such bridge"))
 
@@ -376,7 +376,7 @@ def test_failure_of_preferred_domain_falls_back_to_xl(
     [("fail", "exited.*failed to free memory"), ("bad-policy", "CPUID policy"), ("no-domain", "created no domain")],
 )
 def test_xl_startup_failure_is_reported(
-    xen: FakeDomains, make: Callable[..., XlRestorer], fault: str, message: str
+    xen: FakeDomains, make: Callable[..., XenRestorer], fault: str, message: str
 ) -> None:
     xen.inject(fault, "failed to free memory for the domain")
     with pytest.raises(HypervisorError, match=message):
@@ -385,13 +385,13 @@ def test_xl_startup_failure_is_reported(
     assert not list((xen.folder / "incoming").iterdir())
 
 
-def test_missing_xl_names_package(restorer: XlRestorer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_xl_names_package(restorer: XenRestorer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     with pytest.raises(HypervisorError, match="Install xen-utils"):
         guest_of(restorer)
 
 
-def test_restorer_setting_not_allowed_never_reaches_xl(xen: FakeDomains, restorer: XlRestorer) -> None:
+def test_restorer_setting_not_allowed_never_reaches_xl(xen: FakeDomains, restorer: XenRestorer) -> None:
     info = replace(INFO, config={"xl": f'{{"c_info":{{"uuid":"{UUID}"}},"nics":[{{"script":"/tmp/x"}}]}}'})
     assert restorer.unverified(info) == ["hotplug script /tmp/x connects vif 0"]
     with pytest.raises(HypervisorError, match="script=/tmp/x"):
