@@ -205,7 +205,7 @@ def _describe(namespace: str, info: DomainInfo, *, by_name: bool) -> str:
     from checkpointd.hypervisor.embedded import domain_dir, toolstack
 
     began = f"by a failover in term {info.promoted_term}" if info.promoted_term else "manually"
-    head = f"domain {info.domid} ({info.name}) in {namespace}, started {began}, UUID {info.uuid}"
+    head = f"domain {info.domid} ({info.name}) in {namespace}, started {began}, pid {info.host.pid}, UUID {info.uuid}"
     try:
         view = toolstack.query(info)
     except CheckpointdError as error:

@@ -23,18 +23,30 @@ fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sh22x", b"lo", 1))'
 reach() {{ until $1 2>/dev/null | grep -q "$2"; do sleep 0.1; done; }}
 """
 RUNS = 'reach "checkpointd guest list" "running, not protected"'
-PROTECTED = 'reach "checkpointd status" "^Guests: 1 protected$"'
+FAILED_OVER = f'{RUNS}; reach "checkpointd status" "^web: Failed over"'
+# The parts of the output that depend on the machine and on timing.
+VARIABLE = re.compile(r"\bvm\b|\d+(?:ms|us|s)\b|(?<=epoch 1000)\d{3}|(?<=epoch )\d{1,3}\b|\d+-\d+-\d+|[\d:]+Z")
 
 
-def blocks() -> list[list[str]]:
-    """Return the commands of each code block of the tutorial, except the block that sets PATH."""
+def script_and_output() -> tuple[list[str], list[str]]:
+    """Return the tutorial's commands, except those that set up the terminal, and each output that it shows."""
     text = TUTORIAL.read_text(encoding="utf-8").partition("\n## Protect the guest\n")[2]
-    return [block.strip().splitlines() for block in re.findall(r"^```\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)]
+    script, outputs = [PRELUDE], []
+    for language, block in re.findall(r"^```(\w*)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
+        if language == "text":
+            outputs.append(block)
+            continue
+        for line in block.splitlines():
+            if line.startswith("checkpointd primary"):  # the reader has waited for the guest
+                script.append(RUNS)
+            script.append(FAILED_OVER if line == "sleep 2" else line)  # a busy machine needs longer
+            outputs += re.findall(r"# (.*)", line)
+    return script, outputs
 
 
-def terminal(command: str) -> str:
-    """Run the command in the background, as if in another terminal."""
-    return f"{command} >/dev/null 2>&1 &"
+def pattern(output: str) -> str:
+    """Return a regular expression for a documented output, in which each run of white space is one space."""
+    return r"\S+".join(re.escape(part) for part in VARIABLE.split(" ".join(output.split())))
 
 
 @pytest.mark.slow
@@ -42,32 +54,24 @@ def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) ->
     unshare = UNSHARE + AS_USER * (os.geteuid() != 0)
     if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
         pytest.skip("this user cannot create namespaces")
-    (guest, secondary, primary), first, then, (again,), final_commands = blocks()
-    assert then[1] == final_commands[1] == "sleep 2"  # a pasted request would be sent before the failover
-    commands = first + then
-    script = [PRELUDE, terminal(guest), terminal(secondary), RUNS, 'reach "checkpointd status" "secondary is running"']
-    script += [terminal(primary), PROTECTED]
-    for lines in (commands, final_commands):
-        for line in lines:
-            if line == "sleep 2":  # a busy machine needs longer
-                script.append(RUNS)
-                continue
-            command, _, expected = line.partition("#")
-            script.append(f"{command}; echo '|{expected.strip().replace(chr(39), '')}'" if expected else command)
-        if lines is commands:
-            script += [terminal(again), PROTECTED]
+    script, outputs = script_and_output()
+    script.append("wait $secondary")
     own = {"CHECKPOINTD_STATE_DIR": str(tmp_path / "state"), "CHECKPOINTD_RUN_DIR": str(tmp_path / "run")}
     own |= clock.environment(tmp_path) | {"CHECKPOINTD_PEER_TIMEOUT": clock.IN_REAL_TIME}
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     done = subprocess.run(
         [*unshare, "bash", "-c", "\n".join(script)],
         env={**os.environ, **own, "PATH": path},
+        cwd=tmp_path,
         capture_output=True,
         text=True,
         timeout=LIMIT,
         check=False,
     )
-    results = [line.split("|") for line in done.stdout.splitlines() if "|" in line]
-    assert [expected.split(",")[0] for _, expected in results[:3]] == [answer for answer, _ in results[:3]], done
-    assert [answer.split()[3:] for answer, _ in results[:3]] == [["ok", "1", "42"]] * 3
-    assert "destroyed" in done.stdout
+    assert outputs
+    rest = " ".join(done.stdout.split())
+    for output in [*outputs, "destroyed"]:
+        found = re.search(pattern(output), rest)
+        assert found, (output, done)
+        rest = rest[found.end() :]
+    assert done.returncode == 0, done

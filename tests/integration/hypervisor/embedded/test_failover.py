@@ -237,7 +237,7 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     os.close(fd)
     toolstack.pause(started)
     assert guest("list", "--namespace", "secondary").splitlines() == [
-        f"domain 4 (web) in secondary, started by a failover in term 2, UUID {info.uuid}",
+        f"domain 4 (web) in secondary, started by a failover in term 2, pid {started.host.pid}, UUID {info.uuid}",
         "  paused, not protected",
         "  if it has failed over: checkpointd guest destroy web --namespace secondary",
         "  otherwise: checkpointd guest resume web --namespace secondary",
@@ -259,7 +259,9 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     guest("destroy", "--domid", "5", code=UsageError.exit_code)  # ambiguous
     guest("destroy", "--domid", "5", "--namespace", "secondary")
     wait_exit(started.host.pid)
-    assert guest("list").splitlines()[0] == f"domain 5 ({other.name}) in primary, started manually, UUID {other.uuid}"
+    assert guest("list").splitlines()[0] == (
+        f"domain 5 ({other.name}) in primary, started manually, pid {other.host.pid}, UUID {other.uuid}"
+    )
 
 
 def test_find_in_wrong_namespace_names_right_one(primary: Side, secondary: Side) -> None:
