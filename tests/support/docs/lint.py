@@ -25,6 +25,7 @@ PATHS = [
 DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
 DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
 COLUMNS = 100
+FRONT_PAGE_WORDS = 900  # as counted by `wc -w`; about four minutes of reading
 
 
 @cache
@@ -115,8 +116,22 @@ def untested_irreversible_steps(document: Path) -> Iterator[str]:
             yield f"irreversible step without a test: {row}"
 
 
+def unlisted_pages(index: Path) -> Iterator[str]:
+    for page in DOCUMENTS:
+        below = page != index and page.is_relative_to(index.parent)
+        if below and f"]({page.relative_to(index.parent)})" not in read(index):
+            yield f"unlisted page: {page.relative_to(ROOT)}"
+
+
+def long_front_page(document: Path) -> Iterator[str]:
+    if (words := len(read(document).split())) > FRONT_PAGE_WORDS:
+        yield f"{words} words, more than {FRONT_PAGE_WORDS}: move details to docs/"
+
+
 CHECKS = [
     *((document, check) for document in DOCUMENTS for check in (broken_citations, broken_links, long_lines)),
+    (ROOT / "README.md", long_front_page),
+    (ROOT / "docs/README.md", unlisted_pages),
     (ROOT / "docs/design/primary.md", wrong_module_list),
     (ROOT / "docs/design/secondary.md", wrong_module_list),
     (ROOT / "docs/design/invariants.md", untested_irreversible_steps),
