@@ -10,6 +10,7 @@ import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Final
 
 from checkpointd.admin import daemons, ownership_overrides
 from checkpointd.admin.cluster import overrides as cluster_overrides
@@ -27,6 +28,12 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
+from checkpointd.util.later_effects import continuing
+
+_UNPUBLISHED: Final = (
+    "If this host still stores the override, it continues, and the guest runs here. Keep the other host off, and check "
+    "`checkpointd status`."
+)
 
 
 def force(
@@ -51,7 +58,8 @@ def force(
             report = standalone(run_dir, state_dir, name, namespace, new_term=bool(checked and checked.in_etcd))
         if checked and report.changed:
             report.verified += checked.verified
-            report.result = checked.publish(run_dir)
+            with continuing(_UNPUBLISHED):
+                report.result = checked.publish(run_dir)
     return report
 
 

@@ -17,6 +17,7 @@ from checkpointd.daemon.status import OptionsStatus, PrimaryStatus
 from checkpointd.ha import requests
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, UnsupportedGuestError, UsageError
+from checkpointd.util.later_effects import continuing
 
 POLL: Final = 0.05  # s; an engine applies a reload after its current checkpoint
 APPLY_TIMEOUT: Final = 60.0  # s; covers a guest that is slow to suspend, or that reboots at this moment
@@ -50,13 +51,14 @@ def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> 
     except (UsageError, UnsupportedGuestError) as error:
         raise type(error)(f"Nothing was changed. {error}") from error
     deadline = time.monotonic() + APPLY_TIMEOUT * daemons.tolerant_timeout_factor()
-    while time.monotonic() < deadline:
-        for entry in registry.running(run_dir):
-            now = _status(daemons.query(entry)) if (entry.id, entry.pid) == (primary.id, primary.pid) else None
-            if now and now.options.reloads >= accepted.reloads:
-                return replace(now.options, changed=accepted.changed)
-        time.sleep(POLL)
-    raise DaemonError("The primary has accepted the options, but has not applied them. See `checkpointd status`.")
+    with continuing("The reload continues."):
+        while time.monotonic() < deadline:
+            for entry in registry.running(run_dir):
+                now = _status(daemons.query(entry)) if (entry.id, entry.pid) == (primary.id, primary.pid) else None
+                if now and now.options.reloads >= accepted.reloads:
+                    return replace(now.options, changed=accepted.changed)
+            time.sleep(POLL)
+        raise DaemonError("The primary has accepted the options, but has not applied them. See `checkpointd status`.")
 
 
 def secondaries(run_dir: Path) -> list[registry.DaemonEntry]:

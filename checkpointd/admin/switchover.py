@@ -1,8 +1,8 @@
 """The command `switchover`.
 
 The guest's primary hands the guest over, and its standby claims it as in a failover. Only the route of the request
-differs: in a pair and on an unfit owner this command sends it, and otherwise the owner's agent does. Interrupting it
-changes nothing.
+differs: in a pair and on an unfit owner this command sends it, and otherwise the owner's agent does. The switchover
+continues if the command is interrupted.
 """
 
 from __future__ import annotations
@@ -35,9 +35,11 @@ from checkpointd.util.errors import (
     ClusterError,
     DaemonError,
     NoSuchDomainError,
+    OwnershipError,
     UsageError,
     WrongHostError,
 )
+from checkpointd.util.later_effects import continuing, later_effects
 
 # ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a paused
 # domain, in which the toolstack reads all of the guest's memory.
@@ -79,9 +81,12 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
     elif to is None and (primary := _unfit_primary(run_dir, guest)):
         _follow(_UnfitOwnerMove(primary, guest, output), output, Deadline(timeout))
     else:
-        with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
-            deadline = Deadline(timeout)
-            _follow(_AgentMove(Operations(client, output, deadline), guest, to), output, deadline)
+        deadline = Deadline(timeout)
+        with (
+            ClusterClient(membership, patience=COMMAND_PATIENCE) as client,
+            Operations(client, output, deadline) as cluster,
+        ):
+            _follow(_AgentMove(cluster, guest, to), output, deadline)
 
 
 def return_guests(cluster: Operations, host: str, output: Output, deadline: Deadline) -> None:
@@ -96,15 +101,16 @@ def return_guests(cluster: Operations, host: str, output: Output, deadline: Dead
         except CheckpointdError as error:
             if deadline.has_expired:
                 raise
-            failures.append(str(error).replace(f" {UNCHANGED}", ""))
+            failures.append(" ".join([str(error).replace(f" {UNCHANGED}", ""), *later_effects(error)]))
     if failures:
         raise ClusterError("\n  ".join([f"Not all guests have returned to {host}. Repeat this command.", *failures]))
 
 
 def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
-    while not isinstance(step := move.poll(), _Moved):
-        output.progress(f"{move.name}: {step or 'Preparing the switchover.'}")
-        deadline.sleep(move.interval, f"The switchover of {move.name} continues. {step or 'See `checkpointd status`.'}")
+    with continuing(f"The switchover of {move.name} continues.", unless=(OwnershipError, ClusterError)):
+        while not isinstance(step := move.poll(), _Moved):
+            output.progress(f"{move.name}: {step or 'Preparing the switchover.'}")
+            deadline.sleep(move.interval, step or f"{move.name} has not moved yet.")
     output.line(step.message)
     move.report_protection()
 
@@ -245,7 +251,10 @@ class _AgentMove:
             latest = self._cluster.poll(f"{self.name} has not moved yet") or survey
             self._cluster.withdraw_move(latest, uuid, target)
             reason = latest.report(self._owner.id, uuid).problem or now.detail or "See `checkpointd history`."
-            raise ClusterError(f"{self.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
+            error = ClusterError(f"{self.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
+            if not ended:  # only the owner can rule that out
+                error.add_note("The request was withdrawn, but a handover that has already begun continues.")
+            raise error
         return now.detail.message if now.detail else None
 
     def report_protection(self) -> None:

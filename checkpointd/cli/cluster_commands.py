@@ -52,5 +52,8 @@ def _connected(args: argparse.Namespace, kind: type[_Procedure]) -> Iterator[_Pr
     from checkpointd.admin.cluster.client import ClusterClient
     from checkpointd.cluster.store import COMMAND_PATIENCE
 
-    with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
-        yield kind(client, args.result, Deadline(args.timeout))
+    with (
+        ClusterClient(membership, patience=COMMAND_PATIENCE) as client,
+        kind(client, args.result, Deadline(args.timeout)) as procedure,
+    ):
+        yield procedure

@@ -27,6 +27,7 @@ from checkpointd.util.errors import (
     UsageError,
     VolumeSizeError,
 )
+from checkpointd.util.later_effects import continuing
 
 RENEW: Final = 1.0  # s between two renewals of a quiesce, whose lease is 5 s
 CAPACITY_TIMEOUT: Final = 6.0  # s; the secondary measures its volumes every 2 s, and reports with the next heartbeat
@@ -111,11 +112,12 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
         _require_capacity(primary[0], wanted, factor)
         send_command(primary[0], requests.Resize(), factor)
         result.changed = True
-        if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
-            raise DaemonError(
-                f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
-                f"`journalctl -u checkpointd-primary@{uuid}`, and retry."
-            )
+        with continuing("The resize continues, unless the primary exits."):
+            if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
+                raise DaemonError(
+                    f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
+                    f"`journalctl -u checkpointd-primary@{uuid}`, and retry."
+                )
     for disk, size in wanted.items():
         result.line(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
     if primary is not None:

@@ -24,6 +24,7 @@ from checkpointd.ha import requests
 from checkpointd.ha.schema import Host
 from checkpointd.util import selector
 from checkpointd.util.errors import ClusterError, DaemonError, ProtectionLostError, WrongHostError
+from checkpointd.util.later_effects import continuing
 
 if TYPE_CHECKING:
     from checkpointd.admin.cluster.client import ClusterClient, Survey
@@ -107,7 +108,8 @@ def _run_on(client: ClusterClient, host: Host, words: tuple[str, ...], result: R
     result.progress(f"Waiting for {host.name}.")
     result.changed = result.reports_change  # if the reply is lost, the command may have run
     try:
-        reply = client.rpc.call(host, requests.RunCommand(words))
+        with continuing(f"If {host.name} has received the command, it continues there."):
+            reply = client.rpc.call(host, requests.RunCommand(words))
     except ClusterError as error:
         raise ClusterError(f"The result of the command on {host.name} is not known. {error}") from error
     result.changed, result.data = reply.changed, reply.data

@@ -23,6 +23,7 @@ from checkpointd.cli.declaration import Kind
 from checkpointd.cli.parser import InvalidArguments, Parser
 from checkpointd.cli.result import DryRunComplete, Result
 from checkpointd.util import errors
+from checkpointd.util.later_effects import later_effects
 
 GROUPS = {
     "guests": {
@@ -133,15 +134,19 @@ def exit_code_of(command: Callable[[], int], result: Result | None = None) -> in
         finally:
             sys.stdout.flush()  # here, where a failure can still be reported
     except errors.CheckpointdError as error:
-        result.fail(errors.problem_of(error))
+        result.fail(errors.problem_of(error), error)
         return error.exit_code
     except DryRunComplete:
         return 0
-    except KeyboardInterrupt:
+    except KeyboardInterrupt as error:
         result.error = errors.problem_of(errors.CheckpointdError("The command was interrupted."))
+        if later_effects(error):
+            result.fail(result.error, error)
         return INTERRUPTED
-    except BrokenPipeError:  # the reader of our output has exited
+    except BrokenPipeError as error:  # the reader of our output has exited
         stdio.discard()
+        if later_effects(error):
+            result.fail(errors.problem_of(errors.CheckpointdError("Standard output was closed.")), error)
         return PIPE_CLOSED
     except OSError as error:
         if error.filename is None and error.errno not in STORAGE_ERRORS:
@@ -150,7 +155,7 @@ def exit_code_of(command: Callable[[], int], result: Result | None = None) -> in
             stdio.discard()
         what = error.filename or "a file in the state directory, in the run directory, or on the command line"
         hint = " Run this command as its owner or as root." if isinstance(error, PermissionError) else ""
-        result.fail(errors.problem_of(errors.StateError(f"Cannot access {what}: {error.strerror}.{hint}")))
+        result.fail(errors.problem_of(errors.StateError(f"Cannot access {what}: {error.strerror}.{hint}")), error)
         return errors.StateError.exit_code
 
 

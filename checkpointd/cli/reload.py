@@ -59,7 +59,7 @@ def run(args: argparse.Namespace) -> int:
         try:
             old, new = reload.reload_sync_rate(secondary)
         except CheckpointdError as error:
-            args.result.fail(Problem(error.problem_code, f"Secondary: {error}"))
+            args.result.fail(Problem(error.problem_code, f"Secondary: {error}"), error)
             exit_code = max(exit_code, error.exit_code)
             continue
         args.result.changed |= new != old
@@ -71,7 +71,7 @@ def run(args: argparse.Namespace) -> int:
         try:
             status = reload.reload(args.run_dir, primary, changes)
         except CheckpointdError as error:
-            args.result.fail(Problem(error.problem_code, f"{name}: {error}"))
+            args.result.fail(Problem(error.problem_code, f"{name}: {error}"), error)
             exit_code = max(exit_code, error.exit_code)
             continue
         args.result.changed |= status.changed

@@ -7,10 +7,12 @@ import shutil
 import sys
 import time
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, TextIO
 
 from checkpointd.cli.stdio import print_error, printable
 from checkpointd.cli.tables import fitted
+from checkpointd.util.later_effects import later_effects
 from checkpointd.util.problem import Problem
 
 SCHEMA: Final = 1  # of a command without its own; increases when a field is removed or changes its meaning
@@ -48,8 +50,11 @@ class Result:
         with suppress(OSError):
             self._print(text, sys.stderr)
 
-    def fail(self, error: Problem) -> None:
-        """Report why the command has failed."""
+    def fail(self, error: Problem, cause: BaseException | None = None) -> None:
+        """Report why the command has failed, and the later effects that the exception `cause` carries."""
+        if effects := later_effects(cause):
+            error = replace(error, message=" ".join([error.message, *dict.fromkeys(effects)]))
+            self.data["continues"] = True
         self.error = error
         self.erase()
         print_error(fitted(f"checkpointd: {error}", sys.stderr).removeprefix("checkpointd: "))

@@ -362,6 +362,7 @@ class EtcdClient(Closing):
         self._members = [_Member(url, certificates, timeout) for url in urls]
         self._slow = {url: _Member(url, certificates, _SLOW_FACTOR * timeout) for url in urls}
         self._patience = patience
+        self.failed_attempts = 0  # so far; etcd may have applied any of them before the transaction was repeated
         self._first = 0  # the index of the member to try first. Only a hint, so threads may race for it
 
     def transaction(
@@ -385,6 +386,7 @@ class EtcdClient(Closing):
                     reply = member.transaction(request)
                 except _MemberError as failure:
                     failures[member.url] = failure
+                    self.failed_attempts += 1
                 else:
                     if cluster_id in (None, reply.cluster_id):
                         self._first = index

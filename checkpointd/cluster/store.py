@@ -26,6 +26,7 @@ from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host, Identity
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec, state_file
 from checkpointd.util.closing import Closing
+from checkpointd.util.later_effects import continuing
 from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
@@ -38,6 +39,7 @@ ROOT: Final = "/checkpointd/"
 HOSTS: Final = f"{ROOT}hosts/"
 GUESTS: Final = f"{ROOT}guests/"
 HEARTBEATS: Final = f"{ROOT}heartbeats/"
+FORCED_STOPS: Final = f"{ROOT}forced-stops/"
 FROZEN: Final = f"{ROOT}frozen"
 IDENTITY: Final = f"{ROOT}identity"
 LAST_WRITE: Final = f"{ROOT}last-write"
@@ -112,6 +114,7 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
         frozen=_frozen(FROZEN, values),
         frozen_guests=frozen_guests,
         heartbeats=tuple(key.removeprefix(HEARTBEATS) for key in sorted(values) if key.startswith(HEARTBEATS)),
+        forced_stops=tuple(key.removeprefix(FORCED_STOPS) for key in sorted(values) if key.startswith(FORCED_STOPS)),
     )
 
 
@@ -182,7 +185,8 @@ def write(
 ) -> etcd.Reply:
     """Apply `changes` if all `conditions` are true. Every write must use this function. Raises EtcdError."""
     mark = etcd.put(LAST_WRITE, secrets.token_hex(16).encode())
-    return client.transaction(conditions, [*changes, mark], otherwise, cluster_id=cluster_id)
+    with continuing("etcd may still apply the change, which then continues. Check `checkpointd status`."):
+        return client.transaction(conditions, [*changes, mark], otherwise, cluster_id=cluster_id)
 
 
 def read_copy(membership: Membership) -> ClusterState | None:
@@ -318,6 +322,16 @@ class ClusterStore(Closing):
         if found is None:
             raise EtcdError(self._refusal(uuid))
         return found
+
+    def force_stops(self, uuids: Sequence[str], lease: str) -> None:
+        """Add guests to ClusterState.forced_stops, until `lease` expires."""
+        for uuid in uuids:  # etcd limits the operations of one transaction
+            self._write((), [etcd.put(FORCED_STOPS + uuid, b"", lease=lease)])
+
+    def end_forced_stops(self, uuids: Sequence[str]) -> None:
+        """Remove guests from ClusterState.forced_stops."""
+        for uuid in uuids:
+            self._write((), [etcd.delete(FORCED_STOPS + uuid)])
 
     def freeze(self, reason: Problem) -> None:
         """Forbid all changes of records until `cluster rebuild`. An earlier reason is kept."""

@@ -99,7 +99,8 @@ class GuestSummary:
     @property
     def is_safe(self) -> bool:
         """Whether the guest needs no attention."""
-        return self.state in (GuestState.PROTECTED, GuestState.STOPPED) and not self.split_brain
+        start_failed = self.detail is not None and self.detail.code == "start-failed"
+        return self.state in (GuestState.PROTECTED, GuestState.STOPPED) and not (self.split_brain or start_failed)
 
     @property
     def is_progressing(self) -> bool:
@@ -325,6 +326,8 @@ class _GuestView:
     def _stopped(self) -> Problem:
         spec = self._spec
         command = "cluster start" if spec.starts_with_cluster else f"start {shlex.quote(spec.name)}"
+        if spec.failure and spec.failure.code == "start-failed":
+            return replace(spec.failure, hint=f"When that is resolved, run `checkpointd {command}`.")
         message = "Shut down with the cluster." if spec.starts_with_cluster else "Shut down."
         if spec.change:
             message += " Its next boot uses a new definition."

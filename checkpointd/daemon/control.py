@@ -13,15 +13,16 @@ import socket
 import struct
 import threading
 import time
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.dispatch import Dispatcher, Handlers, Reply, Request, decode_reply, encode, encode_error
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import DaemonError, StateError, UsageError
+from checkpointd.util.errors import CheckpointdError, DaemonError, StateError, UsageError
 from checkpointd.util.fs import short_socket_path
+from checkpointd.util.later_effects import continuing
 
 if TYPE_CHECKING:
     from checkpointd.daemon.registry import DaemonEntry
@@ -124,18 +125,20 @@ def send_command(entry: DaemonEntry, request: Request[Reply], timeout_factor: fl
     who = f"The {entry.role} (pid {entry.pid})"
     timeout = request.timeout * timeout_factor
     deadline = time.monotonic() + timeout
+    effect = f"If the {entry.role} has already begun to execute the request, that continues."
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
             connection.settimeout(timeout)
             with short_socket_path(Path(entry.control_socket)) as short:
                 connection.connect(short)
-            connection.sendall(encode(request))
-            connection.shutdown(socket.SHUT_WR)
-            return decode_reply(request, _receive(connection, MAX_REPLY, deadline))
-    except (TimeoutError, BlockingIOError):  # BlockingIOError: the listen backlog is full
+            with continuing(effect, unless=(CheckpointdError,)) if request.outlasts_caller else nullcontext():
+                connection.sendall(encode(request))
+                connection.shutdown(socket.SHUT_WR)
+                return decode_reply(request, _receive(connection, MAX_REPLY, deadline))
+    except (TimeoutError, BlockingIOError) as error:  # BlockingIOError: the listen backlog is full
         raise DaemonError(
             f"{who} did not respond within {timeout:g} s. Check whether it is stopped or the host is overloaded."
-        ) from None
+        ) from error
     except PermissionError:
         raise DaemonError(f"{who} belongs to another user. Run this command as that user or as root.") from None
     except OSError as error:
@@ -143,11 +146,11 @@ def send_command(entry: DaemonEntry, request: Request[Reply], timeout_factor: fl
             f"{who} is unreachable at {entry.control_socket}: {error.strerror or error}. It may be starting or "
             "exiting. Retry, and check its log if this persists."
         ) from error
-    except ValueError:
+    except ValueError as error:
         raise DaemonError(
             f"{who} closed the connection without a reply. It may have exited. See its log and `checkpointd status` "
             "before you retry."
-        ) from None
+        ) from error
 
 
 def _is_closed_by_peer(connection: socket.socket) -> bool:

@@ -32,6 +32,7 @@ class Request(Generic[Reply]):
     """A request to a daemon."""
 
     timeout: ClassVar[float] = TIMEOUT  # s that the caller waits for the reply
+    outlasts_caller: ClassVar[bool] = False  # an operator's change, which a daemon completes once it has begun
 
 
 # A handler gets the arguments as keywords, and returns the reply. Its CheckpointdError is passed to the caller.

@@ -51,11 +51,14 @@ class Standalone(Request[int]):
     """Continue without the secondary, whose host is off. Return the ns since its last message; 0: there was none."""
 
     guest: str
+    outlasts_caller = True
 
 
 @dataclass(frozen=True)
 class Switchover(Request[None]):
     """Begin to move the guest to the secondary's host."""
+
+    outlasts_caller = True
 
 
 @dataclass(frozen=True)
@@ -64,6 +67,7 @@ class Reload(Request[OptionsStatus]):
 
     overrides: Mapping[str, str] | None = None  # all of them, as in OptionsStatus; None: unchanged
     changes: Mapping[str, str] | None = None  # added to them by the primary, so that concurrent requests lose none
+    outlasts_caller = True
 
 
 @dataclass(frozen=True)
@@ -77,6 +81,8 @@ class CheckReload(Request[None]):
 class Resize(Request[None]):
     """Pause protection, and grow the guest's disks."""
 
+    outlasts_caller = True
+
 
 @dataclass(frozen=True)
 class Detach(Request[None]):
@@ -89,6 +95,8 @@ class Detach(Request[None]):
 @dataclass(frozen=True)
 class ReloadSyncRate(Request[tuple[int | None, int | None]]):
     """Read the options again, and apply --sync-rate. Return its old and its new value."""
+
+    outlasts_caller = True
 
 
 @dataclass(frozen=True)
@@ -105,6 +113,7 @@ class Failover(Request[None]):
     """Promote the replica without a fence, because the primary's host is off."""
 
     guest: str
+    outlasts_caller = True
 
 
 @dataclass(frozen=True)
@@ -114,6 +123,7 @@ class Evict(Request[None]):
     guest: str
     reason: str
     replica: bool  # even a complete replica
+    outlasts_caller = True
 
 
 @dataclass(frozen=True)

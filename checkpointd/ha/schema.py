@@ -5,6 +5,7 @@
     /checkpointd/guests/UUID/spec    GuestSpec
     /checkpointd/guests/UUID/record  TermRecord (term.py)
     /checkpointd/guests/UUID/frozen  Problem: why this record may not change
+    /checkpointd/forced-stops/UUID   empty; exists while `stop --force` renews its lease
     /checkpointd/frozen              Problem: why no record may change
     /checkpointd/identity            Identity
     /checkpointd/last-write          a random value that every write replaces (cluster/store.py)
@@ -69,8 +70,7 @@ class Desired(StrEnum):
 class Shutdown(StrEnum):
     """A request to end a guest's domain (cluster/machine/lifecycle.py)."""
 
-    STOP = "stop"  # cleanly
-    DESTROY = "destroy"  # at once: `checkpointd stop --force`
+    STOP = "stop"  # cleanly, or at once while the guest is in ClusterState.forced_stops
     RESTART = "restart"  # cleanly, and then boot the guest
 
 
@@ -96,6 +96,10 @@ class GuestSpec:
     # Why the guest was STOPPED. The owner keeps it until the next boot, to distinguish `checkpointd start` from a new
     # end.
     ended: EndReason | None = None
+    # The number of start commands so far, and of those that are complete or cancelled. Each command changes the spec,
+    # so no write that the owner has decided before it can be applied after it.
+    starts_requested: int = 0
+    starts_handled: int = 0
     shutdown: Shutdown | None = None  # the owner clears this and `change` once they have completed or failed
     change: Change | None = None
     failure: Problem | None = None  # why the last of those requests has failed
@@ -106,6 +110,10 @@ class GuestSpec:
     @property
     def name(self) -> str:
         return self.info.name
+
+    @property
+    def is_start_pending(self) -> bool:
+        return self.starts_handled < self.starts_requested
 
     @property
     def first_standby(self) -> HostId | None:
@@ -131,6 +139,7 @@ class ClusterState:
     # Guests whose record may not change, by UUID. One whose spec or record cannot be decoded is missing from `guests`.
     frozen_guests: Mapping[str, Problem] = field(default_factory=dict)
     heartbeats: tuple[HostId, ...] = ()  # the hosts whose agents have recently reached etcd; meaningless in an old copy
+    forced_stops: tuple[str, ...] = ()  # the UUIDs of the guests for which `stop --force` is running; likewise
 
 
 @serializable

@@ -15,6 +15,7 @@ ProblemCode: TypeAlias = (
     ], "Cluster guest is blocked"]
     | Annotated[Literal["owner-unreachable", "owner-partitioned"], "Owner is unreachable"]
     | Annotated[Literal["shutdown-failed"], "Guest does not shut down"]
+    | Annotated[Literal["start-failed"], "Guest has not started"]
     | Annotated[Literal["config-not-applied", "change-failed"], "Changed definition is not in effect"]
     | Annotated[Literal["guest-crashed"], "Guest has crashed"]
     | Annotated[Literal["no-daemon", "no-evidence", "owner-not-ready"], "State is unknown"]

@@ -130,11 +130,57 @@ def test_request_that_guest_ignores_is_cancelled(command: str, monkeypatch: pyte
     assert world.guest_config == {}
 
 
+@pytest.mark.parametrize(("delay", "destroyed"), [(1, True), (8, False)])
+def test_forced_stop_destroys_guest_only_until_its_lease_expires(delay: int, *, destroyed: bool) -> None:
+    world = after(f"kill a agent; destroy-guest; wait {delay}")
+    world.guest_ignores_shutdown = True
+    apply_all(world, "start-agent a; wait 4")
+    assert (world.host("a").domain is None) == destroyed
+
+
 def test_start_during_shutdown_boots_guest_again() -> None:
     world = after("stop-guest")
     world.wait(lambda: "ShutDownGuest" in world.trace[-1][1])
     world.apply("start-guest")
     assert (world.settle(), boots(world)) == (world.host("a"), 1)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        "guest a poweroff; start-guest",
+        "freeze a agent; guest a poweroff; wait 8; start-guest; wait 6",
+        "kill a agent; guest a poweroff; wait 8; start-guest",
+        "etcd-takes 6; guest a poweroff; wait 3; start-guest; wait 6",
+        "power-off a; wait 8; freeze b agent; guest b poweroff; wait 8; start-guest",
+        "etcd-takes 6; start-guest; wait 3; guest a poweroff; start-guest",
+        "toolstack a fails; etcd-takes 15; guest a poweroff; wait 2; etcd-takes 0; wait 6; start-guest; wait 15",
+    ],
+)
+def test_start_is_not_overridden_by_an_earlier_observation(commands: str) -> None:
+    world = after(commands)
+    world.repair()
+    world.settle(stable=0.5)
+    assert boots(world) == 1
+
+
+def test_start_of_running_guest_does_not_undo_its_next_poweroff() -> None:
+    assert after("start-guest; wait 3; guest a poweroff; wait 8").etcd.spec.desired is Desired.STOPPED
+
+
+def test_start_boots_once_if_guest_powers_off_before_it_is_observed() -> None:
+    world = after("stop-guest; wait 8; start-guest")
+    world.wait(lambda: boots(world) == 1)
+    apply_all(world, "guest a poweroff; wait 8")
+    assert (world.etcd.spec.desired, boots(world)) == (Desired.STOPPED, 1)
+
+
+def test_start_that_is_withdrawn_during_the_boot_leaves_guest_stopped() -> None:
+    world = after("stop-guest; wait 8; start-guest")
+    world.wait(lambda: boots(world) == 1)
+    world.etcd.spec = lifecycle.withdraw_start(world.etcd.read().guests[UUID])
+    world.run(8)
+    assert (world.etcd.spec.desired, world.host("a").domain) == (Desired.STOPPED, None)
 
 
 def test_withdrawn_start_does_not_boot_later() -> None:

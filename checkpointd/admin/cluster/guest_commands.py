@@ -1,7 +1,7 @@
 """The operator's commands for a cluster: protect, unprotect, drain, undrain, and the request of switchover.
 
 A command validates its input, changes one spec or host in etcd, wakes the agents, and then watches their reports. The
-agents do the work, so interrupting a command changes nothing. An error that is raised before any change includes
+agents do the work, so it continues if the command is interrupted. An error that is raised before any change includes
 "Nothing was changed."
 """
 
@@ -99,12 +99,15 @@ class Operations(Procedure):
         standby = self._admit(survey, spec, owner, wanted, overwrite=overwrite)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
-        if old is None:
-            written = store.add_guest(info.uuid, guest) == guest
-        else:  # the record first: the agents ignore it while the guest is unmanaged
+
+        def write() -> bool:
+            if old is None:
+                return store.add_guest(info.uuid, guest) == guest
+            # The record first: the agents ignore it while the guest is unmanaged.
             won = store.compare_and_swap(info.uuid, old.record, guest.record) == guest.record
-            written = won and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
-        self._commit(survey, written, standby)
+            return won and store.update_spec(info.uuid, old.spec, guest.spec) == guest.spec
+
+        self._commit(survey, guest.spec, write, standby)
         self._output.changed = True
         self._output.line(f"{info.name} runs on {owner.name}. Standby: {standby.name}.")
         return info.uuid
@@ -314,7 +317,7 @@ class Operations(Procedure):
 
     def await_movable(self, uuid: str) -> None:
         """Wait until a guest is protected or cannot be, and report nothing."""
-        for survey in self._surveys("The guest is not protected yet"):
+        for survey in self._surveys("A guest is not protected yet, so it is not moved. Repeat this command"):
             guest = survey.guest(uuid)
             if guest.can_move or guest.state is GuestState.STOPPED or self.is_stuck(survey, uuid):
                 return
@@ -412,6 +415,7 @@ class Operations(Procedure):
     def await_all_protected(self) -> None:
         """Wait until every guest that should run is protected."""
         for survey in self._surveys("Not all guests are protected yet"):
+            self._specs = {uuid: guest.spec for uuid, guest in survey.state.guests.items()}
             pending = [
                 each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
             ]
@@ -441,5 +445,5 @@ class Operations(Procedure):
     def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
         new = replace(host, drain=drain)
         self._output.plan(None if new == host else f"{'drain' if drain else 'undrain'} {host.name}")
-        self._commit(survey, new == host or self._client.store.update_host(host, new) == new)
+        self._commit(survey, new, lambda: new == host or self._client.store.update_host(host, new) == new)
         self._output.changed |= new != host

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
+from checkpointd.admin.cluster.forced_stop import forced_stop
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.reports import DomainState
@@ -28,6 +30,7 @@ from checkpointd.util.errors import CheckpointdError, ClusterError, UsageError, 
 
 # The primary's last event if the secondary has confirmed the last writes. Otherwise the text is longer.
 _CONFIRMED_ENDS: Final = tuple(str(guest_ended(each)) for each in (EndReason.POWEROFF, EndReason.DESTROYED))
+_UNLIMITED_WAITS: Final = (problems.REPLICA_KEPT, problems.PEER_AHEAD)
 
 
 class Lifecycle(Procedure):
@@ -38,13 +41,13 @@ class Lifecycle(Procedure):
     def stop(self, guest: str, *, force: bool = False) -> None:
         """Shut down a guest, and wait until no host can resume it. `force`: destroy it."""
         survey, uuid = self._begin_shutdown(guest)
-        self._stop(survey, [uuid], partial(lifecycle.stop, force=force))
+        self._stop(survey, [uuid], force=force, with_cluster=False)
 
     def shut_down_cluster(self, *, force: bool = False) -> None:
         """Stop all guests until start_cluster()."""
         survey = self._begin()
         uuids = [self._select(survey, each.uuid) for each in survey.summary.guests]
-        self._stop(survey, uuids, partial(lifecycle.stop, force=force, with_cluster=True))
+        self._stop(survey, uuids, force=force, with_cluster=True)
         survey = self._client.survey()
         if started := [each.name for each in survey.summary.guests if each.state is not GuestState.STOPPED]:
             raise ClusterError(f"{', '.join(started)} was started meanwhile. Repeat this command.")
@@ -68,13 +71,19 @@ class Lifecycle(Procedure):
                 raise ClusterError(refusal)
             self._deadline.sleep(self.interval, refusal)
 
-    def _stop(self, survey: Survey, uuids: Sequence[str], request: Callable[[Guest], GuestSpec]) -> None:
-        guests = {uuid: survey.state.guests[uuid] for uuid in uuids}
-        names = ", ".join(each.spec.name for each in guests.values() if request(each) != each.spec)
+    def _stop(self, survey: Survey, uuids: Sequence[str], *, force: bool, with_cluster: bool) -> None:
+        def request(guest: Guest) -> GuestSpec:
+            domain = survey.report(guest.record.owner, guest.spec.info.uuid).domain
+            return lifecycle.stop(guest, has_domain=domain is not DomainState.ABSENT, with_cluster=with_cluster)
+
+        guests = [survey.state.guests[uuid] for uuid in uuids]
+        names = ", ".join(it.spec.name for it in guests if request(it) != it.spec or (force and it.spec.shutdown))
         self._output.plan(f"stop {names}" if names else None)
-        for uuid in uuids:
-            self._modify(survey, uuid, request)
-        self._await_each(uuids, "Not stopped", lambda now, uuid: self._has_stopped(now, uuid, survey))
+        with forced_stop(self._client, uuids, self._output) if force else nullcontext():
+            for uuid in uuids:
+                self._modify(survey, uuid, request)
+                self._output.changed |= bool(names)
+            self._await_each(uuids, "Not stopped", lambda now, uuid: self._has_stopped(now, uuid, survey))
 
     def _has_stopped(self, survey: Survey, uuid: str, before: Survey) -> bool:
         guest, now = survey.state.guests[uuid], survey.guest(uuid)
@@ -83,7 +92,7 @@ class Lifecycle(Procedure):
         if guest.spec.shutdown or now.state is not GuestState.STOPPED:
             if self._is_blocked(survey, uuid):
                 why = now.detail if guest.record.owner in survey.reports else f"{now.host} is unreachable."
-                raise ClusterError(f"{why} The guest stops when that is resolved. See `checkpointd status`.")
+                raise ClusterError(f"{why} The guest stops when that is resolved.")
             return False
         was, copies = before.guest(uuid), ""
         if guest.spec.info.disks and was.state is not GuestState.STOPPED:
@@ -113,8 +122,10 @@ class Lifecycle(Procedure):
         survey = self._begin()
         uuid = self._select(survey, guest)
         owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
-        self._output.plan(None if lifecycle.is_to_run(spec) else f"boot {spec.name} on {owner.name}")
-        self._modify(survey, uuid, lambda each: lifecycle.start(each.spec))
+        runs = lifecycle.is_to_run(spec) and survey.is_running(uuid)
+        self._output.plan(None if runs else f"boot {spec.name} on {owner.name}")
+        self._modify(survey, uuid, lambda each: lifecycle.start(each.spec))  # the report may be out of date
+        self._output.changed = not runs
         self._await_running(survey, [uuid])
 
     def start_cluster(self, host_timeout: int) -> None:
@@ -144,6 +155,7 @@ class Lifecycle(Procedure):
             self._output.line("No guest waits for the start of the cluster.")
         for uuid in ready:
             self._modify(survey, uuid, lambda it: lifecycle.start(it.spec) if it.spec.starts_with_cluster else it.spec)
+            self._output.changed = True
         self._await_running(survey, ready, failures)
         for each in survey.summary.guests:
             if each.uuid not in ready and each.state not in (GuestState.PROTECTED, GuestState.STOPPED):
@@ -165,7 +177,7 @@ class Lifecycle(Procedure):
 
     def _has_booted(self, survey: Survey, uuid: str, before: Survey) -> bool:
         spec, now = survey.state.guests[uuid].spec, survey.guest(uuid)
-        if survey.is_running(uuid) and not (spec.shutdown or spec.change):
+        if survey.is_running(uuid) and not (spec.shutdown or spec.change or spec.is_start_pending):
             self._output.line(f"{spec.name} runs on {now.host}.")
             return True
         if not lifecycle.is_to_run(spec):
@@ -173,13 +185,11 @@ class Lifecycle(Procedure):
         if not self._is_blocked(survey, uuid):
             return False
         was_stopped = not lifecycle.is_to_run(before.state.guests[uuid].spec)
-        left = self._modify(survey, uuid, lifecycle.withdraw_start if was_stopped else lifecycle.withdraw_change)
+        withdraw_start = partial(lifecycle.withdraw_start, cause=now.detail)
+        left = self._modify(survey, uuid, withdraw_start if was_stopped else lifecycle.withdraw_change)
         if not lifecycle.is_to_run(left):
-            outcome = "It stays stopped."
-        else:
-            outcome = "The change was cancelled. " * bool(spec.change and not left.change)
-            outcome += "The guest still restarts when it can." if left.shutdown else "The agents keep trying."
-        raise ClusterError(f"{outcome} {now.detail}")
+            raise ClusterError(f"It stays stopped. {now.detail}")
+        raise ClusterError("The change was cancelled. " * bool(spec.change and not left.change) + str(now.detail))
 
     # ------------------------------------------------------------ configure
 
@@ -292,7 +302,7 @@ class Lifecycle(Procedure):
         """Like is_stuck(), for a guest that shuts down or boots. Neither needs a standby."""
         owner = survey.state.guests[uuid].record.owner
         host, report = survey.reports.get(owner), survey.report(owner, uuid)
-        if host and (host.etcd_problem or report.problem in (problems.REPLICA_KEPT, problems.PEER_AHEAD)):
+        if host and (host.etcd_problem or report.restored or report.problem in _UNLIMITED_WAITS):
             return self._has_lasted(uuid, True)  # no timeout of the agent ends these
         if host and (report.domain is DomainState.RUNNING or not report.problem):
             return self._has_lasted(uuid, False)

@@ -109,7 +109,7 @@ class CheckedOverride:
                 return record.term
             time.sleep(_POLL)
         raise OwnershipError(
-            f"The override of {self.before.display_name} was not stored in time, and has not taken effect. "
+            f"The override of {self.before.display_name} was not stored in time. "
             "This host's volumes or state directory are slow or have failed: see `dmesg`. Then repeat this command."
         )
 

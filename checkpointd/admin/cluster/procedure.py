@@ -1,20 +1,25 @@
-"""The steps that the commands for a cluster share: changing etcd, choosing a standby, and waiting for the agents."""
+"""The steps that the commands for a cluster share: changing etcd, choosing a standby, and waiting for the agents.
+
+A request stays in etcd after its command has failed, unless the command has withdrawn it. So whatever ends a command,
+Procedure derives from the entries that it has written what the agents continue to do, and adds that to the error.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, Self
 
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
+from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha import requests
-from checkpointd.ha.schema import Guest, GuestSpec, Host
-from checkpointd.ha.term import TermRecord
+from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
+from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.errors import CheckpointdError, ClusterError, RefusedError
 
 POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
@@ -24,15 +29,31 @@ PATIENCE: Final = 10.0
 WRITE_ATTEMPTS: Final = 10  # more than the writes of an agent in one failover or boot
 # The details of a guest that waits for its turn.
 _QUEUED: Final = ("awaiting-standby", problems.SYNC_QUEUED.code, problems.AWAITING_FAILOVER.code)
+_CONFLICT: Final = "An agent or another command has just changed the same entry."
 
 
 class Procedure:
-    """The base class of the commands. An instance serves one run."""
+    """The base class of the commands. An instance serves one run, as a context manager."""
 
     def __init__(self, client: ClusterClient, output: Output, deadline: Deadline) -> None:
         self._client, self._output, self._deadline = client, output, deadline
         self.interval = POLL * client.factor  # s between two polls
         self._true_since: dict[str, float] = {}  # see _has_lasted()
+        self._latest: Survey | None = None
+        # The entries in which this command has made a request, with their last known values.
+        self._specs: dict[str, GuestSpec] = {}
+        self._hosts: dict[HostId, Host] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is None or self._latest is None:
+            return
+        tasks = [task for spec in self._specs.values() if (task := _remaining_task(self._latest, spec))]
+        tasks += [f"drain {host.name}" for host in self._hosts.values() if host.drain]
+        if tasks:
+            error.add_note(f"The agents continue to {', and to '.join(tasks)}. See `checkpointd status`.")
 
     # ------------------------------------------------------------ protection
 
@@ -80,7 +101,7 @@ class Procedure:
 
     def _begin(self) -> Survey:
         """Return the current state. Raises ClusterError unless the agents can act on a change."""
-        survey = self._client.survey()
+        survey = self._latest = self._client.survey()
         if not survey.summary.etcd.quorum:
             raise ClusterError(f"{survey.summary.etcd.error} {UNCHANGED}")
         if frozen := survey.state.frozen:
@@ -98,27 +119,47 @@ class Procedure:
     ) -> None:
         """Replace the spec that is in `survey`. `record`: only if the guest still has this one."""
         old = survey.state.guests[uuid].spec
-        self._commit(survey, new == old or self._client.store.update_spec(uuid, old, new, record) == new, prepared)
+        store = self._client.store
+        self._commit(survey, new, lambda: new == old or store.update_spec(uuid, old, new, record) == new, prepared)
         self._output.changed |= new != old
 
     def _modify(self, survey: Survey, uuid: str, change: Callable[[Guest], GuestSpec]) -> GuestSpec:
-        """Apply `change` to the guest as it is in etcd now, atomically with respect to its record. Return its spec."""
+        """Apply `change` to the guest as it is in etcd now, atomically with respect to its record. Return its spec.
+        The caller sets Output.changed.
+        """
         store = self._client.store
         for _ in range(WRITE_ATTEMPTS):
             guest = store.read().guests[uuid]
-            if (new := change(guest)) == guest.spec:
+            new = change(guest)
+            if new == guest.spec or store.update_spec(uuid, guest.spec, new, guest.record) == new:
+                self._requested(survey, new)
                 return new
-            if written := store.update_spec(uuid, guest.spec, new, guest.record) == new:
-                break
-        self._commit(survey, written)
-        self._output.changed = True
-        return new
+        raise ClusterError(f"{_CONFLICT} Retry.")
 
-    def _commit(self, survey: Survey, succeeded: bool, prepared: Host | None = None) -> None:
-        """Wake the agents after a write, or raise if it has lost. `prepared`: the host that _admit() has returned."""
-        if not succeeded:
+    def _commit(
+        self, survey: Survey, new: GuestSpec | Host, write: Callable[[], bool], prepared: Host | None = None
+    ) -> None:
+        """Call `write`, which returns whether etcd has the entry `new` afterwards. Raises ClusterError if it has not.
+        `prepared`: the host that _admit() has returned.
+        """
+        etcd = self._client.store.client
+        failed_attempts = etcd.failed_attempts
+        if write():
+            self._requested(survey, new)
+        elif etcd.failed_attempts == failed_attempts:
             effect = f"{prepared.name} keeps the volumes, if it has created any." if prepared else UNCHANGED
-            raise ClusterError(f"An agent or another command has just changed the same entry. {effect} Retry.")
+            raise ClusterError(f"{_CONFLICT} {effect} Retry.")
+        else:
+            self._requested(survey, new)
+            self.poll("A reply from etcd was lost")
+            raise ClusterError(f"A reply from etcd was lost, so the change may have been applied. {_CONFLICT}")
+
+    def _requested(self, survey: Survey, entry: GuestSpec | Host) -> None:
+        """Record an entry for __exit__(), and wake the agents."""
+        if isinstance(entry, Host):
+            self._hosts[entry.id] = entry
+        else:
+            self._specs[entry.info.uuid] = entry
         self._client.wake(survey.hosts_up)
 
     # ------------------------------------------------------------ waiting
@@ -128,7 +169,7 @@ class Procedure:
         while True:
             if survey := self.poll(incomplete):
                 yield survey
-            self._deadline.sleep(self.interval, f"{incomplete}. The agents continue. See `checkpointd status`.")
+            self._deadline.sleep(self.interval, f"{incomplete}.")
 
     def poll(self, incomplete: str) -> Survey | None:
         """Return the current state, or None while etcd is lost or frozen. After PATIENCE, that raises ClusterError with
@@ -137,8 +178,13 @@ class Procedure:
         survey = self._client.survey()
         obstacle = survey.state.frozen or survey.summary.etcd.error
         if self._has_lasted("etcd", bool(obstacle)):
-            raise ClusterError(f"{incomplete}. The agents continue when they can. {obstacle}")
-        return None if obstacle else survey
+            raise ClusterError(f"{incomplete}. {obstacle}")
+        if obstacle:
+            return None
+        self._latest = survey
+        self._specs = {uuid: guest.spec for uuid, guest in survey.state.guests.items() if uuid in self._specs}
+        self._hosts = {id_: host for id_, host in survey.state.hosts.items() if id_ in self._hosts}
+        return survey
 
     def is_stuck(self, survey: Survey, uuid: str) -> bool:
         """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
@@ -152,3 +198,24 @@ class Procedure:
         if not condition:
             self._true_since.pop(key, None)
         return condition and now - self._true_since.setdefault(key, now) >= PATIENCE * self._client.factor
+
+
+def _remaining_task(survey: Survey, spec: GuestSpec) -> str | None:
+    """Return what the agents still do for `spec`, such as "start web". `survey` may be from before it was written."""
+    uuid, name = spec.info.uuid, spec.name
+    if spec.desired is Desired.UNMANAGED:
+        is_held = any(survey.report(host, uuid).stored for host in survey.reports)
+        has_left = survey.state.guests[uuid].record.owner in survey.reports and not is_held
+        return None if has_left else f"take {name} out of the cluster, without deleting any volume"
+    if spec.desired is Desired.STOPPED:
+        return None
+    if spec.shutdown:
+        return f"{'restart' if spec.shutdown is Shutdown.RESTART else 'shut down'} {name}"
+    if spec.move_to:
+        return f"move {name} to {host_name(survey.state, spec.move_to)}"
+    guest = survey.find(uuid)
+    if spec.is_start_pending or (guest and not survey.is_running(uuid)):
+        return f"start {name}" if spec.is_start_pending else f"run {name} as soon as they can"
+    if guest and guest.primary and guest.primary.options.overrides != spec.options:
+        return f"apply the options of {name}"
+    return None if guest and guest.state is GuestState.PROTECTED else f"set up the protection of {name}"

@@ -145,7 +145,7 @@ class Agent(Closing):
         self._reports: Mapping[HostId, HostReport] = {}
         self._running: Mapping[str, a.Action] = {}  # by UUID
         self._overdue_ns: dict[str, int] = {}  # by UUID: from when its running action is overdue
-        self._unobserved: dict[str, int] = {}  # by UUID: the tick of a completion that no observation has followed
+        self._unobserved: dict[str, int] = {}  # by UUID: the tick of a completion or request, until it is observed
         self._unconfirmed: dict[a.Action, int] = {}  # see _confirmed()
         self._errors: dict[str, str] = {}  # see _log_once()
         self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
@@ -316,16 +316,16 @@ class Agent(Closing):
             self._stopping = True
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
-        """Return the actions to start now. Three kinds have to be decided again after a new read of etcd.
+        """Return the actions to start now. Some kinds have to be decided again after a new read of etcd.
 
         A claim without quorum would block the guest until etcd is back. A freeze needs an operator, and the record that
-        seems to be missing from etcd may have been written since the last read. Unmanage is final, and `unprotect` may
-        have withdrawn its request.
+        seems to be missing from etcd may have been written since the last read. Unmanage and a switchover are final,
+        and their command may have withdrawn its request.
         """
         waiting: dict[a.Action, int] = {}
         ready = []
         for action in actions:
-            if isinstance(action, a.Claim | a.Freeze | a.Unmanage):
+            if isinstance(action, a.Claim | a.Freeze | a.Unmanage | a.StartSwitchover):
                 decided = self._unconfirmed.get(action) or self._tick()
                 if decided > self._read_began:
                     waiting[action] = decided
@@ -522,6 +522,10 @@ class Agent(Closing):
         old = self._cache.state
         self._cache.read(state, began)
         self._events.state_changed(old, state)
+        for uuid, guest in state.guests.items():
+            if uuid in old.guests and guest.spec != old.guests[uuid].spec:
+                self._unobserved[uuid] = self._tick()  # an observation from before a request must not complete it
+                self._observer.wake()
         if self._edited and state.guests != old.guests:
             self._files.wake()
         if state.hosts != old.hosts:

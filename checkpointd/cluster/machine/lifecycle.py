@@ -2,6 +2,7 @@
 
 A command makes its request with one write, and the guest's owner completes or cancels it:
 
+    start                starts_requested  -> the domain is found running, or is booted -> starts_handled
     stop                 shutdown=STOP     -> the domain ends -> no standby -> STOPPED
     configure --restart  shutdown=RESTART  -> the domain ends -> no standby -> boot with `change` -> `info` is updated
 
@@ -27,25 +28,28 @@ def is_to_run(spec: GuestSpec) -> bool:
     return spec.desired is Desired.RUNNING and spec.shutdown in (None, Shutdown.RESTART)
 
 
-def stop(guest: Guest, *, force: bool = False, with_cluster: bool = False) -> GuestSpec:
-    """Request that the guest stops. `with_cluster`: until `cluster start`, unless it was stopped before. Idempotent."""
-    spec = guest.spec
+def stop(guest: Guest, *, has_domain: bool = False, with_cluster: bool = False) -> GuestSpec:
+    """Request that the guest stops. `with_cluster`: until `cluster start`, unless it was stopped before. Idempotent.
+
+    `has_domain`: its owner reports one. The spec does not reflect `xl create` until that domain runs.
+    """
+    spec = replace(start_handled(guest.spec), failure=None)
+    if has_domain and spec.desired is Desired.STOPPED:
+        spec = replace(spec, desired=Desired.RUNNING)
     spec = replace(spec, starts_with_cluster=with_cluster and (spec.starts_with_cluster or is_to_run(spec)))
     if spec.desired is not Desired.RUNNING:
         return spec
-    return replace(
-        spec,
-        shutdown=Shutdown.DESTROY if force or spec.shutdown is Shutdown.DESTROY else Shutdown.STOP,
-        next_standby=spec.next_standby or guest.record.standby,
-        move_to=None,
-        failure=None,
-    )
+    return replace(spec, shutdown=Shutdown.STOP, next_standby=spec.next_standby or guest.record.standby, move_to=None)
 
 
 def start(spec: GuestSpec) -> GuestSpec:
-    """Request that the guest runs. A shutdown may have begun inside the guest, so it becomes a restart. Idempotent."""
-    if is_to_run(spec) or spec.desired is Desired.UNMANAGED:
+    """Request that the guest runs. A shutdown may have begun inside the guest, so it becomes a restart.
+
+    The request is also needed if the guest is to run already: it may have powered off since its owner's last write.
+    """
+    if spec.desired is Desired.UNMANAGED:
         return spec
+    spec = replace(spec, starts_requested=spec.starts_requested + 1)
     return replace(spec, desired=Desired.RUNNING, shutdown=spec.shutdown and Shutdown.RESTART, failure=None)
 
 
@@ -71,12 +75,17 @@ def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
     return guest.spec if is_final or guest.spec.desired is not Desired.UNMANAGED else replace(before, move_to=None)
 
 
-def withdraw_start(guest: Guest) -> GuestSpec:
-    """Undo start(), unless the guest has a standby: then it has booted, and must be able to fail over."""
+def withdraw_start(guest: Guest, cause: Problem | None = None) -> GuestSpec:
+    """Undo start(), unless the guest has a standby: then it has booted, and must be able to fail over.
+
+    A boot may be in progress, so this requests a shutdown. `cause`: why the guest has not booted, if that is known.
+    """
     spec = guest.spec
     if guest.record.standby or not is_to_run(spec):
         return spec
-    return replace(spec, desired=Desired.STOPPED, shutdown=spec.shutdown and Shutdown.STOP)
+    return replace(
+        start_handled(spec), desired=Desired.STOPPED, shutdown=Shutdown.STOP, failure=problems.start_failed(cause)
+    )
 
 
 def withdraw_change(guest: Guest) -> GuestSpec:
@@ -88,17 +97,21 @@ def withdraw_change(guest: Guest) -> GuestSpec:
 
 def without_requests(spec: GuestSpec) -> GuestSpec:
     """Return the spec without the requests that are in progress."""
-    return replace(spec, move_to=None, shutdown=None, change=None)
+    return replace(start_handled(spec), move_to=None, shutdown=None, change=None)
 
 
 # -------------------------------------------------------------------- by the owner
 
 
+def start_handled(spec: GuestSpec) -> GuestSpec:
+    """Return the spec without a pending start, so that the guest stays stopped after its next poweroff."""
+    return replace(spec, starts_handled=spec.starts_requested)
+
+
 def ended(spec: GuestSpec, reason: EndReason | None) -> GuestSpec:
     """Return the spec of a guest whose domain was shut down or destroyed."""
-    return replace(
-        spec, desired=Desired.RUNNING if spec.shutdown is Shutdown.RESTART else Desired.STOPPED, ended=reason
-    )
+    boots = spec.shutdown is Shutdown.RESTART or spec.is_start_pending
+    return replace(spec, desired=Desired.RUNNING if boots else Desired.STOPPED, ended=reason)
 
 
 def shutdown_completed(spec: GuestSpec) -> GuestSpec:
@@ -130,6 +143,9 @@ def running(spec: GuestSpec, info: DomainInfo | None, *, has_standby: bool) -> G
         spec = replace(spec, info=info)
     if spec.shutdown:
         return spec
+    spec = start_handled(spec)
+    if spec.failure and spec.failure.code == "start-failed":
+        spec = replace(spec, failure=None)
     if info and spec.change:
         spec = replace(spec, info=info, change=None)
     # A guest whose shutdown has timed out may still complete it.

@@ -135,6 +135,10 @@ def switchover_failed(cause: Problem) -> Problem:
     return Problem("switchover-failed", f"The switchover has failed, and the guest stays. {cause.message}", cause.hint)
 
 
+def start_failed(cause: Problem | None) -> Problem:
+    return Problem("start-failed", f"Its last start has failed. {cause or 'See `checkpointd history`.'}")
+
+
 def change_failed(cause: Problem) -> Problem:
     return Problem("change-failed", f"The boot with the new definition has failed. {cause.message}", cause.hint)
 

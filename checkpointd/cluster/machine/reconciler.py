@@ -452,7 +452,7 @@ class _GuestStep:
             return None
         if self.obstacle:  # the request may have been cancelled, and the guest could not boot again
             return self._blocked(self.obstacle)
-        if spec.shutdown is Shutdown.DESTROY:
+        if spec.shutdown is Shutdown.STOP and self.uuid in self.view.cluster.forced_stops:
             return a.DestroyGuest(self.uuid)
         if local.domain is DomainState.PAUSED:
             return self._write_spec(lifecycle.cancelled(spec, problems.SHUTDOWN_PAUSED))
@@ -617,6 +617,8 @@ class _GuestStep:
         if not self.view.quorum and record.cause is Cause.BOOT:
             return self._blocked(problems.NO_QUORUM)  # the guest may have been stopped since
         spec, failed = replace(lifecycle.on_owner(self.spec, self.view.host), ended=None), self.in_term.failed_boot
+        if self.view.quorum:  # an override must boot the guest without this write
+            spec = lifecycle.start_handled(spec)
         if failed and failed[0] == spec:
             spec = lifecycle.cancelled(spec, problems.change_failed(failed[1]))
         if spec != self.spec:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TypeAlias
 
+from checkpointd.admin.cluster import forced_stop
 from checkpointd.cluster.local.resource_manager import _with_evidence
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
@@ -35,7 +36,7 @@ from checkpointd.util.problem import Problem
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
-from tests.support.simulation.event_loop import LATENCY, Process, require
+from tests.support.simulation.event_loop import LATENCY, SECOND, Process, require
 from tests.support.simulation.host import UUID, Domain, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.world import STABLE, World
@@ -112,8 +113,9 @@ class Cluster(World):
             case ["start-guest"]:
                 etcd.spec = lifecycle.start(etcd.spec)
             case ["stop-guest" | "destroy-guest" | "cluster-shutdown" as command]:
-                force, with_cluster = command == "destroy-guest", command == "cluster-shutdown"
-                etcd.spec = lifecycle.stop(etcd.read().guests[UUID], force=force, with_cluster=with_cluster)
+                if command == "destroy-guest":
+                    etcd.forced_until = self.now + forced_stop.LEASE_TTL * SECOND
+                etcd.spec = lifecycle.stop(etcd.read().guests[UUID], with_cluster=command == "cluster-shutdown")
                 self.guest_was_shut_down = True
             case ["configure", setting]:
                 info, record = replace(etcd.spec.info, config={"setting": setting}), etcd.record

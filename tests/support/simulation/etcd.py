@@ -19,6 +19,7 @@ class Etcd:
         self._loop = loop
         self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
         self.frozen: Problem | None = None
+        self.forced_until = 0  # ns; when the lease of `stop --force` expires
         self.quorum = True
         self.alarm = False  # NOSPACE: reads succeed, and writes are refused
         self.delay = 0.0  # s until a write that is sent now is applied
@@ -29,7 +30,12 @@ class Etcd:
         return self.history[-1]
 
     def read(self) -> ClusterState:
-        return ClusterState(hosts=dict(self.hosts), guests={UUID: Guest(self.spec, self.record)}, frozen=self.frozen)
+        return ClusterState(
+            hosts=dict(self.hosts),
+            guests={UUID: Guest(self.spec, self.record)},
+            frozen=self.frozen,
+            forced_stops=(UUID,) if self._loop.now < self.forced_until else (),
+        )
 
     def edit_spec(self, **changes: Any) -> None:
         self.spec = replace(self.spec, **changes)

@@ -11,13 +11,14 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.admin.cluster import guest_commands, procedure
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
-from checkpointd.cluster.etcd import put
+from checkpointd.cluster.etcd import EtcdClient, EtcdError, _Member, _MemberError, exists, put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.membership import Membership
@@ -208,6 +209,8 @@ class FakeCluster:
             self.store.update_spec(uuid, spec, replace(spec, move_to=None))
         elif self.problem or spec.desired is not Desired.RUNNING:
             pass
+        elif spec.is_start_pending:
+            self.store.update_spec(uuid, spec, lifecycle.start_handled(spec))
         elif old.standby is None:
             if others:
                 self.store.compare_and_swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
@@ -432,6 +435,94 @@ def test_start_that_fails_leaves_guest_stopped(cluster: FakeCluster, monkeypatch
     monkeypatch.setattr(cluster.alpha, "_report_of", lambda _: GuestReport(problem=NO_SPACE))
     code, output = cluster.run("start web")
     assert (code, "It stays stopped" in output, cluster.web.spec.desired) == (22, True, Desired.STOPPED), output
+    assert "continue" not in output
+    edit_spec(cluster, shutdown=None)  # as the owner does
+    code, output = cluster.run("status")
+    assert (code, "HEALTHY" in output, NO_SPACE.message in " ".join(output.split())) == (1, False, True), output
+    assert cluster.run("stop web")[0] == cluster.run("status")[0] == 0
+
+
+def test_stop_applies_to_a_domain_that_the_spec_does_not_reflect_yet(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    edit_spec(protected, desired=Desired.STOPPED)
+    monkeypatch.setattr(protected.alpha, "_report_of", lambda _: GuestReport(domain=DomainState.UNKNOWN))
+    protected.run("stop web --timeout 1s")
+    assert protected.web.spec.shutdown
+
+
+REQUESTS = {
+    "start web": "start web",
+    "stop web": "shut down web",
+    "cluster shutdown": "shut down web",
+    CONFIGURE: "restart web",
+    "protect web --interval 50ms": "apply the options of web",
+    "unprotect web": "take web out of the cluster",
+    "switchover web": "move web to beta",
+    "drain alpha": "drain alpha",
+}
+
+
+@pytest.mark.parametrize("fault", ["timeout", "interrupt", "lost reply"])
+def test_failed_command_reports_the_request_that_continues(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    before, transaction = protected.store.read(), EtcdClient.transaction
+
+    def lose_reply(client: EtcdClient, conditions: Any, *clauses: Any, **options: Any) -> Any:
+        reply = transaction(client, conditions, *clauses, **options)
+        if conditions:
+            raise EtcdError(problems.ETCD_UNRESPONSIVE)
+        return reply
+
+    for line, request in REQUESTS.items():
+        with monkeypatch.context() as patch:
+            if fault == "timeout":
+                patch.setattr(waiting.Deadline, "has_expired", True)
+            elif fault == "interrupt":
+                patch.setattr(protected, "sleep", Mock(side_effect=KeyboardInterrupt))
+            else:
+                patch.setattr(EtcdClient, "transaction", lose_reply)
+            result = json.JSONDecoder().raw_decode(protected.run(f"{line} --timeout 1s --json")[1])[0]
+        assert result["continues"], line
+        expected = "may still apply" if fault == "lost reply" else f"continue to {request}"
+        assert expected in result["error"]["message"]
+        assert protected.store.read() != before
+        protected.store.update_spec(WEB.uuid, protected.web.spec, before.guests[WEB.uuid].spec)
+
+
+def test_write_that_is_repeated_after_a_lost_reply_is_not_reported_as_unchanged(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transaction = _Member.transaction
+
+    def lose_reply(member: _Member, request: Any) -> Any:
+        reply = transaction(member, request)
+        if request["compare"]:
+            monkeypatch.setattr(_Member, "transaction", transaction)
+            edit_spec(protected, info=CHANGED)  # an agent's write, before the repetition
+            raise _MemberError("etcd-unreachable", "no reply", slow=True)
+        return reply
+
+    monkeypatch.setattr(_Member, "transaction", lose_reply)
+    output = protected.run("switchover web")[1]
+    assert ("Nothing was changed" in output, "continue to move web" in output) == (False, True), output
+
+
+@pytest.mark.parametrize("line", ["stop web --force", "cluster shutdown --force"])
+def test_consent_to_destroy_a_domain_ends_with_its_command(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    assert protected.run(f"{line} --timeout 1s")[0] == 14
+    assert (protected.web.spec.shutdown, protected.store.read().forced_stops) == ("stop", ())
+    assert protected.state.forced_stops == (WEB.uuid,), "the agents have read it while the command was waiting"
+
+    monkeypatch.setattr(store.ClusterStore, "end_forced_stops", Mock())  # as if the command were killed
+    protected.run(f"{line} --timeout 1s")
+    assert protected.store.read().forced_stops
+    has_lease = {**exists(store.FORCED_STOPS + WEB.uuid), "target": "LEASE", "lease": 0}
+    del has_lease["create_revision"]
+    assert protected.store.client.transaction([has_lease], (), cluster_id=None).succeeded
 
 
 @pytest.mark.parametrize("command", ["switchover web", "unprotect web"])
