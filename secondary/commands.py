@@ -55,6 +55,8 @@ GuestRequest = (
     | requests.Unquiesce
     | requests.StartDrill
 )
+# These are cancelled at their timeout. The others only end a lease, or are valid for an entire term.
+_OperatorRequest = requests.Failover | requests.Evict | requests.Quiesce | requests.StartDrill
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,7 +196,7 @@ class CommandHandler:
         try:
             return command.reply.result(COMMAND_TIMEOUT)
         except TimeoutError:
-            if isinstance(request, requests.Failover) and command.reply.cancel():
+            if isinstance(request, _OperatorRequest) and command.reply.cancel():
                 raise DaemonError("The secondary is overloaded or exiting. Nothing was changed. Retry.") from None
             raise DaemonError(
                 "The secondary is overloaded or exiting, and may still execute the command. Check `checkpointd "
@@ -206,8 +208,8 @@ class CommandHandler:
     def _on_command(self, command: Command | Exception) -> None:
         assert isinstance(command, Command), "_store() passes its errors to the control thread"
         request = command.request
-        if isinstance(request, requests.Failover) and not command.reply.set_running_or_notify_cancel():
-            return  # the operator's confirmation is out of date
+        if isinstance(request, _OperatorRequest) and not command.reply.set_running_or_notify_cancel():
+            return  # its command has reported a failure
         with self._guests.isolating(request.guest):
             try:
                 if isinstance(request, requests.Promote | requests.CancelPromotion) and not command.stored:

@@ -182,6 +182,9 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
                 report.data += "Writes after that time are missing, also acknowledged ones"
             if found.consistent:
                 report.verified.append("the volumes here are one consistent epoch")
+            else:
+                _remove_change_logs(guest)  # so that the start gate refuses the volumes
+                report.unverified.append(f"that the disks here are usable. {_until_accepted(guest)}")
             final &= found.consistent
 
         def promoted(current: Ownership) -> Ownership:
@@ -221,10 +224,16 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
         report = _report_of(record, objection)
         volumes = start_gate.probe_open(record, opened) if running else start_gate.probe_stopped(records, record)
         mismatch = _mismatch(record, volumes, objection)
+        # The override chooses the owner. If the record describes the volumes, the start gate still checks them.
+        accepts = not (running or record.generations)
 
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)
-            current = current.accepted() if mismatch and not running else current
+            if accepts:
+                _accept_contents(guest)
+                current = current.accepted()
+            elif not running and objection and objection.code == RefusalCode.VOLUME_CHANGED:
+                _remove_change_logs(guest)  # the peer has disproved them, and is not queried again
             return current.standalone(current.override_record().term, inherit=not mismatch)
 
         if HandoverFile(records, run_dir, record.uuid).pending(record):
@@ -238,8 +247,6 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
         permits.update(records, run_dir, record.uuid, overridden)
         if running:
             running[0].unblock_output(running[1])
-        elif mismatch:
-            _remove_change_logs(guest)
     if running:
         report.data = "that of the running guest"
         report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"
@@ -248,8 +255,13 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
         report.data = f"the disks as the guest left them on this host{started}. Writes on any other host are missing"
         report.result = f"This host now owns {guest.quoted}. Start it here, for example with `xl create`"
     if mismatch:
-        report.unverified.append(f"that the disks here are current or consistent: {mismatch}")
+        advice = "" if running or accepts else f". {_until_accepted(guest)}"
+        report.unverified.append(f"that the disks here are current or consistent: {mismatch}{advice}")
     return report
+
+
+def _until_accepted(guest: StoredGuest) -> str:
+    return f"The guest boots from them only after `checkpointd disk accept {guest.quoted}`"
 
 
 def _is_overridden(guest: StoredGuest, volumes: Sequence[VolumeProbe], run_dir: Path) -> bool:
@@ -315,6 +327,24 @@ def _remove_change_logs(guest: StoredGuest) -> None:
         ChangeLog(guest.records.host_dir, guest.record.uuid, volume.disk).remove()
 
 
+def _accept_contents(guest: StoredGuest) -> bool:
+    """Make the change logs describe what the volumes contain now. Return whether any did not. Raises VolumeError."""
+    probes = [each for each in start_gate.probe_stopped(guest.records, guest.record) if each.disk]
+    for probe in probes:
+        log = ChangeLog(guest.records.host_dir, guest.record.uuid, probe.disk)
+        try:
+            if probe.identity:
+                log.accept(Path(probe.path))
+            else:  # the guest's configuration may have another path by now
+                log.remove()
+        except OSError as error:
+            raise VolumeError(
+                f"Cannot record the content of {probe.path}: {error.strerror}. Check that volume and the state "
+                "directory, and repeat this command."
+            ) from error
+    return any(each.identity and each.evidence.integrity is not Integrity.INTACT for each in probes)
+
+
 def _require_same(current: Ownership, before: Ownership) -> None:
     if (current.term, current.generations, current.volumes) != (before.term, before.generations, before.volumes):
         raise OwnershipError(
@@ -377,7 +407,7 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
 
 
 def accept(guest: StoredGuest) -> bool:
-    """Let a guest boot from its volumes as they are, after require_acceptable(). No volume is written to, and every
+    """Let a guest boot from its volumes as they are now, after require_acceptable(). No volume is written to, and every
     other copy is kept until it is discarded. Returns False if they were accepted before, and the guest has not booted
     since. Raises OwnershipError and StateError.
     """
@@ -390,8 +420,8 @@ def accept(guest: StoredGuest) -> bool:
         return current if repeats else new
 
     record = guest.records.update(guest.record.uuid, accepted)
-    _remove_change_logs(guest)
-    return record != guest.record
+    # Only now: with the earlier record, a new change log would let a restored volume continue the guest's history.
+    return _accept_contents(guest) or record != guest.record
 
 
 # -------------------------------------------------------------------- disk assign

@@ -283,7 +283,9 @@ class _LocalGuest:
         return replace(guest, split_brain=on_host("this host", self.split_brain)) if self.split_brain else guest
 
     def is_former(self, left_in_term: int | None) -> bool:
-        """Return whether its protection was ended by request. `left_in_term`: when it has left the cluster, if ever."""
+        """Return whether its protection was refused, or ended by request. `left_in_term`: when it has left the cluster,
+        if ever.
+        """
         if self._has_primary or self._replica or self.split_brain or self._unreadable or self._has_crashed:
             return False
         if left_in_term is not None and self._term <= left_in_term:
@@ -291,9 +293,21 @@ class _LocalGuest:
         last = self._secondary
         if self._needs_primary or (last and last.verdict[0] is GuestState.BLOCKED):
             return False
+        if self._was_refused:
+            return True
         if last is None or self._start_refusal() or self._local.now - last.since <= ENDED_LISTED_FOR:
             return False
         return last.state is SecondaryState.ENDED or (last.reason is not None and last.reason.code in _ENDED_BY_REQUEST)
+
+    @property
+    def _was_refused(self) -> bool:
+        """Whether its primary has left without ever having a replica here. No message reports the end of such a guest,
+        so only its own host can list it.
+        """
+        last = self._secondary
+        if last is None or last.peer_connected or any(record.replicas for record in self._records):
+            return False
+        return last.never_acked and last.inactive and last.verdict[0] is GuestState.UNPROTECTED
 
     @property
     def _has_crashed(self) -> bool:

@@ -361,6 +361,7 @@ class ReplicaStatus(GuestStatus):
     disks: ReplicaDiskStatus | None = None  # null if no disk is replicated
     copy_to_promote: str | None = None  # `checkpoint`, `secondary-vm`, or `disks` of a lost VM; null without a replica
     secondary_vm: SecondaryVmStatus | None = None  # null unless the primary uses COLO mode, or a VM remains
+    never_acked: bool = False  # whether this process has acknowledged no epoch of the guest, in any session
     promoted_copy: str | None = None  # the copy that this process has promoted, in the state `active`; else null
     last_drill: DrillResult | None = None  # the last one that has passed or failed on this host
 

@@ -51,7 +51,10 @@ def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
     if (probe.disk, probe.identity) in tracked:
         return probe.evidence.integrity
     replaces = any(probe.disk == disk or probe.identity == identity for disk, identity in tracked)
-    return Integrity.MODIFIED if replaces else Integrity.INTACT
+    # Until its next boot, the record only names an accepted volume. The change log describes the accepted content.
+    is_named = any((each.disk, each.path) == (probe.disk, probe.path) for each in record.volumes)
+    has_changed = is_named and probe.evidence.integrity is Integrity.MODIFIED
+    return Integrity.MODIFIED if replaces or has_changed else Integrity.INTACT
 
 
 # -------------------------------------------------------------------- starting a guest

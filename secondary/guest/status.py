@@ -120,6 +120,7 @@ class GuestReporter:
             last_heartbeat_age_ns=detector.message_age(now) if detector else None,
             stalls=detector.stalls if detector else 0,
             copy_to_promote=None if over or machine.session.replica_epoch is None else machine.session.copy,
+            never_acked=self.acked_ns is None,
             promoted_copy=self._promoted_copy if state is SecondaryState.ACTIVE else None,
         )
 

@@ -80,6 +80,7 @@ def test_rollback_that_its_own_host_cannot_detect_is_refused_by_the_peer(hosts: 
     )
     assert_refused(alpha.try_boot(), "has writes that are missing")
     assert "has WRITES THAT ARE MISSING HERE" in alpha.do("standalone", NAME, "--force")
+    alpha.do("disk", "accept", NAME)
     alpha.boot()
     assert_split_brain(alpha, beta, "current")
 

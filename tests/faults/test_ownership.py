@@ -277,7 +277,7 @@ def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Pa
     alpha.shut_down(guest, primary)
     restore(backup, alpha.volume)
     assert_refused(alpha.try_boot(), "was replaced or modified")
-    alpha.do("standalone", *FORCE)
+    alpha.do("disk", "accept", NAME)
     alpha.boot()
     assert_split_brain(alpha, beta, "current")
 
@@ -300,7 +300,7 @@ def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts
     while alpha.volume.stat().st_ctime_ns <= crashed_ns:  # file times are as coarse as the kernel's tick
         shutil.copyfile(backup, alpha.volume)
     assert_refused(alpha.try_boot(), "was replaced or modified")
-    alpha.do("standalone", *FORCE)
+    alpha.do("disk", "accept", NAME)
     alpha.boot()
     assert_split_brain(alpha, beta, "current")
 

@@ -18,7 +18,7 @@ from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership, VolumeContent
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt, may_start
 from checkpointd.ha.store import DaemonLock, OwnershipStore
-from checkpointd.secondary.disk import DirectFile, Write
+from checkpointd.secondary.disk import DirectFile, Write, recovery
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import (
     DomainBusyError,
@@ -152,14 +152,53 @@ def test_standalone_stopped_guest_boots_and_the_report_has_the_reply(
     host.boot()
 
 
-def test_standalone_replaced_volume_begins_an_unrelated_history(host: OwnedHost) -> None:
+def test_standalone_replaced_volume_still_has_to_be_accepted(host: OwnedHost) -> None:
     host.protect()
     before = host.record.generations
     host.image.rename(host.state_dir / "old.img")
     host.image.write_bytes(b"a backup")
     assert "web.img was replaced or modified" in standalone(host).unverified[-1]
     assert not set(before) & set(host.record.generations)
+    boot_only_after_accept(host)
+
+
+def boot_only_after_accept(host: OwnedHost) -> None:
+    with pytest.raises(OwnershipError, match="checkpointd disk accept web"):
+        host.boot()
+    ownership_overrides.require_acceptable(host.guest, host.state_dir)
+    assert ownership_overrides.accept(host.guest)
     host.boot()
+
+
+def test_standalone_volume_that_lacks_the_peers_writes_still_has_to_be_accepted(host: OwnedHost, peer: Mock) -> None:
+    host.protect()
+    peer.return_value = Problem(RefusalCode.VOLUME_CHANGED, "Writes are missing.")
+    for _ in range(2):
+        assert "checkpointd disk accept web" in str(standalone(host))
+    boot_only_after_accept(host)
+
+
+def test_inconsistent_replica_still_has_to_be_accepted(host: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.stand_by()
+    with host.replica(WRITE):
+        monkeypatch.setattr(recovery, "Recovered", Mock(return_value=recovery.Recovered(EpochId(1, 1), None, False)))
+    assert "INCONSISTENT" in ownership_overrides.promote_disks(host.guest, host.state_dir).data
+    boot_only_after_accept(host)
+
+
+@pytest.mark.parametrize("command", ["disk accept", "standalone"])
+@pytest.mark.parametrize("in_place", [False, True])
+def test_volume_that_changes_after_it_was_accepted_is_refused(host: OwnedHost, command: str, *, in_place: bool) -> None:
+    host.protect()
+    if command == "standalone":
+        host.change(Ownership.restored)
+        standalone(host)
+    else:
+        ownership_overrides.accept(host.guest)
+    if not in_place:
+        host.image.rename(host.state_dir / "old.img")
+    host.image.write_bytes(b"an older backup".ljust(SIZE, b"."))
+    boot_only_after_accept(host)
 
 
 def test_standalone_on_a_replica_is_refused(host: OwnedHost) -> None:

@@ -6,6 +6,7 @@ import argparse
 import ast
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +21,7 @@ from checkpointd.daemon import history, options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.history import Command, StateChange
 from checkpointd.util.errors import ClusterError, WrongHostError
+from tests.support import ROOT
 
 
 def leaves(parser: argparse.ArgumentParser, name: str = "") -> Iterator[tuple[str, Declaration]]:
@@ -101,6 +103,43 @@ def test_failure_after_a_change_is_one_json_object_and_is_recorded(
     assert [(each.user, each.exit_code, each.changed) for each in commands_in(tmp_path)] == [
         ("alice", 22, True)
     ] * changes
+
+
+# The switches and the commands that override no check. Every other one needs a row in the table of overrides.
+ORDINARY_SWITCHES = {
+    *("--help", "--json", "--dry-run", "--watch", "--all", "--quiet", "--smallest", "--no-metrics"),
+    *("--wait", "--no-wait", "--no-start", "--shutdown", "--return-guests", "--pause"),
+}
+ORDINARY_COMMANDS = {
+    "start",
+    "switchover",
+    "drain",
+    "undrain",
+    "reload",
+    "drill",
+    "disk resize",
+    "disk quiesce",
+    "cluster start",
+    "keys remove",
+}
+
+
+def test_table_of_overrides_matches_the_parser() -> None:
+    rows = re.findall(
+        r"^\| (`.*?) \|(?:[^|\n]{3,}\|){3}$", (ROOT / "docs/reference/overrides.md").read_text(), re.MULTILINE
+    )
+    overrides, valid = set(), set()
+    for name, declared in DECLARED.items():
+        flags = {each.option_strings[-1]: each for each in declared.actions if each.option_strings}
+        switches = {
+            flag for flag, each in flags.items() if each.nargs == 0 or re.search("force|unsafe|overwrite", flag)
+        }
+        common = {flag for flag in switches if flag == "--yes" or flag.startswith("--unsafe-")}
+        own = {f"{name} {flag}" for flag in switches - common - ORDINARY_SWITCHES}
+        overrides |= common | (own or ({name} - ORDINARY_COMMANDS - QUERIES - SERVICES))
+        valid |= {name, *common, *(f"{name} {flag}" for flag in flags)}
+    listed = set(re.findall(r"`(.*?)`", " ".join(rows)))
+    assert (overrides - listed, listed - valid) == (set(), set())
 
 
 def test_commands_print_only_through_their_result() -> None:

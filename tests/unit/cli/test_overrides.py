@@ -18,7 +18,7 @@ from checkpointd.admin import ownership_overrides, switchover
 from checkpointd.cli import main
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
-from checkpointd.daemon.dispatch import Handlers
+from checkpointd.daemon.dispatch import Handlers, decode_reply
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy, VolumeContent
@@ -95,6 +95,26 @@ def test_override_waiting_daemon_gets_the_command_only_with_force(
     assert shell.run(command, guest, "--force") == 0
     assert [sent[0] for sent in shell.commands] == [command]
     assert re.search(r"Verified: .* for 8 s\. NOT verified: that 192.0.2.1 is off.* Data: ", shell.output)
+
+
+@pytest.mark.parametrize("fault", [TimeoutError, KeyboardInterrupt, None])
+@pytest.mark.parametrize(
+    ("line", "role"),
+    [("failover web --force", "secondary"), ("standalone web --force", "primary"), ("switchover web", "primary")],
+)
+def test_request_is_reported_to_continue_unless_its_refusal_has_arrived(
+    shell: Shell, monkeypatch: pytest.MonkeyPatch, line: str, role: str, fault: type[BaseException] | None
+) -> None:
+    def receive(request: Any, message: bytes) -> Any:
+        if fault and shell.commands:
+            raise fault
+        return decode_reply(request, message)
+
+    monkeypatch.setattr("checkpointd.daemon.control.decode_reply", receive)
+    shell.daemon(role, WAITS)
+    shell.refuses = fault is None
+    assert shell.run(*line.split()) != 0
+    assert ("continues" in shell.output) == bool(fault)
 
 
 def test_failover_suspect_replica_is_reported_with_its_epoch(shell: Shell) -> None:

@@ -423,6 +423,23 @@ def test_guest_whose_protection_was_ended_long_ago_is_listed_only_on_request(fak
     assert run()[0] == 1, "a fault does not expire"
 
 
+def test_refused_guest_is_listed_only_while_it_is_known_to_exist(
+    fake: FakeDaemons, run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reason = Problem("disks-unusable", "The volume is too small.")
+    refused = replace(STANDBY, state=SecondaryState.INVALIDATED, since=time.time(), reason=reason, never_acked=True)
+    fake.secondary(refused)
+    assert run()[0] == 1, "its primary is connected"
+    fake.secondary(replace(refused, peer_connected=False))
+    assert (run()[0], reason.message in run("kv")[1]) == (0, True)
+    OwnershipStore(tmp_path, "default").update(UUID, lambda record: replace(record, term=1, name="kv"))
+    for domain, code in ((DomainState.RUNNING, 1), (DomainState.ABSENT, 0)):
+        monkeypatch.setattr(EmbeddedHypervisor, "guests", lambda _, domain=domain: {UUID: LocalGuest(domain)})
+        assert run()[0] == code
+    fake.secondary(replace(refused, peer_connected=False, never_acked=False))
+    assert run()[0] == 1, "it has lost its protection by a fault"
+
+
 def test_json_has_every_field_and_typed_problems(fake: FakeDaemons, run: Run) -> None:
     fake.reply("primary", replace(PROTECTED, not_ready=NO_FENCE))
     document = json.loads(run("--json")[1])

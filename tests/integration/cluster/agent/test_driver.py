@@ -23,7 +23,7 @@ from checkpointd.cluster.agent.driver import Agent
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.cluster.agent.peer import Peer, digest
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.reports import DomainState, EngineState, HostReport, StoredRecord
 from checkpointd.cluster.rpc import RpcClient
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
@@ -222,6 +222,21 @@ def test_wake_up_during_first_poll_of_a_peer_is_not_lost(cluster: Cluster, monke
     alpha.start()
     alpha.settle()
     assert woken == [True, True]
+
+
+def test_start_is_not_completed_by_an_earlier_observation(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    alpha, _, _ = cluster.start()
+    uuid = alpha.protect(1)
+    alpha.wait_protected(uuid)
+    observe, spec = alpha.local.observe, alpha.store.read().guests[uuid].spec
+    monkeypatch.setattr(alpha.local, "observe", lambda *args: alpha.local.release.wait() and observe(*args))
+    alpha.store.update_spec(uuid, spec, lifecycle.start(spec))
+    alpha.call(requests.Wake())
+    until(lambda: alpha.call(requests.CachedState()).guests[uuid].spec != spec, "the read of the request")
+    alpha.settle()
+    assert (alpha.agent.status().actions, alpha.store.read().guests[uuid].spec.is_start_pending) == ({}, True)
+    alpha.local.release.set()
+    until(lambda: not alpha.store.read().guests[uuid].spec.is_start_pending, "the completion of the request")
 
 
 def test_peer_interval_is_longer_only_for_an_idle_agent_of_a_large_cluster() -> None:

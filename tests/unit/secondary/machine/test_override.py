@@ -51,10 +51,16 @@ def test_claim_after_a_successful_fence_does_not_expire() -> None:
     assert repair_storage(machine)
 
 
-def test_command_that_has_timed_out_is_not_executed_later(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    "sent",
+    [requests.Failover(rig.UUID), requests.Evict(rig.UUID, "discarded", replica=True), requests.Quiesce(rig.UUID, 1)],
+)
+def test_command_that_has_timed_out_is_not_executed_later(
+    sent: commands.GuestRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(commands, "COMMAND_TIMEOUT", 0)
     handler = MagicMock()
     with pytest.raises(DaemonError, match="Nothing was changed"):
-        commands.CommandHandler._run(handler, requests.Failover(rig.UUID))
+        commands.CommandHandler._run(handler, sent)
     commands.CommandHandler._on_command(handler, *handler._events.put.call_args.args)
     handler._execute.assert_not_called()
