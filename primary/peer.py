@@ -107,6 +107,7 @@ class SecondaryPeer:
             first_epoch=first_epoch,
             resume=resume,
             generations=self._record.generations,
+            disks=self._record.lineage.disks,
             arbiter=self._record.arbiter,
             colo=self.settings.colo,
             network=self.settings.network,

@@ -69,7 +69,7 @@ def _check_overwrite(
     info = check.info
     if info.hypervisor != hypervisor.name:
         return None  # its volumes have no paths here
-    source = Lineage(check.generations, identity_of(info))
+    source = Lineage(check.generations, identity_of(info), check.disks)
     if facts.lineage and (reason := containment.compare_memory(facts.lineage, source)):
         return start_rules.split_brain(info.name, reason, "its memory")
     records = hypervisor.records(options.state_dir)

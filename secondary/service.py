@@ -356,7 +356,7 @@ class SecondaryService:
             log.error("%s: Objecting to a start of the guest on its other host. %s", request.uuid, error)
             respond(messages.StartReply(start_rules.unreadable_record(request.uuid, request.arbiter)))
             return
-        source = Lineage(request.generations, request.domain)
+        source = Lineage(request.generations, request.domain, request.disks)
         comparison = containment.compare(record, volumes, source, request.content or {})
         driver = self._guests.follow(record)
         refusal = start_rules.objection(

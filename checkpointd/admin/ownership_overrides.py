@@ -324,7 +324,8 @@ def _report_of(record: Ownership, objection: Problem | None) -> OverrideReport:
 
 def _remove_change_logs(guest: StoredGuest) -> None:
     for volume in guest.record.volumes:
-        ChangeLog(guest.records.host_dir, guest.record.uuid, volume.disk).remove()
+        if volume.content is not VolumeContent.DETACHED:
+            ChangeLog(guest.records.host_dir, guest.record.uuid, volume.disk).remove()
 
 
 def _accept_contents(guest: StoredGuest) -> bool:
@@ -364,6 +365,7 @@ def losses(guest: StoredGuest) -> list[str]:
         VolumeContent.GUEST: f"the disk as the guest left it on this host, {since}",
         VolumeContent.REPLICA: "the replica",
         VolumeContent.FINAL: "the replica, as of a clean shutdown of the guest",
+        VolumeContent.DETACHED: "a disk that was removed from the guest, of which this may be the only current copy",
         VolumeContent.UNKNOWN: "data of unknown origin",
     }
     return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if volume.content in what]
@@ -422,6 +424,24 @@ def accept(guest: StoredGuest) -> bool:
     record = guest.records.update(guest.record.uuid, accepted)
     # Only now: with the earlier record, a new change log would let a restored volume continue the guest's history.
     return _accept_contents(guest) or record != guest.record
+
+
+def accept_disk(guest: StoredGuest, disk: str) -> None:
+    """Let the owner add any volume in place of one of `removed_disks`, also while the guest runs. No other disk is
+    affected, and every copy of that disk is kept until it is discarded. Raises OwnershipError, StateError and
+    VolumeError.
+    """
+
+    def accepted(current: Ownership) -> Ownership:
+        _require_same(current, guest.record)
+        if refusal := start_rules.may_start(current, start_rules.StartAttempt(""), None):
+            raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
+        ChangeLog(guest.records.host_dir, current.uuid, disk).remove()
+        return current.without_lineage_of(disk)
+
+    record = guest.records.update(guest.record.uuid, accepted)
+    volumes = tuple(each for each in record.volumes if each.disk == disk)
+    _accept_contents(StoredGuest(guest.records, replace(record, volumes=volumes)))
 
 
 # -------------------------------------------------------------------- disk assign

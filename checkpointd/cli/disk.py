@@ -12,7 +12,7 @@ from checkpointd.cli.result import Result
 from checkpointd.ha import start_rules
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import codec
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import StateError, UsageError
 
 DESCRIPTION = """\
 Manage the volumes that hold the disks of guests on this host.
@@ -24,6 +24,8 @@ Manage the volumes that hold the disks of guests on this host.
   checkpointd disk accept GUEST
       On the guest's host, while it is off: let it boot from its volumes as they are, after you have restored, mounted
       or checked one. The other host's copy is kept, and the guest stays unprotected, until `checkpointd discard` there.
+  checkpointd disk accept GUEST --disk NAME
+      On the guest's host: let it use any volume in place of a disk that was removed, without that disk's last writes.
   checkpointd disk resize GUEST
       On the guest's host, or any host of a cluster: grow the running guest's disks to the size of their volumes, and
       protect it again.
@@ -53,6 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     text = "let a stopped guest boot from volumes that were restored or modified"
     accept = actions.add_parser("accept", help=text, description=text)
     arguments.add_override(accept)
+    accept.add_argument("--disk", metavar="NAME", help="only accept a volume in place of this removed disk")
     arguments.add_yes(accept)
     declare(accept, Kind.CHANGE, on=Role.OWNER)
     resize = action("resize", "grow a running guest's disks to the size of their volumes")
@@ -79,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "list":
         _list(args.state_dir, args.result)
     elif args.action == "accept":
-        _accept(args)
+        (_accept if args.disk is None else _accept_disk)(args)
     elif args.action in ("assign", "unassign"):
         _assign(args)
     else:
@@ -103,6 +106,9 @@ def _list(state_dir: Path, result: Result) -> None:
             result.line(f"{record.display_name}: term {record.term}, copy {record.copy}, generation {generation}")
             for volume in record.volumes:
                 result.line(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
+            for disk in sorted(record.removed_disks):
+                where = "has" if record.newest_volume(disk) else "may lack"
+                result.line(f"  The disk '{disk}' was removed. This host {where} its last writes.")
             if refusal := start_rules.may_start(record, start_rules.StartAttempt(""), None):
                 result.line(f"  {refusal}")
             fields = {name: getattr(record, name) for name in ("name", "uuid", "term", "copy", "volumes")}
@@ -122,7 +128,8 @@ def _accept(args: argparse.Namespace) -> None:
         "acknowledged ones:"
     )
     for volume in guest.record.volumes:
-        args.result.line(f"  {volume.path}")
+        if volume.disk not in guest.record.removed_disks:
+            args.result.line(f"  {volume.path}")
     arguments.confirm(args, guest.record.display_name, "Nothing was changed")
     args.result.changed = ownership_overrides.accept(guest)
     wake_agent(args.run_dir)
@@ -130,6 +137,27 @@ def _accept(args: argparse.Namespace) -> None:
     args.result.line(
         f"Accepted. The copy on {peer} is unchanged. Start the guest and check its data. To protect it again, run "
         f"`checkpointd discard {guest.quoted}` there, which destroys that copy."
+    )
+
+
+def _accept_disk(args: argparse.Namespace) -> None:
+    from checkpointd.admin import ownership_overrides  # imported late, because the hotplug scripts must start quickly
+
+    guest = ownership_overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: guest.record.is_owner)
+    if args.disk not in guest.record.removed_disks:
+        raise UsageError(
+            f"{guest.quoted} has no removed disk '{args.disk}'. Nothing was changed. See `checkpointd disk list`."
+        )
+    args.result.line(
+        f"The next volume that is added to {guest.quoted} as '{args.disk}' will count as a new disk. The guest loses "
+        "every write to the removed disk that is not on that volume, also acknowledged ones."
+    )
+    arguments.confirm(args, guest.record.display_name, "Nothing was changed")
+    ownership_overrides.accept_disk(guest, args.disk)
+    args.result.changed = True
+    args.result.line(
+        "Accepted. Add the disk now. A copy of the removed disk on another host is overwritten only after "
+        f"`checkpointd discard {guest.quoted}` there."
     )
 
 

@@ -3,7 +3,7 @@
 The host that would lose data calls compare(), before a resync overwrites its volumes and before the source boots. The
 result is *contained* only with positive evidence for each of these:
 
-    record    this host's last generation is among the source's (ownership.py)
+    record    this host's last generation is among the source's, and each disk has the same ID there (ownership.py)
     volumes   each volume here still has what its journal or change log describes, so the record applies to it
     content   the source has each sample of this host's last writes, or its guest has written to that region since
 
@@ -25,7 +25,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     Integrity,
     VolumeEvidence,
 )
-from checkpointd.ha.ownership import TRACKED, Copy, Lineage, Ownership, VolumeContent, origin_of
+from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, origin_of
 from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 
 
@@ -48,6 +48,8 @@ class Reason(Enum):
     MODIFIED = Verdict.DIVERGED, "or its journal was replaced or modified outside checkpointd"
     UNVERIFIED = Verdict.UNKNOWN, "cannot be verified: its volume, journal or change log is missing or damaged"
     SOURCE_UNREADABLE = Verdict.UNKNOWN, "cannot be compared, because the primary's volume is unreadable"
+    # Last, because it alone is no objection to a boot, and must not hide one.
+    OTHER_DISK = Verdict.UNKNOWN, "is of a disk that was removed from the guest, or replaced by another volume"
 
     def __init__(self, verdict: Verdict, text: str) -> None:
         self.verdict, self.text = verdict, text
@@ -87,7 +89,7 @@ def compare(
         for volume in volumes
         for reason in _compare_volume(record, volume, source, content.get(volume.disk))
     ]
-    # The record describes all volumes together, so it cannot take on another history for only some of them.
+    # The record describes the attached disks together, so it cannot take on another history for only some of them.
     if reason := _compare_generations(record, source):
         paths = {volume.path for volume in volumes}
         others = (each.path for each in record.volumes if each.content in TRACKED and each.path not in paths)
@@ -111,10 +113,12 @@ def _compare_volume(
     same = known is not None and known.identity == volume.identity
     if volume.blank or (known and same and known.content is VolumeContent.DISCARDED):
         return
-    if known is None or known.content not in TRACKED or known.disk != volume.disk:
+    if known is None or known.content not in WITH_LINEAGE or known.disk != volume.disk:
         yield Reason.NO_RECORD
     elif reason := _compare_generations(record, source):
         yield reason
+    elif known.disk_id != source.disks.attached.get(volume.disk, ""):
+        yield Reason.OTHER_DISK
     elif not same or volume.evidence.integrity is Integrity.MODIFIED:
         yield Reason.MODIFIED
     elif volume.evidence.integrity is not Integrity.INTACT:

@@ -10,6 +10,13 @@ whose acknowledged writes this host's copy contains, oldest first. A replica con
 A failover inherits the generation that it interrupts. The old host's volumes may have later writes, but output commit
 has kept those from every client, or the secondary VM has made them too. If that is not certain, nothing is inherited.
 
+A disk can be removed from the guest, and then its volumes stay behind. So each disk has a lineage of its own:
+
+- A volume records the last generation of which it has all writes. For a removed disk, the guest carries that generation
+  from host to host. So the owner can tell without any other host whether its volume is the newest.
+- All copies of a disk share a random *disk ID*. Only the newest volume continues it, and any other gets a new one. So
+  the guest's generations order two volumes only if they have the same ID.
+
 A failover is the same with either arbiter (term.py): the standby stores claimed(), and then adopted() of the next term.
 If the guest cannot start, promotion_cancelled() and a further term relinquish it to the former owner.
 """
@@ -20,14 +27,14 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable
-from dataclasses import KW_ONLY, dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
 from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.fitness import Resource
 from checkpointd.util.problem import Problem
@@ -35,6 +42,7 @@ from checkpointd.util.problem import Problem
 # Added to the term when an operator overrides the peer. The peer may take term n + 1 by a failover, so this is 2.
 OVERRIDE_TERM_STEP: Final = 2
 _OVERRIDE: Final = "forced-"  # the prefix of a generation that was begun without the other host's consent
+_NO_GENERATION: Final = "unknown"  # of a removed disk of which no volume is known to be the newest
 
 
 def origin_of(generations: tuple[str, ...]) -> str | None:
@@ -79,12 +87,14 @@ class VolumeContent(StrEnum):
     GUEST = "guest"  # the record's generations, written by the guest on this host
     REPLICA = "replica"  # the record's generations, written by the secondary; the last one may be incomplete
     FINAL = "final-replica"  # a replica with every write up to the guest's clean shutdown
+    DETACHED = "detached"  # a disk that was removed from the guest, as this host last had it
     UNKNOWN = "unknown"  # data of unknown ancestry: the secondary overwrites it only if it is blank
     DISCARDED = "discarded"  # an operator has allowed the secondary to overwrite it
 
 
 REPLICAS: Final = (VolumeContent.REPLICA, VolumeContent.FINAL)
 TRACKED: Final = (VolumeContent.GUEST, *REPLICAS)  # the contents that the record's generations describe
+WITH_LINEAGE: Final = (*TRACKED, VolumeContent.DETACHED)  # the contents whose disk ID and generation are valid
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +105,8 @@ class VolumeRecord:
     identity: str  # as block.volume.identity() returned it; a replacement under the same path has another
     content: VolumeContent
     disk: str = ""  # the guest's name for it, such as xvda; "": it was assigned and has not been used yet
+    disk_id: str = ""  # shared by the copies of one disk; "": it has never been one
+    generation: str = ""  # the last one in which the guest had it; "": a replica that may lack writes of that one
 
 
 class FailoverPhase(StrEnum):
@@ -178,6 +190,7 @@ class Ownership:
     since: float = 0.0  # when this host began the last generation, in s since 1970; 0: another host began it
     domain: str = ""  # identity_of() the domain that writes the last generation; "": not known
     volumes: tuple[VolumeRecord, ...] = ()
+    removed_disks: Mapping[str, str] = field(default_factory=dict)  # as DiskLineage.removed
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
@@ -199,6 +212,20 @@ class Ownership:
     def replicas(self) -> dict[str, str]:
         """The path of each volume that the secondary has written, by the guest's name for the disk."""
         return {volume.disk: volume.path for volume in self.volumes if volume.content in REPLICAS}
+
+    @property
+    def lineage(self) -> Lineage:
+        """The copy on this host, as another host needs it for containment.compare()."""
+        attached = {each.disk: each.disk_id for each in self.volumes if each.content in TRACKED and each.disk_id}
+        return Lineage(self.generations, self.domain, DiskLineage(attached, self.removed_disks))
+
+    def newest_volume(self, disk: str) -> VolumeRecord | None:
+        """Return the volume that has what the record's generations have written to a disk; None: none here has."""
+        for volume in self.volumes:
+            kept = volume.content is VolumeContent.DETACHED and volume.generation == self.removed_disks.get(disk)
+            if volume.disk == disk and (volume.content in TRACKED or kept):
+                return volume
+        return None
 
     @property
     def term_record(self) -> TermRecord:
@@ -266,18 +293,29 @@ class Ownership:
         """
         same = domain == self.domain and self.copy is Copy.CURRENT and inherit
         record = self if same else self._next_generation(inherit=inherit)
-        return replace(record, domain=domain).with_volumes(volumes)
+        attached, removed = [], dict(self.removed_disks)
+        for volume in volumes:
+            newest = self.newest_volume(volume.disk) if inherit else None
+            disk_id = newest.disk_id if newest and newest.identity == volume.identity else secrets.token_hex(8)
+            attached.append(replace(volume, disk_id=disk_id, generation=record.generations[-1]))
+            removed.pop(volume.disk, None)
+        return replace(record, domain=domain, removed_disks=removed).with_volumes(attached)
 
     def protected_by(self, peer: PeerAddress, disks: Iterable[str]) -> Ownership:
         """Return the record from the moment at which `peer` may have a replica of the guest and of these disks. A
-        failover would leave a detached disk behind, so later generations do not describe it.
+        failover would leave any other disk behind, so it counts as removed.
         """
-        attached = set(disks)
-        volumes = (
-            each if each.disk in attached else replace(each, content=VolumeContent.UNKNOWN) for each in self.volumes
-        )
-        record = replace(self._with_roles(self.host, peer.host), term=max(self.term, 1))
-        return replace(record, replicated=True, has_replica=False, peer=peer, volumes=tuple(volumes))
+        attached, volumes, removed = set(disks), [], dict(self.removed_disks)
+        for volume in self.volumes:
+            if volume.disk in attached or volume.content is VolumeContent.DETACHED:
+                volumes.append(volume)
+            elif volume.content is VolumeContent.GUEST and volume.generation:
+                volumes.append(replace(volume, content=VolumeContent.DETACHED))
+                removed[volume.disk] = volume.generation
+            else:
+                volumes.append(replace(volume, content=VolumeContent.UNKNOWN))
+        record = replace(self._with_roles(self.host, peer.host), term=max(self.term, 1), volumes=tuple(volumes))
+        return replace(record._with_removed(removed), replicated=True, has_replica=False, peer=peer)
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
         """Return the record of a guest that continues or boots here without the consent of its peer or of etcd. For
@@ -290,7 +328,7 @@ class Ownership:
             replicated=False,
             peer=None,
             domain=self.domain if self.copy is Copy.CURRENT else "",  # a secondary's record names the peer's domain
-            volumes=self._relabel(TRACKED, VolumeContent.GUEST),
+            volumes=self._relabel(REPLICAS, VolumeContent.GUEST, record.generations[-1]),
         )
 
     def with_unrelated_history(self) -> Ownership:
@@ -317,7 +355,16 @@ class Ownership:
         self, peer: str, source: Lineage, volumes: Iterable[VolumeRecord], *, colo: bool = False
     ) -> Ownership:
         """Return the record from the moment at which the secondary may write the source's data to these volumes."""
-        record = replace(self, volumes=self._relabel(TRACKED, VolumeContent.UNKNOWN)).with_volumes(volumes)
+        is_ancestor = bool(self.generations) and self.generations[-1] in source.generations
+
+        def left_behind(volume: VolumeRecord) -> VolumeRecord:
+            # The source's generations replace this record's, and must not vouch for a volume of another history.
+            related = is_ancestor or volume.generation == source.disks.removed.get(volume.disk)
+            return replace(volume, content=VolumeContent.DETACHED if related else VolumeContent.UNKNOWN)
+
+        others = tuple(left_behind(each) if each.content in WITH_LINEAGE else each for each in self.volumes)
+        replicas = (replace(each, disk_id=source.disks.attached.get(each.disk, ""), generation="") for each in volumes)
+        record = replace(self, volumes=others).with_volumes(replicas)._with_removed(source.disks.removed)
         return replace(
             record._with_roles(peer, self.host).with_peer_mode(colo=colo),
             copy=Copy.STALE,
@@ -335,7 +382,8 @@ class Ownership:
         """Return the record once this host has no replica of the guest's memory. `final`: the guest has shut down, and
         the volumes have all its writes.
         """
-        volumes = self._relabel(REPLICAS, VolumeContent.FINAL) if final else self.volumes
+        last = self.generations[-1] if self.generations else ""
+        volumes = self._relabel(REPLICAS, VolumeContent.FINAL, last) if final else self.volumes
         return replace(self, has_replica=False, volumes=volumes)
 
     # ------------------------------------------------------------ requesting a term
@@ -492,7 +540,7 @@ class Ownership:
         )
         # Unless the copy is complete, the old host's is not its ancestor.
         new = self._next_generation(inherit=claim.complete, override=record.cause is Cause.FORCED)
-        volumes = self._relabel(REPLICAS, VolumeContent.GUEST)
+        volumes = self._relabel(REPLICAS, VolumeContent.GUEST, new.generations[-1])
         return replace(new, promoted=True, failover=failover, has_replica=False, domain="", volumes=volumes)
 
     def _as_owner(self, record: TermRecord) -> Ownership:
@@ -509,7 +557,7 @@ class Ownership:
 
     def _as_other_host(self) -> Ownership:
         if self.failover and self.never_ran:  # the volumes are a replica again, which the owner may overwrite
-            volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA)
+            volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA, generation="")
             new = replace(self, generations=self.failover.generations, since=0.0, domain="", volumes=volumes)
         else:
             # The guest may boot elsewhere from now on, so no replica stays final. The domain stays in the record,
@@ -551,11 +599,29 @@ class Ownership:
         return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes, conflict=None)
 
     def accepted(self) -> Ownership:
-        """Return the record of a stopped guest that may boot from its volumes, whatever they contain."""
-        volumes = self._relabel(tuple(VolumeContent), VolumeContent.UNKNOWN)
+        """Return the record of a stopped guest that may boot from its volumes, whatever they contain. That does
+        not extend to removed disks.
+        """
+        volumes = self._relabel((*TRACKED, VolumeContent.DISCARDED), VolumeContent.UNKNOWN)
         record = replace(self.with_unrelated_history(), domain="", volumes=volumes)
         # In a pair, the peer would object to the boot. It still refuses to be overwritten.
         return record if self.arbiter is ArbiterKind.CLUSTER else replace(record, replicated=False, peer=None)
+
+    def without_lineage_of(self, disk: str) -> Ownership:
+        """Return the record in which a removed disk counts as new, so that any volume may be added in its
+        place. That volume gets another disk ID, and so overwrites no copy of the removed disk.
+        """
+        volumes = tuple(
+            VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, disk) if each.disk == disk else each
+            for each in self.volumes
+        )
+        removed = {name: generation for name, generation in self.removed_disks.items() if name != disk}
+        return replace(self, volumes=volumes, removed_disks=removed)
+
+    def with_lineage_of(self, disk: str, before: Ownership) -> Ownership:
+        """Undo without_lineage_of() on the record `before`, and a failed boot that has followed it."""
+        record = self.without_lineage_of(disk).with_volumes(each for each in before.volumes if each.disk == disk)
+        return replace(record, removed_disks={**record.removed_disks, disk: before.removed_disks[disk]})
 
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""
@@ -579,11 +645,16 @@ class Ownership:
         taken = {name for volume in new for name in (volume.path, volume.identity)}
         disks = {volume.disk for volume in new if volume.disk}
         kept = (
-            replace(volume, content=VolumeContent.UNKNOWN, disk="") if volume.disk in disks else volume
+            VolumeRecord(volume.path, volume.identity, VolumeContent.UNKNOWN) if volume.disk in disks else volume
             for volume in self.volumes
             if not {volume.path, volume.identity} & taken
         )
         return replace(self, volumes=tuple(sorted((*kept, *new), key=lambda volume: volume.path)))
+
+    def _with_removed(self, known: Mapping[str, str]) -> Ownership:
+        """A disk that is not attached, and of which a volume is left here, is removed even if `known` lacks it."""
+        left = (each.disk for each in self.volumes if each.disk_id and each.content not in TRACKED)
+        return replace(self, removed_disks={**dict.fromkeys(left, _NO_GENERATION), **known})
 
     def _next_generation(self, *, inherit: bool, override: bool = False) -> Ownership:
         new = (_OVERRIDE if override else "") + secrets.token_hex(8)
@@ -594,8 +665,13 @@ class Ownership:
         record = self if self.is_owner else self._with_roles(self.host, None)
         return replace(record, copy=Copy.CURRENT, generations=generations, since=time.time(), crashed=False)
 
-    def _relabel(self, old: tuple[VolumeContent, ...], new: VolumeContent) -> tuple[VolumeRecord, ...]:
-        return tuple(replace(volume, content=new) if volume.content in old else volume for volume in self.volumes)
+    def _relabel(
+        self, old: tuple[VolumeContent, ...], new: VolumeContent, generation: str | None = None
+    ) -> tuple[VolumeRecord, ...]:
+        def relabelled(volume: VolumeRecord) -> VolumeRecord:
+            return replace(volume, content=new, generation=volume.generation if generation is None else generation)
+
+        return tuple(relabelled(volume) if volume.content in old else volume for volume in self.volumes)
 
 
 @dataclass(frozen=True, slots=True)
@@ -604,3 +680,4 @@ class Lineage:
 
     generations: tuple[str, ...]
     domain: str = ""  # identity_of() its domain; "": it does not run
+    disks: DiskLineage = field(default_factory=DiskLineage)

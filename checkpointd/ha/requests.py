@@ -293,11 +293,29 @@ class Redefine(Request[Definition]):
 
 
 @dataclass(frozen=True)
-class OccupiedVolumes(Request[list[str]]):
-    """Return the paths at which the host has data, and at which a new definition adds a disk."""
+class AddedDisks:
+    """What the owner's volumes have of the disks that a new definition adds."""
+
+    continued: dict[str, str]  # the disk ID of each disk whose volume is its newest
+    replaced: dict[str, str]  # by removed disk: the path of a volume that would take its place without being that
+
+
+@dataclass(frozen=True)
+class CheckAddedDisks(Request[AddedDisks]):
+    """Apply the start gate's rule to the disks that a new definition adds on the host, its owner. Nothing changes."""
 
     old: DomainInfo
     new: DomainInfo
+    timeout = PREPARE_TIMEOUT
+
+
+@dataclass(frozen=True)
+class OccupiedVolumes(Request[list[str]]):
+    """Return the paths at which a new definition adds a disk, and the host has other data than a copy of that disk."""
+
+    old: DomainInfo
+    new: DomainInfo
+    continued: dict[str, str]  # as in AddedDisks
     timeout = PREPARE_TIMEOUT
 
 

@@ -79,7 +79,7 @@ def admit(
         return  # never protected, and without disks: there is nothing to decide or to store
     # In a failover the secondary has just verified the volumes against its journal.
     found = [
-        replace(each, evidence=INTACT) if incoming else _inspected(records, uuid, each) for each in probe_paths(disks)
+        replace(each, evidence=INTACT) if incoming else inspected(records, uuid, each) for each in probe_paths(disks)
     ]
     start = StartAttempt(domain, found, incoming)
     deadline = time.monotonic() + patience
@@ -251,7 +251,14 @@ def _query_link(
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             request = StartRequest(
-                record.uuid, record.generations, domain, discarded, record.arbiter, record.term, {} if paths else None
+                record.uuid,
+                record.generations,
+                domain,
+                discarded,
+                record.arbiter,
+                record.term,
+                {} if paths else None,
+                record.lineage.disks,
             )
             reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             for _ in range(CONTENT_ROUNDS):
@@ -332,12 +339,14 @@ def require_recorded(record: Ownership, volume: OpenVolume) -> None:
 
 
 def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProbe]:
-    """Inspect all volumes in the record of a guest that does not run."""
-    found = (VolumeProbe(each.disk, each.path, _identity(Path(each.path))) for each in record.volumes)
-    return [_inspected(records, record.uuid, each) for each in found]
+    """Inspect the volumes in the record of a guest that does not run, except those of removed disks."""
+    used = (each for each in record.volumes if each.disk not in record.removed_disks)
+    found = (VolumeProbe(each.disk, each.path, _identity(Path(each.path))) for each in used)
+    return [inspected(records, record.uuid, each) for each in found]
 
 
-def _inspected(records: OwnershipStore, uuid: str, found: VolumeProbe) -> VolumeProbe:
+def inspected(records: OwnershipStore, uuid: str, found: VolumeProbe) -> VolumeProbe:
+    """Return the probe of a volume that is not being written, with the evidence of its change log."""
     return replace(found, evidence=ChangeLog(records.host_dir, uuid, found.disk).inspect(Path(found.path)))
 
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
-from checkpointd.ha.ownership import TRACKED, Copy, Ownership
+from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 
@@ -44,17 +44,29 @@ INCONCLUSIVE: Final = (RefusalCode.PEER_UNREACHABLE, RefusalCode.PEER_UNVERIFIED
 
 
 def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
-    """Return whether a volume has what the record's generations describe for its disk. They describe nothing of a disk
-    that is being added, so any volume that is not another disk's is intact.
+    """Return whether a volume has what the guest last wrote to its disk. For a disk that the guest has never had, any
+    volume that is not another disk's is intact.
     """
-    tracked = {(each.disk, each.identity) for each in record.volumes if each.content in TRACKED}
-    if (probe.disk, probe.identity) in tracked:
+    newest = record.newest_volume(probe.disk)
+    if newest and newest.identity == probe.identity:
         return probe.evidence.integrity
-    replaces = any(probe.disk == disk or probe.identity == identity for disk, identity in tracked)
+    replaces = any(record.newest_volume(disk) or disk in record.removed_disks for disk in _disks_of(record, probe))
     # Until its next boot, the record only names an accepted volume. The change log describes the accepted content.
     is_named = any((each.disk, each.path) == (probe.disk, probe.path) for each in record.volumes)
     has_changed = is_named and probe.evidence.integrity is Integrity.MODIFIED
     return Integrity.MODIFIED if replaces or has_changed else Integrity.INTACT
+
+
+def displaced_disks(record: Ownership, probe: VolumeProbe) -> list[str]:
+    """Return the removed disks whose lineage an operator has to give up before the guest may use this volume."""
+    if integrity_of(record, probe) is Integrity.INTACT:
+        return []
+    return [disk for disk in _disks_of(record, probe) if disk in record.removed_disks]
+
+
+def _disks_of(record: Ownership, probe: VolumeProbe) -> list[str]:
+    """Return the name under which a volume is attached, and the one under which it was before."""
+    return sorted({probe.disk, *(each.disk for each in record.volumes if each.identity == probe.identity)})
 
 
 # -------------------------------------------------------------------- starting a guest
@@ -155,6 +167,8 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
     guest = shlex.quote(record.display_name)
     accept = f"`checkpointd disk accept {guest}`"
     for probe in start.volumes:
+        if displaced := displaced_disks(record, probe):
+            return _not_newest(record, probe, displaced[0])
         match integrity_of(record, probe):
             case Integrity.MODIFIED:
                 return Problem(
@@ -171,6 +185,25 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
                     f"If it has the right data, run {accept}.",
                 )
     return None
+
+
+def _not_newest(record: Ownership, probe: VolumeProbe, disk: str) -> Problem:
+    """Describe why a volume does not continue the removed `disk`."""
+    guest, newest = shlex.quote(record.display_name), record.newest_volume(disk)
+    if newest is None:
+        finding = f"{probe.path} is not known to have its last writes"
+        remedy = "Move the guest without that disk to the host on which it last had it, and add the disk there."
+    elif (newest.disk, newest.identity) != (probe.disk, probe.identity):
+        finding = f"{probe.path} as {probe.disk} is another volume or another disk"
+        remedy = f"Add the volume that was at {newest.path} as {disk}, and any new volume under an unused name."
+    else:
+        finding = f"{probe.path} was modified since, or cannot be verified"
+        remedy = "Check its data."
+    return Problem(
+        RefusalCode.VOLUME_CHANGED,
+        f"The disk '{disk}' was removed from {guest}, and {finding}. The guest does not run with this volume.",
+        f"{remedy} To use this volume as it is, run `checkpointd disk accept {guest} --disk {disk}`.",
+    )
 
 
 def no_permit(record: Ownership) -> Problem:
@@ -230,6 +263,8 @@ def objection(
     text = f"The secondary's copy ({disks.path}) {disks.reason.text}."
     force = f"If the disks here are the current ones, run `checkpointd standalone {guest} --force`."
     match disks.reason:
+        case Reason.OTHER_DISK:
+            return None  # the peer's record descends from this one, so its own gate has the lineage of that disk
         case Reason.NEWER:
             hint = f"Start the guest on the peer, or run `checkpointd discard {guest}` there to drop the newer data."
             return Problem(RefusalCode.STALE, "The peer has newer disks.", hint)

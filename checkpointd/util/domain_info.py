@@ -16,6 +16,7 @@ from checkpointd.util.problem import Problem
 # counts as unrelated, and needs `checkpointd discard`.
 GENERATIONS_MAX = 256
 DISKS_MAX: Final = 16  # of one guest (csrc/write_log.h)
+DISK_NAMES_MAX: Final = 1024  # that one guest has used over time; xvda to xvdzz are 702
 PFNS_MAX: Final = 1 << 36  # 256 TiB
 DOMID_MAX: Final = 0x7FEF  # the highest domid of an ordinary domain (DOMID_FIRST_RESERVED - 1)
 SETTING_MAX: Final = 32 << 10  # characters; a toolstack's description of a domain has a few KiB
@@ -36,6 +37,17 @@ DiskSizes: TypeAlias = Annotated[Mapping[Identifier, Positive], Length(0, DISKS_
 _Settings: TypeAlias = Annotated[
     Mapping[Identifier, Setting | Annotated[int, Range(-(1 << 63), (1 << 63) - 1)] | bool], Length(0, 64)
 ]
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class DiskLineage:
+    """Which disks a guest has and has had, by their names (ha/ownership.py)."""
+
+    # The disk ID of each attached disk.
+    attached: Annotated[Mapping[Identifier, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
+    # The generation that the newest volume of each removed disk has, on whichever host it is.
+    removed: Annotated[Mapping[Identifier, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
 
 
 class ArbiterKind(StrEnum):

@@ -35,6 +35,7 @@ from checkpointd.util.domain_info import (
     DISKS_MAX,
     GENERATIONS_MAX,
     ArbiterKind,
+    DiskLineage,
     DomainInfo,
     EndReason,
     HostIdentity,
@@ -195,6 +196,7 @@ class Hello:
     arbiter: ArbiterKind = ArbiterKind.PAIR  # which has decided `term`
     colo: bool = False  # the primary has --mode colo
     network: ClientNetwork = ClientNetwork()
+    disks: DiskLineage = field(default_factory=DiskLineage)
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"
@@ -342,6 +344,7 @@ class CheckRequest:
     info: DomainInfo
     generations: _Generations = ()  # as in Hello
     colo: bool = False  # as in Hello
+    disks: DiskLineage = field(default_factory=DiskLineage)  # as in Hello
 
 
 @serializable
@@ -357,6 +360,7 @@ class StartRequest:
     adopted_term: Count = 0  # the sender's
     # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
     content: _Content | None = None
+    disks: DiskLineage = field(default_factory=DiskLineage)  # as in Hello
 
 
 # -------------------------------------------------------------------- from the secondary

@@ -22,7 +22,7 @@ from checkpointd.devices.net import shared_link
 from checkpointd.ha import requests, start_gate
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
-from checkpointd.ha.ownership import PeerAddress
+from checkpointd.ha.ownership import Lineage, PeerAddress
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.domain_facts import DomainFacts, EngineFacts
@@ -42,19 +42,19 @@ from checkpointd.wire.sockets import new_context
 
 def gather(options: PrimaryOptions, timeout: float = TIMEOUT) -> Facts:
     """Gather all available facts, for the secondary in `options`. `timeout`: see query_secondary()."""
-    facts, generations = gather_local(options)
-    return _with_peer(facts, options, timeout, generations)
+    facts, lineage = gather_local(options)
+    return _with_peer(facts, options, timeout, lineage)
 
 
 def gather_for_standby(options: PrimaryOptions) -> Facts:
     """Like gather(), for the standby that the cluster has chosen. None is queried if the guest has none."""
-    facts, generations = gather_local(options)
+    facts, lineage = gather_local(options)
     facts = replace(facts, needs_fence=False)
     if not isinstance(facts.domain, DomainFacts) or not (peer := _standby(options, facts.domain.info.uuid)):
         return replace(facts, config=replace(facts.config, secondary=""))
     secondary = SecondaryAddress(peer.host, peer.port, peer.bulk_port, peer.fallbacks)
     facts = replace(facts, config=replace(facts.config, secondary=str(secondary)))
-    return _with_peer(facts, replace(options, secondary=secondary), TIMEOUT, generations, peer.key)
+    return _with_peer(facts, replace(options, secondary=secondary), TIMEOUT, lineage, peer.key)
 
 
 def _standby(options: PrimaryOptions, uuid: str) -> PeerAddress | None:
@@ -66,8 +66,8 @@ def _standby(options: PrimaryOptions, uuid: str) -> PeerAddress | None:
     return None
 
 
-def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
-    """Gather the facts of this host and the guest. Also returns the generations that a primary would send."""
+def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
+    """Gather the facts of this host and the guest. Also returns the lineage that a primary would send."""
     backend = choose_backend(options.hypervisor)
     fences = options.on_peer_loss == "fence"
     facts = Facts(
@@ -92,16 +92,16 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, tuple[str, ...]]:
         hypervisor = backend.connect(options.run_dir, options.namespace, allow)
         facts = replace(facts, capacity=hypervisor.capacity(), host=(*facts.host, hypervisor.check_release()))
     except CheckpointdError as error:
-        return replace(facts, host=(*facts.host, failed("hypervisor", error))), ()
+        return replace(facts, host=(*facts.host, failed("hypervisor", error))), Lineage(())
     domain = _domain(hypervisor, options)
     if isinstance(domain, CheckpointdError):
-        return replace(facts, domain=domain), ()
+        return replace(facts, domain=domain), Lineage(())
     try:
-        generations = _generations(hypervisor, options.state_dir, domain.info)
+        lineage = _lineage(hypervisor, options.state_dir, domain.info)
     except HypervisorError as error:
-        return replace(facts, domain=error), ()
+        return replace(facts, domain=error), Lineage(())
     colo_problem = hypervisor.check_colo(domain.info) if facts.config.colo else None
-    return replace(facts, domain=domain, colo_problem=colo_problem), generations
+    return replace(facts, domain=domain, colo_problem=colo_problem), lineage
 
 
 # -------------------------------------------------------------------- the guest
@@ -129,19 +129,17 @@ def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> Engine
     return engine
 
 
-def _generations(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> tuple[str, ...]:
-    """Return the generations that a primary of this domain would send. Raises StateError and HypervisorError."""
+def _lineage(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> Lineage:
+    """Return the lineage that a primary of this domain would send. Raises StateError and HypervisorError."""
     record = hypervisor.records(state_dir).load(info.uuid)
     with hypervisor.open_volumes(info) as volumes:
-        return start_gate.adopted(record, info, start_gate.probe_open(record, volumes)).generations
+        return start_gate.adopted(record, info, start_gate.probe_open(record, volumes)).lineage
 
 
 # -------------------------------------------------------------------- the secondary
 
 
-def _with_peer(
-    facts: Facts, options: PrimaryOptions, timeout: float, generations: tuple[str, ...], key: str = ""
-) -> Facts:
+def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: Lineage, key: str = "") -> Facts:
     try:
         keys, endpoint = main.client_keys(options, key)
     except CheckpointdError as error:
@@ -149,7 +147,7 @@ def _with_peer(
     # The guest controls `nr_pfns`, and the protocol has no encoding for an invalid value.
     if not isinstance(facts.domain, DomainFacts) or not 0 < facts.domain.info.nr_pfns <= facts.domain.info.max_pfns:
         return replace(facts, no_secondary=Problem("no-secondary", "Not queried, because of the refusal above."))
-    check = CheckRequest(facts.domain.info, generations, facts.config.colo)
+    check = CheckRequest(facts.domain.info, lineage.generations, facts.config.colo, lineage.disks)
     context = new_context()
     try:
         found = query_secondary(context, endpoint, keys, check, timeout)

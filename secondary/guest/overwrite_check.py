@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -14,11 +15,11 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents
+from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents, Integrity
 from checkpointd.devices.block.volume import set_label
 from checkpointd.ha import containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
-from checkpointd.ha.ownership import REPLICAS, TRACKED, Copy, Lineage, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
@@ -63,7 +64,7 @@ class OverwriteCheck:
         except StateError:
             return [_UNNAMED]
         follows = record.copy is Copy.STALE and record.generations  # then other volumes are not part of the guest
-        listed = [each for each in record.volumes if each.content in TRACKED or not follows]
+        listed = [each for each in record.volumes if each.content in WITH_LINEAGE or not follows]
         if not listed and not record.generations:
             return [_UNNAMED]
         paths = {each.disk or each.path: Path(each.path) for each in listed}
@@ -83,7 +84,7 @@ class OverwriteCheck:
         `content`: what the primary has read so far. If it has to read more, this returns the extents, and has changed
         nothing.
         """
-        info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
+        info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
 
         def approve(exchanged: bool) -> None:
             # A volume may have been created or overwritten since it was probed.
@@ -92,6 +93,7 @@ class OverwriteCheck:
             if exchanged:
                 opened = [replace(each, evidence=MODIFIED) for each in opened]
             self._records.update(self._uuid, lambda record: self._as_secondary(record, hello, address, opened, content))
+            self._detach(leaving)
             for volume in now.values():
                 set_label(volume.source, self._uuid)
 
@@ -106,6 +108,7 @@ class OverwriteCheck:
             self._require(before, volumes, comparison)
             with disks.calls.timing("the guest's volumes"):
                 _require_unused(volumes, disks)
+                leaving = self._probe_leaving(before, info, disks)
                 contents = {self._kept_content(before, volume, source) for volume in volumes}
             untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
             booted = contents == {VolumeContent.GUEST}
@@ -140,21 +143,47 @@ class OverwriteCheck:
             evidence = NO_EVIDENCE
             if content in REPLICAS:
                 evidence = Baselines(host_dir, self._uuid).evidence(journal, volume.disk, path)
-            elif content is VolumeContent.GUEST:
+            elif content in WITH_LINEAGE:
                 evidence = ChangeLog(host_dir, self._uuid, volume.disk).inspect(path)
             # A file that is not assigned to this guest is not even read. Of a block device only the ends would be.
             assigned = self._hypervisor.creates_volumes or record.volume(volume.path) is not None
-            scan = assigned and not evidence.samples and not (content in TRACKED and path.is_block_device())
+            scan = assigned and not evidence.samples and not (content in WITH_LINEAGE and path.is_block_device())
             blank = scan and not (disks and path in disks.paths.values()) and start_gate.probe(volume.disk, path).blank
             found.append(replace(volume, blank=blank, evidence=evidence))
         return found
+
+    def _probe_leaving(self, record: Ownership, info: DomainInfo, disks: GuestDisks) -> list[VolumeProbe]:
+        """Return the intact replicas of the disks that the guest no longer has."""
+        found = []
+        for disk in record.replicas.keys() - info.disks.keys():
+            with suppress(VolumeError, OSError):  # its storage may be gone too
+                found += self._probe(record, {disk: Path(record.replicas[disk])}, disks)
+        return [each for each in found if each.evidence.integrity is Integrity.INTACT]
+
+    def _detach(self, replicas: Sequence[VolumeProbe]) -> None:
+        """Move the evidence for these closed replicas from the journal, which the session reuses, to change logs."""
+        extents = containment.extents_of(replicas)
+        for each in replicas:
+            changes = ChangeLog(self._records.host_dir, self._uuid, each.disk)
+            try:
+                changes.detach(Path(each.path), extents.get(each.disk, ()))
+            except OSError as error:
+                log.warning(
+                    "%s: Cannot start a change log for %s: %s. If its disk is added again, the volume cannot be "
+                    "verified. See `checkpointd runbook volume-unverified`.",
+                    self._uuid,
+                    each.path,
+                    error.strerror,
+                )
 
     def _kept_content(self, record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
         """Return the content of a contained volume that a resync can build on. If it is contained only because it is
         discarded or blank, that is UNKNOWN, and its change log is removed, so that all regions are compared.
         """
         content = _content(record, volume)
-        if content in TRACKED and not (volume.blank and containment.ancestry(record.generations, source.generations)):
+        if content in WITH_LINEAGE and not (
+            volume.blank and containment.ancestry(record.generations, source.generations)
+        ):
             return content
         ChangeLog(self._records.host_dir, self._uuid, volume.disk).remove()
         return VolumeContent.UNKNOWN
@@ -172,7 +201,7 @@ class OverwriteCheck:
         volumes: Sequence[VolumeProbe],
         content: Mapping[str, ContentReport],
     ) -> Ownership:
-        info, source = hello.info, Lineage(hello.generations, identity_of(hello.info))
+        info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
         if record.is_past(hello.arbiter, hello.term):
             raise StateError(f"The ownership of {info.name} has changed since the session began. Nothing is written.")
         if record.copy is Copy.CURRENT and record.domain == source.domain:

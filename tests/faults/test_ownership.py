@@ -102,6 +102,34 @@ def test_replica_is_not_started_after_a_boot_during_its_promotion(hosts: Hosts, 
     assert beta.has(NEWER)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("stale", [True, False])
+def test_readded_disk_boots_and_overwrites_only_if_it_has_the_last_writes(hosts: Hosts, stale: bool) -> None:
+    alpha, beta = hosts
+    guest, primary, _ = protected(alpha, beta)
+    if stale:
+        assert primary.stop() == 0
+    alpha.write("last-write")
+    alpha.shut_down(guest, primary)
+    alpha.boot(disk="0B")
+    primary = alpha.protect(beta)
+    alpha.do("switchover", NAME)
+    primary.wait()
+    beta.shut_down()
+    if stale:
+        assert_refused(beta.try_boot(), f"disk accept {NAME} --disk disk")
+        beta.do("disk", "accept", NAME, "--disk", "disk", "--yes")
+    beta.boot()
+    assert beta.read() == ("old" if stale else "last-write")
+    alpha.start_secondary()
+    if stale:
+        assert_split_brain(beta, alpha, "last-write")
+        alpha.do("discard", NAME)
+    beta.write(NEWER)
+    beta.protect(alpha)
+    until(lambda: alpha.has(NEWER), "the resync")
+
+
 def diverge(alpha: Host, beta: Host) -> Daemon:
     """Move the guest to beta and write there, then force it to boot from alpha's stale disk. Returns the secondary."""
     guest, primary, secondary = protected(alpha, beta)

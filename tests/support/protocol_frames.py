@@ -14,7 +14,7 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport, Rea
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.native import DigestKey
 from checkpointd.util.check_result import refused
-from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.domain_info import DiskLineage, DomainInfo, EndReason, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire import versions
@@ -55,7 +55,18 @@ _RECORD = MirrorRecord(RecordKind.OUTPUT, 0, 9, 4, b"frame").encode()
 _DISKS = m.SyncedDisks(_ID, 0, {0: Baseline((SyncPoints(_ID, 3, 9),), b"\0\1\0\0")}, _POINT)
 
 CONTROL: list[m.Message] = [
-    m.Hello(SESSION, TERM, _INFO, 100_000_000, SEED, b"static", 11, resume=True, generations=("0011223344556677",)),
+    m.Hello(
+        SESSION,
+        TERM,
+        _INFO,
+        100_000_000,
+        SEED,
+        b"static",
+        11,
+        resume=True,
+        generations=("0011223344556677",),
+        disks=DiskLineage({"xvda": "8899aabbccddeeff"}, {"xvdb": "0011223344556677"}),
+    ),
     m.Heartbeat(1, 2, 3, 4, 5, 6),
     m.Query(12, 1),
     m.Invalidate("stopped", keep_pages=True),

@@ -216,7 +216,8 @@ class Lifecycle(Procedure):
         self._output.line("\n  ".join([f"Changes to {spec.name}:", *new.differences]))
         if spec.shutdown or spec.move_to or (runs and spec.change):
             raise ClusterError(f"{spec.name} is being stopped, changed or moved. {UNCHANGED} Retry afterwards.")
-        occupied = self._occupied_hosts(survey, spec.info, new.info, overwrite=overwrite)
+        added = self._client.rpc.call(owner, requests.CheckAddedDisks(spec.info, new.info))
+        occupied = self._occupied_hosts(survey, spec.info, new.info, added, overwrite=overwrite)
         self._output.plan(f"{'restart' if runs else 'store'} {spec.name} with these changes")
         if runs and not restart:
             raise UsageError(
@@ -224,7 +225,7 @@ class Lifecycle(Procedure):
                 f"{shlex.quote(spec.name)}`."
             )
         standby = self._prepare_standby(survey, replace(spec, info=new.info), occupied)
-        requested = lifecycle.configure(spec, Change(new.info, owner.id), standby.id)
+        requested = lifecycle.configure(spec, Change(new.info, owner.id, tuple(added.replaced)), standby.id)
         # After a move, the guest would restart without the change.
         self._update(survey, uuid, requested, standby, survey.state.guests[uuid].record)
         self._output.line(f"{owner.name} and {standby.name} have accepted them.")
@@ -236,16 +237,22 @@ class Lifecycle(Procedure):
         else:
             self._output.line(f"They take effect with `checkpointd start {shlex.quote(spec.name)}`.")
 
-    def _occupied_hosts(self, survey: Survey, old: DomainInfo, new: DomainInfo, *, overwrite: bool) -> list[Host]:
-        """Return the hosts whose data an added disk would replace. Raises VolumeError if there may be any, unless
-        `overwrite`.
+    def _occupied_hosts(
+        self, survey: Survey, old: DomainInfo, new: DomainInfo, added: requests.AddedDisks, *, overwrite: bool
+    ) -> list[Host]:
+        """Return the hosts whose data an added disk would replace. Raises VolumeError if there are any, or if the
+        owner's volume is stale, unless `overwrite`. A host that is down keeps its data by the containment rule.
         """
         owner = survey.owner(old.uuid)
         others = [host for host in survey.state.hosts.values() if host != owner and new.disks.keys() - old.disks.keys()]
         up = [host for host in others if host.id in survey.reports]
-        results = self._client.rpc.call_all(up, requests.OccupiedVolumes(old, new))
-        hosts, findings = [], []
-        for host in sorted(others, key=lambda each: each.name):
+        results = self._client.rpc.call_all(up, requests.OccupiedVolumes(old, new, added.continued))
+        hosts = []
+        findings = [
+            f"the removed disk '{disk}': {path} on {owner.name} is not known to have its last writes"
+            for disk, path in added.replaced.items()
+        ]
+        for host in sorted(up, key=lambda each: each.name):
             if not isinstance(result := results.get(host.id, "It is unreachable."), list):
                 findings.append(f"{host.name}: unknown. {result}")
             elif result:

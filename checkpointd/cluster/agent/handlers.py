@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.local.probes import Probes
-from checkpointd.cluster.local.reconfiguration import occupied_volumes, redefine
+from checkpointd.cluster.local.reconfiguration import check_added_disks, occupied_volumes, redefine
 from checkpointd.cluster.local.services import variables
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
@@ -46,7 +46,8 @@ class BlockingHandlers:
             requests.PrepareStandby: lambda spec, owner, overwrite: local.prepare_standby(spec, owner, overwrite),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
-            requests.OccupiedVolumes: lambda old, new: occupied_volumes(local.hypervisor, local.records, old, new),
+            requests.CheckAddedDisks: partial(check_added_disks, local.hypervisor, local.records),
+            requests.OccupiedVolumes: partial(occupied_volumes, local.hypervisor, local.records),
             requests.CheckColo: lambda info: local.hypervisor.check_colo(info),
             requests.CheckOptions: lambda uuid, options: local.check_options(uuid, options),
             requests.ReadPairState: lambda uuid: pair_state(local.records.load(uuid)),

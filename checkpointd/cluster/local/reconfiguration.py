@@ -1,12 +1,17 @@
-"""The checks of `checkpointd configure` on one host. They change nothing."""
+"""The checks of `checkpointd configure` on one host, and the boot that replaces a removed disk."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
 from checkpointd.cluster.machine import lifecycle
-from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import VolumeContent
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.ha import start_gate, start_rules
+from checkpointd.ha.ownership import WITH_LINEAGE, Ownership, VolumeContent
+from checkpointd.ha.requests import AddedDisks
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
@@ -45,16 +50,45 @@ def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, e
     return definition
 
 
-def occupied_volumes(hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo) -> list[str]:
-    """Return the paths at which this host has data, and at which `new` adds a disk. Raises VolumeError and StateError.
+def check_added_disks(hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo) -> AddedDisks:
+    """As the guest's owner, compare the volumes that `new` adds with the lineage of their disks. Raises StateError."""
+    record, result = records.load(old.uuid), AddedDisks({}, {})
+    added = {disk: path for disk, path in hypervisor.volume_paths(new).items() if disk not in old.disks}
+    for volume in start_gate.probe_paths(added):
+        if displaced := start_rules.displaced_disks(record, start_gate.inspected(records, old.uuid, volume)):
+            result.replaced.update(dict.fromkeys(displaced, volume.path))
+        elif newest := record.newest_volume(volume.disk):
+            result.continued[volume.disk] = newest.disk_id
+    return result
 
-    Generations describe a guest, and not each disk. So if a disk was removed and the guest has moved since, they would
-    let the owner's older volume overwrite the one here.
+
+@contextmanager
+def replacing(records: OwnershipStore, uuid: str, disks: Sequence[str]) -> Iterator[None]:
+    """Let the boot in the `with` block use any volumes for these removed disks (Change.replaces). If it raises, the
+    disks have their lineage again. Raises StateError.
+    """
+    before = records.load(uuid)
+    with ExitStack() as undo:
+        for disk in before.removed_disks.keys() & disks:
+            records.update(uuid, partial(Ownership.without_lineage_of, disk=disk))
+            undo.callback(records.update, uuid, partial(Ownership.with_lineage_of, disk=disk, before=before))
+            ChangeLog(records.host_dir, uuid, disk).remove()
+        yield
+        undo.pop_all()
+
+
+def occupied_volumes(
+    hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo, continued: Mapping[str, str]
+) -> list[str]:
+    """Return the paths at which `new` adds a disk, and which the secondary would not overwrite without consent.
+    `continued`: as in AddedDisks. Raises VolumeError and StateError.
     """
     record, added, unknown = records.load(old.uuid), [], []
     for volume in start_gate.probe_paths(hypervisor.volume_paths(new)):
         known = record.volume(volume.path)
         content = known.content if known and known.identity == volume.identity else VolumeContent.UNKNOWN
+        if known and content in WITH_LINEAGE and known.disk_id == continued.get(volume.disk):
+            continue
         if volume.identity and volume.disk not in old.disks and content is not VolumeContent.DISCARDED:
             added.append(volume.path)
         elif volume.identity and content is VolumeContent.UNKNOWN:

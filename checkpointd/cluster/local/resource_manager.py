@@ -19,6 +19,7 @@ from typing import Final, TypeAlias, TypeVar
 import checkpointd
 from checkpointd.cluster.local import volumes
 from checkpointd.cluster.local.probes import Probes
+from checkpointd.cluster.local.reconfiguration import replacing
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
 from checkpointd.cluster.local.settings import Drift, drift
 from checkpointd.cluster.local.volume_check import VolumeCheck
@@ -660,7 +661,8 @@ class LocalHost:
             if disk in spec.info.disks:  # otherwise this boot adds it
                 volumes.require_data(self.records, info, disk, path)
         try:
-            self.hypervisor.boot(info, self._state_dir)
+            with replacing(self.records, info.uuid, spec.change.replaces if spec.change else ()):
+                self.hypervisor.boot(info, self._state_dir)
         except HypervisorError:
             self.hypervisor.clear_end(info.uuid)
             raise

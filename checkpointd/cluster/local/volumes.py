@@ -28,8 +28,8 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, 
     """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
     raises, the volumes and the record are as before. Raises VolumeError, OwnershipError and StateError.
 
-    `overwrite`: also take volumes with unknown data. Another guest's volume is never taken, and the secondary still
-    checks the generations of this guest's own.
+    `overwrite`: also take volumes with unknown data or of a removed disk. Another guest's volume is never taken, and
+    the secondary still checks the generations of this guest's own.
     """
     before = records.load(info.uuid)
     new: list[VolumeRecord] = []
@@ -72,7 +72,8 @@ def _take(
     """Return the new entry of an existing volume; None: it needs none. `named`: its name makes it this guest's."""
     identity, known = start_gate.probe_paths({disk: path})[0].identity, record.volume(str(path))
     assigned = known is not None and known.identity == identity
-    if known is not None and assigned and known.content is not VolumeContent.UNKNOWN:
+    unused = (VolumeContent.UNKNOWN, VolumeContent.DETACHED) if overwrite else (VolumeContent.UNKNOWN,)
+    if known is not None and assigned and known.content not in unused:
         return None
     for other in start_gate.owners_of(records, identity):
         if other.uuid != info.uuid:

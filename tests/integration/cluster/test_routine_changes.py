@@ -41,7 +41,7 @@ def changes(host: ClusterHost, command: str) -> bool:
     return bool(json.loads(host.run(*command.split(), "--json").splitlines()[-1])["changed"])
 
 
-def test_configure_keeps_data_and_readded_disk_needs_overwrite(hosts: list[ClusterHost]) -> None:
+def test_configure_keeps_data_and_only_a_stale_readded_disk_needs_overwrite(hosts: list[ClusterHost]) -> None:
     alpha, beta = hosts
     assert count_on(alpha) == 1
     grow = "configure web --memory 12MiB --disk 6MiB"
@@ -52,8 +52,14 @@ def test_configure_keeps_data_and_readded_disk_needs_overwrite(hosts: list[Clust
 
     beta.run("configure", "web", "--disk", "none", "--restart")
     add = ("configure", "web", "--disk", "6MiB", "--restart")
-    assert "may have newer data" in beta.call(*add).stdout
+    beta.run(*add)
+    beta.run("drain", "beta")
+    assert count_on(alpha) == 3
+    for command in ("stop web", "undrain beta", "configure web --disk none", "start web", "switchover web --to beta"):
+        beta.run(*command.split())
+    assert "not known to have its last writes" in beta.call(*add).stdout
     beta.run(*add, "--overwrite")
+    assert count_on(beta) == 3
     beta.run("stop", "web")
     copies = {host.hypervisor.volume_paths(info)["disk"].read_bytes() for host in hosts}
     assert len(copies) == 1

@@ -13,7 +13,7 @@ from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import StoredHandover
-from checkpointd.ha.ownership import Copy, FailoverPhase, Lineage, Ownership
+from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, identity_of
@@ -235,7 +235,7 @@ class Host(ABC):
         if secondary is None:
             return UNREACHABLE
         secondary.drain()
-        return secondary.objection(self.name, Lineage(self.record.generations), self.record.arbiter, self.record.term)
+        return secondary.objection(self.name, self.record.lineage, self.record.arbiter, self.record.term)
 
     def connect(self, name: str) -> Secondary | None:
         """Return that host's secondary if it accepts a connection from here."""

@@ -196,7 +196,17 @@ class Engine(Process):
         machine, info, generations = self.machine, self.domain.info, self._record.generations
         self.host.world.oracles.on_term_used(self.host, self.term)
         self._hello = m.Hello(
-            session, self.term, info, 1, b"", b"", machine.epoch, resume, generations, self._record.arbiter
+            session,
+            self.term,
+            info,
+            1,
+            b"",
+            b"",
+            machine.epoch,
+            resume,
+            generations,
+            self._record.arbiter,
+            disks=self._record.lineage.disks,
         )
         self._hello_due_ns = 0
         self._refused = False

@@ -249,7 +249,11 @@ class Secondary(Process):
     # ------------------------------------------------------------ the replica, as in secondary/guest/worker.py
 
     def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SessionEvent:
-        host, probe, source = self.host, self.host.probe, Lineage(hello.generations, identity_of(hello.info))
+        host, probe, source = (
+            self.host,
+            self.host.probe,
+            Lineage(hello.generations, identity_of(hello.info), hello.disks),
+        )
         if host.record.is_past(hello.arbiter, hello.term):
             return ev.DisksUnusable(hello.session, "The ownership has changed.")
         comparison = compare(host.record, [probe], source, {})

@@ -12,7 +12,7 @@ from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import permits, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe, compare
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import Copy, FailoverPhase, Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, TermRecord
@@ -39,7 +39,7 @@ def hosts() -> tuple[Ownership, Ownership]:
     a = Ownership(UUID).started("a1", volume(VolumeContent.GUEST), inherit=True).adopted_in_cluster("a", FIRST, None)
     a = a.adopted_in_cluster("a", PAIRED, PeerAddress("b")).protected_by(PeerAddress("b"), ["xvda"])
     b = Ownership(UUID).adopted_in_cluster("b", PAIRED, PeerAddress("a"))
-    return a, b.standing_by("a", Lineage(a.generations, a.domain), volume(VolumeContent.REPLICA))
+    return a, b.standing_by("a", a.lineage, volume(VolumeContent.REPLICA))
 
 
 def promoted(standby: Ownership) -> Ownership:
@@ -47,7 +47,7 @@ def promoted(standby: Ownership) -> Ownership:
 
 
 def overwrite(target: Ownership, source: Ownership) -> str | None:
-    comparison = compare(target, [PROBE], Lineage(source.generations, "new"), {})
+    comparison = compare(target, [PROBE], source.lineage, {})
     refusal = start_rules.may_overwrite(target, [PROBE], comparison, created=False)
     return refusal.code if refusal else None
 
@@ -165,7 +165,7 @@ def test_host_absent_for_more_terms_than_generations_may_be_overwritten() -> Non
     a, b = hosts()
     assert overwrite(b, after_many_terms(a)) is None
     a = after_many_terms(a).standalone(1000, inherit=True)
-    b = b.standing_by("a", Lineage(a.generations), volume(VolumeContent.REPLICA))
+    b = b.standing_by("a", a.lineage, volume(VolumeContent.REPLICA))
     assert overwrite(b, after_many_terms(a)) is None, "both copies descend from the override"
 
 

@@ -41,7 +41,7 @@ NEW = Ownership(WEB, name="web")
 BOOTED = NEW.started("first domain", [OWN], inherit=True)
 PROTECTED = BOOTED.protected_by(PeerAddress("beta", 7070, "key"), ["xvda"])
 ENDED = replace(PROTECTED, replicated=False)
-PRIMARY = Lineage(PROTECTED.generations, PROTECTED.domain)
+PRIMARY = PROTECTED.lineage
 STANDBY = NEW.in_term(1).standing_by("alpha", PRIMARY, [COPY])
 PROMOTED = replace(
     failed_over(STANDBY, 2), failover=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
@@ -154,7 +154,7 @@ def test_generations_after_many_boots_fit_a_message() -> None:
 def test_objection_to_a_boot_of_the_old_primary(
     record: Ownership, expected: ProblemCode | None, *, running: bool, replica: bool
 ) -> None:
-    disks = compare(record, [DISK], Lineage(PRIMARY.generations), {})
+    disks = compare(record, [DISK], PRIMARY, {})
     assert reason(start_rules.objection(record, disks, running=running, replica=replica)) is expected
 
 
@@ -183,14 +183,6 @@ def test_may_overwrite_each_case_has_its_reason(case: str) -> None:
     assert reason(may_overwrite(record, PRIMARY, [probe], created=created)) is expected
 
 
-def test_may_overwrite_disk_detached_before_a_failover_is_a_split_brain() -> None:
-    """The new owner's generations descend from this host's, but it has never had that disk."""
-    old = BOOTED.protected_by(PeerAddress("beta"), [])
-    source = Lineage(PROMOTED.generations)
-    assert may_overwrite(PROTECTED, source, [DISK], created=False) is None
-    assert reason(may_overwrite(old, source, [DISK], created=False)) is RefusalCode.SPLIT_BRAIN
-
-
 # -------------------------------------------------------------------- the model
 
 
@@ -208,7 +200,7 @@ class Host:
 
     @property
     def source(self) -> Lineage:
-        return Lineage(self.record.generations, self.record.domain if self.running else "")
+        return replace(self.record.lineage, domain=self.record.domain if self.running else "")
 
 
 class World:
@@ -295,7 +287,7 @@ class World:
         if target.discarded:
             target.data, target.discarded = set(), False
         assert target.data & self.acknowledged <= host.data, "acknowledged writes are overwritten"
-        self.seen["failback" if target.record.volumes == (OWN,) else "overwrite"] += 1
+        self.seen["failback" if target.record.volumes[0].content is OWN.content else "overwrite"] += 1
         target.record = target.record.in_term(host.record.term).standing_by(host.name, host.source, [COPY])
         target.overridden_by, host.blocked = None, False
         if self.dice.random() < 0.8:  # otherwise the copy never completes, and is rolled back
@@ -344,7 +336,8 @@ class World:
         inherit = (
             record.volumes[0].content is VolumeContent.FINAL if record.replicas else record.copy is not Copy.UNKNOWN
         )
-        host.record = record.with_volumes([OWN]).standalone(record.term + OVERRIDE_TERM_STEP, inherit=inherit)
+        record = record if record.newest_volume(OWN.disk) else record.with_volumes([OWN])
+        host.record = record.standalone(record.term + OVERRIDE_TERM_STEP, inherit=inherit)
         host.blocked = False
         self.seen["force"] += 1
         for other in self.hosts.values():

@@ -300,6 +300,14 @@ class ChangeLog:
             record = replace(_new(volume), points=points, dirty=dirty, since=points[0].session)
             self._store(replace(record, closed=closed, samples=tuple(samples)))
 
+    def detach(self, volume: Path, extents: Sequence[tuple[int, int]]) -> None:
+        """Start the log of a replica that leaves the journal, because its disk was removed. It has no sync point, and
+        only shows whether the volume changes. `extents`: for its fingerprint (offset and length, in bytes).
+        """
+        with self._locked():
+            write_evidence.flush(volume)
+            self._store(replace(_new(volume), closed=True, fingerprint=tuple(write_evidence.sample(volume, extents))))
+
     def remove(self) -> None:
         """Remove the log, because it no longer describes the volume."""
         if self._path.exists():

@@ -18,7 +18,7 @@ from checkpointd.primary.disk.monitor import VolumePathMonitor
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
+from checkpointd.util.domain_info import ArbiterKind, DiskLineage, DomainInfo, HostIdentity
 from checkpointd.util.errors import VolumeError
 from tests.support.rigs.owned_host import SIZE, WEB
 from tests.support.volume_changes import CHANGES, linked_to_copy, replaced
@@ -63,7 +63,15 @@ def test_session_volume_replaced_after_the_check_is_refused(tmp_path: Path, *, e
     if existed:
         path.write_bytes(bytes(SIZE))
     info = DomainInfo(WEB, 4, "web", 1, 1, "fake", HostIdentity("boot", 1, 1), disks={"xvda": SIZE})
-    hello = Mock(info=info, generations=("first",), term=1, first_epoch=1, arbiter=ArbiterKind.PAIR, colo=False)
+    hello = Mock(
+        info=info,
+        generations=("first",),
+        disks=DiskLineage(),
+        term=1,
+        first_epoch=1,
+        arbiter=ArbiterKind.PAIR,
+        colo=False,
+    )
     check = OverwriteCheck(records, Mock(creates_volumes=True, volume_paths=lambda _: {"xvda": path}), WEB)
     disks = GuestDisks(WEB, tmp_path, SIZE, Budget(SIZE), lambda _: {"xvda": other.replace(path)}, undo_limit=0)
     with closing(disks), pytest.raises(VolumeError, match="was replaced while the secondary opened it"):

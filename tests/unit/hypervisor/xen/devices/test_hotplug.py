@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import IO
+from unittest.mock import ANY
 
 import pytest
 
@@ -136,7 +137,11 @@ def test_add_raw_file_creates_device_and_remove_deletes_it(dom0: Dom0) -> None:
     (record,) = dom0.records.records()
     assert (record.name, record.volumes) == (
         "web",
-        (VolumeRecord(str(dom0.image), identity(dom0.image), VolumeContent.GUEST, "xvda"),),
+        (
+            VolumeRecord(
+                str(dom0.image), identity(dom0.image), VolumeContent.GUEST, "xvda", ANY, record.generations[-1]
+            ),
+        ),
     )
     dom0.remove()
     assert not dom0.mapper.devices

@@ -128,11 +128,11 @@ def test_definition_that_could_not_boot_or_be_protected_is_refused(owner: Owner,
 
 @pytest.mark.parametrize("content", [None, *VolumeContent])
 def test_volume_of_added_disk_is_occupied_unless_it_is_discarded(owner: Owner, content: VolumeContent | None) -> None:
-    """That includes a replica, which the generations would allow an older volume to overwrite."""
+    """That includes a replica, unless the owner's volume continues its disk."""
     owner.parsed["disks"].append(owner.disk("xvdb", "new"))
     if content:
         owner.assign(UUID, content)
-    found = reconfiguration.occupied_volumes(owner.hypervisor, owner.records, owner.info, owner.redefine().info)
+    found = reconfiguration.occupied_volumes(owner.hypervisor, owner.records, owner.info, owner.redefine().info, {})
     assert (str(owner.directory / "new") in found) == (content is not VolumeContent.DISCARDED)
 
 
