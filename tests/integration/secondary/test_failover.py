@@ -401,7 +401,6 @@ def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: Se
 def test_stranded_guest_with_live_neighbour_does_not_get_host_fenced(
     lab: SecondaryLab, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The supervisor keeps sending, so the peer timeout of this guest does not expire."""
     lab.engine(session=8, info=OTHER).protect()
     with closing(lost_engine(lab)) as supervisor:
         answered(supervisor, STRANDED, m.EngineLostAck)
@@ -458,6 +457,16 @@ def test_supervisor_reports_running_guest_waits_indefinitely(lab: SecondaryLab) 
         until(lambda: status().dropped.get("ENGINE_LOST"), "the old session's message")  # a close would discard it
     assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
     assert lab.secondary.fence.calls == []
+
+
+def test_rig_drops_late_heartbeat_of_closed_engine(lab: SecondaryLab, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    with closing(lost_engine(lab)) as supervisor:
+        answered(supervisor, LOST, m.EngineLostAck)
+        supervisor.send(m.Heartbeat(1000, 0, 1, 0, 0))
+        supervisor.send(replace(LOST, detail="second report"))
+        until(lambda: "second report" in problem_text(lab.secondary.domain()["reason"]), "the second report")
+    assert "engine-lost -> standby" not in caplog.text
 
 
 def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:

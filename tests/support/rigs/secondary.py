@@ -375,12 +375,15 @@ class SecondaryLab:
         self.secondary = self._start_secondary()
 
     def _start_secondary(self, **options: Any) -> SecondaryRig:
-        """The periodic messages of a closed link are lost. One that arrived after expire() would undo the timeout."""
+        """The periodic messages of a closed link are lost. One that arrived after expire() would undo the timeout, and
+        a heartbeat after the supervisor's report would undo that: unlike a real supervisor, a test does not repeat it.
+        """
         secondary = SecondaryRig(self.directory, self.context, self.secondary_keys, self._is_open, **options)
 
         def on_control(peer: Peer, header: Header, message: m.Message) -> None:
             supervised = any(not each._socket.closed for each in self._supervisors)
-            if supervised or self._is_open(header.session) or not isinstance(message, m.Heartbeat | m.EngineLost):
+            lost = isinstance(message, m.Heartbeat) or (isinstance(message, m.EngineLost) and not supervised)
+            if self._is_open(header.session) or not lost:
                 secondary.service._on_control(peer, header, message)
 
         secondary.service._server._on_control = on_control

@@ -73,6 +73,13 @@ def test_engine_lost_report_needs_no_timeout_and_alarms_once() -> None:
     assert state(secondary) is SecondaryState.ENGINE_LOST
 
 
+def test_engine_lost_report_that_overtakes_last_heartbeat_takes_effect_when_repeated() -> None:
+    secondary = lost()
+    feed(secondary, ev.MessageReceived(1), report(SECOND))
+    assert state(secondary) is SecondaryState.ENGINE_LOST
+    assert feed(secondary, tick(SECOND + RESTART)) == [ev.FencePeer(1)]
+
+
 def test_engine_lost_stalled_guest_is_fenced_after_restart_timeout() -> None:
     secondary = lost()
     for now in range(0, RESTART, SECOND):
