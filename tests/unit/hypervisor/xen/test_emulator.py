@@ -27,7 +27,8 @@ from tests.support.processes import until
 from tests.support.rigs import device_model
 from tests.support.rigs.device_model import SECTOR, DeviceModel
 
-pytestmark = pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())
+# Only the slow tier installs the device model.
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
 SHORT = 20_000_000  # ns; a healthy device model replies faster
 STATE_MAX = 1 << 20  # bytes for a state
