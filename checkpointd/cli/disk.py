@@ -107,7 +107,7 @@ def _list(state_dir: Path, result: Result) -> None:
             for volume in record.volumes:
                 result.line(f"  {volume.disk or '-'} {volume.path}: {volume.content}")
             for disk in sorted(record.removed_disks):
-                where = "has" if record.newest_volume(disk) else "may lack"
+                where = "has" if record.newest_volume(disk) else "may not have"
                 result.line(f"  The disk '{disk}' was removed. This host {where} its last writes.")
             if refusal := start_rules.may_start(record, start_rules.StartAttempt(""), None):
                 result.line(f"  {refusal}")

@@ -10,7 +10,7 @@ whose acknowledged writes this host's copy contains, oldest first. A replica con
 A failover inherits the generation that it interrupts. The old host's volumes may have later writes, but output commit
 has kept those from every client, or the secondary VM has made them too. If that is not certain, nothing is inherited.
 
-A disk can be removed from the guest, and then its volumes stay behind. So each disk has a lineage of its own:
+A disk can be removed from the guest, and then its volumes stay behind. So each disk has a separate lineage:
 
 - A volume records the last generation of which it has all writes. For a removed disk, the guest carries that generation
   from host to host. So the owner can tell without any other host whether its volume is the newest.
@@ -106,7 +106,7 @@ class VolumeRecord:
     content: VolumeContent
     disk: str = ""  # the guest's name for it, such as xvda; "": it was assigned and has not been used yet
     disk_id: str = ""  # shared by the copies of one disk; "": it has never been one
-    generation: str = ""  # the last one in which the guest had it; "": a replica that may lack writes of that one
+    generation: str = ""  # the last one in which the guest had it; "": a replica with only a part of that one
 
 
 class FailoverPhase(StrEnum):
@@ -652,7 +652,7 @@ class Ownership:
         return replace(self, volumes=tuple(sorted((*kept, *new), key=lambda volume: volume.path)))
 
     def _with_removed(self, known: Mapping[str, str]) -> Ownership:
-        """A disk that is not attached, and of which a volume is left here, is removed even if `known` lacks it."""
+        """A disk that is not attached, and of which a volume is left here, is removed even if `known` omits it."""
         left = (each.disk for each in self.volumes if each.disk_id and each.content not in TRACKED)
         return replace(self, removed_disks={**dict.fromkeys(left, _NO_GENERATION), **known})
 

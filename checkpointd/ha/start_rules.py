@@ -58,7 +58,7 @@ def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
 
 
 def displaced_disks(record: Ownership, probe: VolumeProbe) -> list[str]:
-    """Return the removed disks whose lineage an operator has to give up before the guest may use this volume."""
+    """Return the removed disks whose lineage an operator has to discard before the guest may use this volume."""
     if integrity_of(record, probe) is Integrity.INTACT:
         return []
     return [disk for disk in _disks_of(record, probe) if disk in record.removed_disks]

@@ -86,6 +86,7 @@ class FakeAgent:
             requests.DescribeGuest: self.describe_guest,
             requests.PrepareStandby: self.prepare_standby,
             requests.Redefine: lambda spec, edit: self.redefine(spec),
+            requests.CheckAddedDisks: lambda old, new: requests.AddedDisks({}, {}),
             requests.CheckColo: lambda info: self.colo_problem,
             requests.CheckOptions: self.check_options,
             requests.ReadPairState: lambda uuid: pair_state(self.record),
