@@ -14,15 +14,14 @@ from checkpointd.daemon.units import format_duration
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.mirror import MirrorThread
 from checkpointd.primary.colo.pending_output import Releases
-from checkpointd.primary.colo.policy import ColoPolicy
-from checkpointd.primary.machine import PrimaryMachine, PrimaryState
+from checkpointd.primary.colo.policy import ColoPolicy, colo_obstacle
+from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.problem import Problem
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.messages import ColoReport, ColoRequest
 
@@ -99,6 +98,7 @@ class ColoDriver:
         self._counted = Releases()  # the mirror's totals that the policy has
         self._attempt = 0  # of the mirror
         self._transfer_ns: int | None = None  # as the scheduler has it
+        self._has_left = True  # as the state machine has it
         self._next_request_ns = 0
         self._closed = -1  # the last output epoch that a checkpoint has closed
         self._paused_at: dict[int, int] = {}  # when the pause of each unacked epoch began
@@ -113,11 +113,6 @@ class ColoDriver:
     @property
     def mirroring(self) -> bool:
         return self._mirror is not None
-
-    @property
-    def has_left(self) -> bool:
-        """Whether COLO has ended on both hosts, as a switchover requires."""
-        return self._policy.has_left
 
     # ------------------------------------------------------------ results of the engine's instructions
 
@@ -178,7 +173,8 @@ class ColoDriver:
             self._parameters = parameters
             policy.reconfigure(parameters.interval.ns, parameters.max_output_delay_ns, now)
         if enabled:
-            policy.tick(self._obstacle(), now, self._machine.scheduler.share)
+            output_depth = 0 if self._output.table is None else self._output.depth
+            policy.tick(colo_obstacle(self._machine, output_depth), now, self._machine.scheduler.share)
         else:
             policy.disable(now)
         self._in_use = enabled or policy.vm_lost or not policy.has_left
@@ -193,6 +189,9 @@ class ColoDriver:
                 failpoints.point("primary.colo-started" if policy.active else "primary.colo-stopped")
             self._transfer_ns = transfer_ns
             self._loop.handle(e.ColoChanged(transfer_ns))
+        if policy.has_left != self._has_left:
+            self._has_left = policy.has_left
+            self._loop.handle(e.ColoUseChanged(in_use=not policy.has_left))
         self._check_oldest_frame(now)
 
     def close(self) -> None:
@@ -203,17 +202,6 @@ class ColoDriver:
             self._mirror = None
             with suppress(CheckpointdError):  # the guest's host may be gone, and its mirror with it
                 self._output.close_mirror()
-
-    def _obstacle(self) -> Problem | None:
-        machine = self._machine
-        if machine.needs_last_checkpoint or machine.guest_stopped:
-            return problems.SWITCHOVER
-        # A checkpoint that cannot close an output epoch would not cover all that the secondary VM matches.
-        if self._output.table is None or self._output.depth < machine.policy.arenas:
-            return problems.NO_OUTPUT
-        if machine.state is not PrimaryState.PROTECTED:
-            return problems.NOT_PROTECTED
-        return None
 
     def _check_oldest_frame(self, now: int) -> None:
         """Request a checkpoint if a frame is late, and set `deadline` to when one can next be late."""

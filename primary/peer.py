@@ -1,4 +1,4 @@
-"""The connections and the session with the secondary, and the translation of its messages into state machine events."""
+"""The connections and the session with the secondary."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import Domain, HostIdentity, PeerEndpoint
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
-from checkpointd.primary.machine import problems
+from checkpointd.primary.machine import problems, translation
 from checkpointd.primary.send import SendSession
 from checkpointd.wire import messages
 from checkpointd.wire.bulk_client import BulkLink
@@ -138,31 +138,9 @@ class SecondaryPeer:
         match received.message:
             case messages.HelloAck() as ack:
                 return self._on_hello_ack(ack)
-            case messages.NoReplica():
-                return e.NoReplicaReceived()
-            case messages.Refused() as refusal:
-                return e.RefusedReceived(refusal.code, refusal.text, refusal.term)
-            case messages.Ack(epoch, part):
-                return e.Acked(epoch, part)
-            case messages.Missing(epoch, part, ranges):
-                return e.FramesMissing(epoch, part, ranges) if ranges else e.Deferred(epoch, part)
-            case messages.ResyncRequest(reason):
-                return e.ReplicaRejected(reason)
-            case messages.Invalidated():
-                return e.InvalidatedReceived()
-            case messages.ShutdownRequest():
-                return e.PeerShutdownRequested()
-            case messages.SwitchoverReply(problem):
-                return e.SwitchoverAnswered(problem)
-            case messages.HandoverReply(messages.HandoverOutcome.RUNNING):
-                return e.HandoverCompleted()
-            case messages.HandoverReply(messages.HandoverOutcome.DECLINED, problem):
-                return e.HandoverDeclined(problem)
-            case messages.HandoverReply(_, problem):
-                return e.HandoverPending(problem)
             case messages.HeartbeatAck() if received.replica_dropped:
                 return e.ReplicaDropped()
-        return None
+        return translation.to_event(received.message)
 
     def _on_hello_ack(self, message: messages.HelloAck) -> e.PrimaryEvent:
         self.hello_ack = message
@@ -173,10 +151,4 @@ class SecondaryPeer:
             # Not e.RefusedReceived: the secondary has accepted the session, and may have a replica.
             problem = problems.receive_buffer_too_small(message.epoch_limit_bytes, self._part_bytes)
             return e.Unprotectable(problem, accepted=True)
-        return e.HelloAcked(
-            same_process=same,
-            has_image=message.has_image,
-            last_epoch=message.last_epoch,
-            has_replica=message.replica_epoch is not None,
-            replica_epoch=message.replica_epoch,
-        )
+        return translation.hello_acked(message, same_process=same)

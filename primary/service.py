@@ -2,47 +2,40 @@
 
 The epoch loop runs in the thread that calls run(). The control link, the sender and the packet mirror of COLO each have
 a thread. All input reaches the loop through one queue, so the state machine processes one event at a time.
-The status and the metrics come from the StatusSnapshot that the loop publishes between events.
+The status and the metrics come from the StatusSnapshot that the loop publishes between events (status.py).
 """
 
 from __future__ import annotations
 
 import logging
 import queue
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, assert_never
 
-from checkpointd.daemon import runbook
-from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.client_network import ClientNetworkMonitor, uplinked_bridges
 from checkpointd.daemon.config import CHECKPOINT_BUFFERS, PrimaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
-from checkpointd.daemon.status import ColoStatus, LinkStatus, PrimaryStatus, unsafe_settings
-from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
+from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.handovers import HandoverFile, StoredHandover
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.checkpointer import Checkpointer
-from checkpointd.primary.colo.problems import VM_LOST
 from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
 from checkpointd.primary.disk.content import ContentResponder
 from checkpointd.primary.disk.monitor import StorageMonitor, VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
-from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems, translation
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
-from checkpointd.primary.machine.late_acks import LateAcks
 from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import REPLICATING
@@ -53,12 +46,13 @@ from checkpointd.primary.reload import Configuration, check_heartbeat, with_relo
 from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
 from checkpointd.primary.stats import PrimaryStats
+from checkpointd.primary.status import EngineObserver, EngineReporter
 from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
-from checkpointd.util.fitness import NO_EVIDENCE, OK, Condition, Fitness
+from checkpointd.util.fitness import OK, Condition
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire import messages
@@ -66,7 +60,6 @@ from checkpointd.wire.control_client import ControlLink
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
-    from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
 
 
@@ -93,14 +86,6 @@ MAINTENANCE_INTERVAL = 0.05
 _Input = e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException | None
 
 
-def _to_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate | messages.End:
-    if isinstance(request, e.SendInvalidate):
-        if request.reason.code == RefusalCode.SPLIT_BRAIN:
-            return messages.Invalidate("The disks have diverged", split_brain=request.reason)
-        return messages.Invalidate(request.reason.message.removesuffix("."), request.keep_pages)
-    return messages.End(request.reason, request.disks)
-
-
 def _probe_seconds(options: PrimaryOptions) -> float:
     return min(HEARTBEATS_PER_PROBE * options.heartbeat, options.peer_timeout / PROBES_MIN) / 1e9
 
@@ -120,19 +105,6 @@ def _settings(options: PrimaryOptions, policy: PrimaryPolicy, network: messages.
 def _is_intermediate(event: object) -> bool:
     """Return whether this is a frequent event that changes no status, unless it causes an instruction."""
     return isinstance(event.message if isinstance(event, SessionMessage) else event, (e.Sent, messages.RegionsReply))
-
-
-class EngineObserver(Protocol):
-    """Follows an engine. It is called on the epoch loop's thread."""
-
-    def on_state(self, change: StateChange) -> None:
-        """The engine's state has changed."""
-
-    def on_colo_event(self, change: StateChange) -> None:
-        """The mode in effect has changed, or the secondary VM was lost."""
-
-    def on_progress(self, copied: int, total: int) -> None:
-        """A pre-copy iteration has ended. Both numbers are pages."""
 
 
 class PrimaryService:
@@ -160,7 +132,6 @@ class PrimaryService:
         """
         self._clock = clock
         self._options = options = configuration.options
-        self._options_status = configuration.status
         self._accepted = options  # by the last reconfigure(); the loop may not have applied them yet
         self._domain = domain
         self._record = record
@@ -259,17 +230,32 @@ class PrimaryService:
         )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
-        self._stall: Stall | None = None  # of a volume on this host, at the last check
-        self._capture_problem: Problem | None = None  # of the last checkpoint
-        self._late_acks = LateAcks(options.peer_timeout, clock())
         self._send_started_ns = 0  # of the part on the wire
         self._ticked_ns = clock()
         self._tick_queued_ns: int | None = None  # see _next_event()
         self._stats_read_at = 0.0
         self._maintained_at = 0.0
         self._trace = EventTrace()
-        self._snapshot = self._next_snapshot(None)
-        metrics.follow_snapshot(self._read_snapshot)
+        self._reporter = EngineReporter(
+            self._machine,
+            configuration,
+            domain=self._domain,
+            stored=self._stored,
+            stats=self._stats,
+            peer=self._peer,
+            control=self._control,
+            sender=self._sender,
+            fitness=self._fitness,
+            fencer=self._fencer,
+            paths=self._paths,
+            scheduling=self._scheduling,
+            sync=self._sync,
+            colo=self._colo,
+            observer=self._observer,
+            metrics=self._metrics,
+            clock=self._clock,
+        )
+        metrics.follow_snapshot(self._reporter.read)
 
     # ------------------------------------------------------------ from other threads
 
@@ -307,7 +293,7 @@ class PrimaryService:
         """Start to move the guest to the secondary's host, unless that is in progress. status() shows the progress.
         Raises OwnershipError if the guest is not protected.
         """
-        status = self._snapshot.status
+        status = self._reporter.snapshot.status
         if status.switching:
             return
         if status.state != PrimaryState.PROTECTED:
@@ -345,140 +331,12 @@ class PrimaryService:
     def status(self) -> PrimaryStatus:
         """Return the published state, and the statistics of protection. Thread-safe."""
         requested = self._switchover_requested  # first: its result is published before it is cleared
-        status = self._read_snapshot().status
+        status = self._reporter.read().status
         return replace(status, switching=True) if requested else status
 
     def not_ready(self) -> list[str]:
         """Return why the guest is not protected, or why its output is blocked. Empty if there is no problem."""
         return [str(problem)] if (problem := self.status().fault) else []
-
-    def _read_snapshot(self) -> StatusSnapshot[PrimaryStatus]:
-        return self._snapshot.read(self._clock(), self._metrics.alarms)
-
-    def add_measurements(self, status: PrimaryStatus, age_ns: int) -> PrimaryStatus:
-        """See StatusSource."""
-        ack, colo = self._peer.heartbeat_ack, status.colo
-        return replace(
-            self._stats.add_to(status),
-            unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
-            standby_ready=ack is not None and ack.ready,
-            fitness=self._fitness.read(),
-            peer_fitness=self._peer_fitness(),
-            links=self._links(),
-            overhead=self._scheduling.overhead,
-            overhead_limit=self._machine.scheduler.share,
-            sent_bytes=self._sender.sent_bytes,
-            staged_bytes=self._sender.staged_bytes,
-            secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
-            colo=colo and replace(colo, vm_lost_ns=aged(colo.vm_lost_ns, age_ns)),
-        )
-
-    def _peer_fitness(self) -> Fitness:
-        """Return the fitness in the secondary's reply to a recent heartbeat. Thread-safe."""
-        ack, options = self._peer.heartbeat_ack, self._options
-        max_age_ns = self._machine.policy.peer_timeout_ns + options.heartbeat + 2 * self._control.round_trip_ns
-        return ack.fitness if ack and self._clock() - ack.sent_ns <= max_age_ns else NO_EVIDENCE
-
-    def _links(self) -> tuple[LinkStatus, ...]:
-        control, secondary, peer_up = self._control, self._options.secondary, self._snapshot.peer_connected
-        return tuple(
-            LinkStatus(address=each, up=peer_up and not control.has_failed(each), active=control.is_active(each))
-            for each in (secondary.addresses if secondary.fallbacks else ())
-        )
-
-    def unpublished_problem(self) -> Problem | None:
-        """See StatusSource."""
-        return self._readiness(self._snapshot.status.since, self._colo.status())
-
-    # ------------------------------------------------------------ the published state
-
-    def _publish(self) -> None:
-        """Replace the snapshot. Then report a change, so that `status` is never older than the log or the history."""
-        before = self._snapshot.status
-        self._snapshot = self._next_snapshot(self._snapshot)
-        status = self._snapshot.status
-        if status.state != before.state:
-            self._report_change(before.state, status)
-        storage_changed = status.awaits_storage != before.awaits_storage
-        if storage_changed or (status.state, status.peer_lost) != (before.state, before.peer_lost):
-            wake_agent(self._options.run_dir)
-
-    def _report_change(self, before: str, status: PrimaryStatus) -> None:
-        state, reason = status.state, status.reason
-        log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
-        text, code = (reason.message, reason.code) if reason else ("", None)
-        change = StateChange("primary", status.name, status.uuid, before, state, text, status.since, code=code)
-        self._observer.on_state(replace(change, duration_ns=self._exit_status.pause_ns if self._exit_status else None))
-
-    def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
-        machine, options, info = self._machine, self._options, self._domain.info
-        since = previous.status.since if previous and previous.status.state == machine.state else time.time()
-        colo = self._colo.status()
-        status = PrimaryStatus(
-            uuid=info.uuid,
-            domain=info.name,
-            domid=info.domid,
-            hypervisor=info.hypervisor,
-            state=machine.state,
-            since=since,
-            reason=machine.reason,
-            not_ready=self._readiness(since, colo),
-            peer=options.secondary.host,
-            term=self._stored.term,
-            epoch=machine.epoch,
-            acked_epoch=machine.acked_epoch,
-            committed_epoch=self._stats.committed_up_to(machine.acked_epoch),
-            in_flight=machine.in_flight,
-            interval_ns=machine.scheduler.interval_ns,
-            early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
-            output_buffering=machine.output.buffering,
-            can_force=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
-            switching=machine.switching,
-            protocol=self._control.version,
-            switchover_problem=machine.switchover_problem,
-            yield_obstacle=obstacle.for_guest(info.name) if (obstacle := machine.yield_obstacle) else None,
-            awaits_storage=machine.awaits_storage,
-            peer_lost=machine.peer_lost,
-            standby_slow=self._late_acks.is_slow,
-            arbiter=self._stored.arbiter,
-            options=self._options_status,
-            on_peer_loss=options.on_peer_loss,
-            secondary=str(options.secondary),
-            sync=self._sync.status(),
-            colo=colo,
-        )
-        return StatusSnapshot(
-            status=status,
-            alarms=self._metrics.alarms,
-            peer_connected=machine.peer_up,
-            protection_since=protection_since(previous, status),
-            published_ns=self._clock(),
-            peer_timeout_ns=self._options.peer_timeout,
-            source=self,
-        )
-
-    def _readiness(self, since: float, colo: ColoStatus | None) -> Problem | None:
-        machine, state, timeout = self._machine, self._machine.state, self._machine.policy.peer_timeout_ns
-        problem = problems.readiness(
-            state,
-            machine.reason,
-            suspend=machine.suspend_problem,
-            since=since,
-            waiting_ns=self._stats.output_waiting(),
-            interval_ns=machine.scheduler.policy.ns,
-            delay_limited=self._options.max_output_delay > 0,
-            reachable=machine.peer_up and self._clock() - (self._control.last_received_ns or 0) < timeout,
-            fences=self._options.on_peer_loss == "fence",
-            secondary=self._options.secondary.host,
-            guest=self._domain.info.name,
-            now=time.time(),
-        )
-        peer_stalled = self._peer.heartbeat_ack is not None and self._peer.heartbeat_ack.stalled
-        storage = problems.storage(state, self._stall, peer_stalled=peer_stalled)
-        storage = problems.combined(storage, self._paths.problem if self._paths else None)
-        if colo and colo.vm_lost_ns is not None:
-            problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
-        return problems.combined(storage, problem) or self._capture_problem or self._fencer.problem
 
     # ------------------------------------------------------------ the loop
 
@@ -594,7 +452,7 @@ class PrimaryService:
         elif self._exit_status is None and (problem := self._domain.problem):
             self.handle(e.Unprotectable(problem))
         self._observe()
-        self._publish()
+        self._reporter.publish(self._exit_status)
 
     def _apply(self, configuration: Configuration) -> None:
         """Pass reloaded options to each part that uses them. The COLO and scheduler drivers follow by themselves."""
@@ -610,10 +468,8 @@ class PrimaryService:
             self._memory.suspend_timeout_ns = options.suspend_timeout
             self._memory.audit_rate = options.audit_pages
             self._metrics.max_output_delay(options.max_output_delay)
-            if options.peer_timeout != old.peer_timeout:
-                self._late_acks = LateAcks(options.peer_timeout, now)
             self.handle(e.PolicyChanged(policy))
-        self._options_status = configuration.status
+        self._reporter.reconfigure(configuration)
 
     def handle(self, event: e.PrimaryEvent) -> None:
         """See EpochLoop."""
@@ -629,7 +485,7 @@ class PrimaryService:
                 result = self._execute(step)
         requested = isinstance(event, e.SwitchoverRequested)
         if requested or (self._machine.state, self._machine.peer_lost) != (before, was_lost):
-            self._publish()  # any other change waits for the end of this iteration
+            self._reporter.publish(self._exit_status)  # any other change waits for the end of this iteration
         if requested:
             self._switchover_requested = False
         if self._machine.state is PrimaryState.PROTECTED and before is not PrimaryState.PROTECTED:
@@ -640,9 +496,7 @@ class PrimaryService:
             case e.Checkpoint():
                 result = self._checkpointer.checkpoint(step)
                 self._scheduling.charge()
-                self._capture_problem = (
-                    problems.capture_failed(step.epoch, result.error) if isinstance(result, e.StageFailed) else None
-                )
+                self._reporter.on_checkpoint(step.epoch, result)
                 if isinstance(result, e.Staged):
                     self._colo.staged(step.epoch, result)
                 return result
@@ -693,28 +547,22 @@ class PrimaryService:
                 self._unplug(reason)
             case e.SendHello(resume):
                 self._send_hello(resume=resume)
-            case e.QueryMissing(epoch, part):
-                self._control.send(messages.Query(epoch, part))
-            case e.SendInvalidate() if not self._domain.is_alive():
-                pass  # the replica may be the only remaining copy; the state machine repeats the request
-            case e.SendInvalidate() | e.SendEnd():
-                self._control.send(_to_message(step))
+            case e.QueryMissing() | e.SendInvalidate() | e.SendEnd() | e.SendSwitchoverRequest():
+                self._control.send(translation.to_message(step, self._domain.info.uuid))
+            case e.ProbeGuest():
+                return e.GuestProbed(self._domain.is_alive(), ended=self._domain.ended() is not None)
             case e.FenceSecondary():
                 self._fencer.start()
             case e.PauseGuest():
                 self._domain.pause()
-            case e.SendSwitchoverRequest() if self._machine.needs_last_checkpoint and not self._colo.has_left:
-                pass  # the secondary VM must go first; the state machine repeats the request
-            case e.SendSwitchoverRequest():
-                self._control.send(messages.SwitchoverRequest())
             case e.ResumeGuest():
                 self._unless_ended(self._checkpointer.resume)
             case e.StoreHandover():
                 return self._hand_over(step)
-            case e.SendHandover(epoch, fault):
-                self._control.send(messages.Handover.of(epoch, self._domain.info.uuid, fault))
+            case e.SendHandover():
+                self._control.send(translation.to_message(step, self._domain.info.uuid))
                 failpoints.point("primary.after-handover")
-            case e.UnpauseGuest() if self._domain.ended() is None:
+            case e.UnpauseGuest():
                 self._checkpointer.resume()
                 self._domain.unpause()
                 failpoints.point("primary.after-unpause")
@@ -730,8 +578,10 @@ class PrimaryService:
                 self._metrics.alarm()
             case e.Exit(status, unanswered):
                 if unanswered is not None:
-                    self._domain.supervisor.hand_over(_to_message(unanswered))
+                    self._domain.supervisor.hand_over(translation.final_message(unanswered))
                 self._exit_status = replace(status, guest=self._domain.ended())
+            case _:
+                assert_never(step)
         return None
 
     def _hand_over(self, step: e.StoreHandover) -> e.PrimaryEvent:
@@ -765,7 +615,7 @@ class PrimaryService:
 
     def record_colo_event(self, event: ColoEvent) -> None:
         """See EpochLoop."""
-        self._publish()
+        self._reporter.publish(self._exit_status)
         guest = "primary", self._domain.info.name, self._domain.info.uuid
         self._observer.on_colo_event(StateChange(*guest, event.before, event.state, event.reason, code=event.code))
 
@@ -801,7 +651,7 @@ class PrimaryService:
 
     def _observe(self) -> None:
         machine = self._machine
-        ready_until_ns = 0 if self._snapshot.status.not_ready else self._snapshot.expires_ns
+        ready_until_ns = 0 if self._reporter.snapshot.status.not_ready else self._reporter.snapshot.expires_ns
         self._control.progress(machine.epoch, _PHASES[machine.state], self._progress, ready_until_ns)
         if self._exit_status is None:
             self._colo.update()
@@ -809,8 +659,7 @@ class PrimaryService:
         if machine.state in REPLICATING and (settings := self._peer.settings_to_send(self._clock())):
             self._control.send(settings)
         now = self._clock() / 1e9
-        is_awaited = machine.in_flight > 0 and machine.output.buffering
-        self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
+        self._reporter.observe_acks()
         if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
             self._maintained_at = now
             if event := self._checkpointer.poll_suspend():
@@ -836,7 +685,7 @@ class PrimaryService:
     def _update_fitness(self) -> None:
         if self._storage:
             self._storage.observe()
-        own, peer = self._fitness.read(), self._peer_fitness()
+        own, peer = self._fitness.read(), self._reporter.peer_fitness()
         if (own, peer) != (self._machine.fitness, self._machine.peer_fitness):
             self._fitness.report(own, self._domain.info.name, lambda problem: self._execute(e.Alarm(problem)))
             self.handle(e.FitnessChanged(own, peer))
@@ -844,8 +693,7 @@ class PrimaryService:
     def _check_storage(self) -> None:
         if self._paths:
             self._paths.tick()
-        self._stall = self._storage.stall if self._storage else None
-        self._metrics.storage_stalled(self._stall.seconds if self._stall else 0)
+        self._reporter.on_storage_checked(self._storage.stall if self._storage else None)
 
     def _read_output(self) -> None:
         try:

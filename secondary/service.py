@@ -50,6 +50,7 @@ from checkpointd.secondary.guest.switchover import reply_from_record
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.handshake import supervisor_refusal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
@@ -399,7 +400,7 @@ class SecondaryService:
             return bool(self._runs_other_domain(uuid, quiet=True))
 
         if (driver := self._guests.drivers.get(uuid)) and (
-            refused := driver.supervisor_refusal(header.session, is_running)
+            refused := supervisor_refusal(driver.machine, header.session, is_running)
         ):
             self._server.send(peer, refused, session=header.session, term=refused.term)
         else:

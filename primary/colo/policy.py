@@ -29,6 +29,7 @@ from typing import Final
 from checkpointd.daemon.status import ColoStatus
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo.pending_output import Releases
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine.policy import MIN_INTERVALS
 from checkpointd.primary.machine.scheduler import MIN_QUIET_NS, Trigger
 from checkpointd.util.problem import Problem
@@ -52,6 +53,18 @@ GRACE_INTERVALS: Final = 10
 # The scheduler allows no more checkpoints than Remus takes. From this share on, rollbacks cost more than COLO saves.
 MAX_CHECKPOINT_SHARE: Final = 0.8
 SAMPLES: Final = 10  # in the means of recent values
+
+
+def colo_obstacle(machine: PrimaryMachine, output_depth: int) -> Problem | None:
+    """Return what prevents COLO at present. `output_depth`: the epochs that the output buffer can distinguish."""
+    if machine.needs_last_checkpoint or machine.guest_stopped:
+        return problems.SWITCHOVER
+    # A checkpoint that cannot close an output epoch would not cover all that the secondary VM matches.
+    if output_depth < machine.policy.arenas:
+        return problems.NO_OUTPUT
+    if machine.state is not PrimaryState.PROTECTED:
+        return problems.NOT_PROTECTED
+    return None
 
 
 class ColoPhase(Enum):

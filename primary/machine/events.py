@@ -162,6 +162,13 @@ class ColoChanged(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class ColoUseChanged(PrimaryEvent):
+    """An attempt at COLO has begun, or both hosts are back in plain Remus (ColoPolicy.has_left)."""
+
+    in_use: bool
+
+
+@dataclass(frozen=True, slots=True)
 class Sent(PrimaryEvent):
     """The secondary has confirmed the arrival of every frame that was sent of the part."""
 
@@ -254,6 +261,14 @@ class GuestEnded(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class GuestProbed(PrimaryEvent):
+    """Result of ProbeGuest. A guest whose host does not respond is neither alive nor ended."""
+
+    alive: bool  # see Domain.is_alive()
+    ended: bool  # see Domain.ended()
+
+
+@dataclass(frozen=True, slots=True)
 class Unprotectable(PrimaryEvent):
     """The running guest can no longer be protected, for example because a device was attached."""
 
@@ -329,38 +344,32 @@ class DetachRequested(PrimaryEvent):
 # ---------------------------------------------------------------- instructions
 
 
-class Instruction:
-    """An output of the state machine. The driver (primary/service.py) executes it."""
-
-    __slots__ = ()
-
-
 @dataclass(frozen=True, slots=True)
-class SendHello(Instruction):
+class SendHello:
     """Send HELLO in the current session. Result: HelloAcked or Refused."""
 
     resume: bool  # the secondary has accepted this session before
 
 
 @dataclass(frozen=True, slots=True)
-class NewSession(Instruction):
+class NewSession:
     """Start a new session, and send HELLO. Result: HelloAcked or Refused."""
 
 
 @dataclass(frozen=True, slots=True)
-class StartFullSync(Instruction):
+class StartFullSync:
     """Mark every page as pending, because no earlier dirty log is trusted. Always follows DiscardInFlight."""
 
     peer_empty: bool = False  # the secondary has no pages, so it needs no list of unpopulated ones
 
 
 @dataclass(frozen=True, slots=True)
-class FetchDigests(Instruction):
+class FetchDigests:
     """Request the digests of the secondary's pages. Result: DigestsReceived."""
 
 
 @dataclass(frozen=True, slots=True)
-class CaptureDisks(Instruction):
+class CaptureDisks:
     """Stage the guest's disk writes as a part. Result: Staged, WriteLogOverflow or StageFailed."""
 
     arena: int
@@ -370,7 +379,7 @@ class CaptureDisks(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Precopy(Instruction):
+class Precopy:
     """Stage dirty pages and disk writes while the guest runs. Result: Staged, WriteLogOverflow or StageFailed."""
 
     arena: int
@@ -379,7 +388,7 @@ class Precopy(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class Checkpoint(Instruction):
+class Checkpoint:
     """Suspend the guest, stage the epoch's final part, and resume the guest. Result: Staged, ArenaOverflow,
     WriteLogOverflow, SuspendDelayed or StageFailed.
     """
@@ -394,7 +403,7 @@ class Checkpoint(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class SendPart(Instruction):
+class SendPart:
     """Send a part. Result: Sent or SendFailed."""
 
     arena: int
@@ -405,7 +414,7 @@ class SendPart(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class AbortSend(Instruction):
+class AbortSend:
     """Skip the remaining frames of the part that is being sent, except PART_END. Sent still follows."""
 
     epoch: int
@@ -413,7 +422,7 @@ class AbortSend(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class QueryMissing(Instruction):
+class QueryMissing:
     """Ask the secondary which frames of a part are missing. Result: Acked, FramesMissing or Deferred."""
 
     epoch: int
@@ -421,7 +430,7 @@ class QueryMissing(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class RetainDirty(Instruction):
+class RetainDirty:
     """Free the arena of an acked pre-copy part. Keep its dirty bits until the epoch is acked: if the epoch is
     discarded, the pages must be sent again. Its disk writes are not kept, because a new session resyncs the disks.
     """
@@ -430,7 +439,7 @@ class RetainDirty(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class ClearDirty(Instruction):
+class ClearDirty:
     """Free the arena of an acked epoch's final part, and clear the dirty bits of all parts of that epoch."""
 
     arena: int
@@ -438,26 +447,31 @@ class ClearDirty(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class DiscardInFlight(Instruction):
+class DiscardInFlight:
     """Stop sending, discard all parts in flight, and mark their pages as pending again."""
 
 
 @dataclass(frozen=True, slots=True)
-class ReleaseOutput(Instruction):
+class ReleaseOutput:
     """Release buffered output up to the end of one epoch."""
 
     closed: int  # the output buffer's number for that epoch
 
 
 @dataclass(frozen=True, slots=True)
-class UnplugOutput(Instruction):
+class UnplugOutput:
     """Release all buffered output, and stop buffering."""
 
     reason: Problem
 
 
 @dataclass(frozen=True, slots=True)
-class SendInvalidate(Instruction):
+class ProbeGuest:
+    """Query the guest's host, immediately before a step that cannot be undone. Result: GuestProbed."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendInvalidate:
     """Ask the secondary to invalidate its replica. Result: Invalidated."""
 
     reason: Problem
@@ -465,7 +479,7 @@ class SendInvalidate(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class SendEnd(Instruction):
+class SendEnd:
     """Report the guest's end, so that the secondary invalidates its replica. Result: Invalidated."""
 
     reason: EndReason
@@ -473,27 +487,27 @@ class SendEnd(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class FenceSecondary(Instruction):
+class FenceSecondary:
     """Power off the secondary's host. Result: PeerFenced or FenceFailed."""
 
 
 @dataclass(frozen=True, slots=True)
-class PauseGuest(Instruction):
+class PauseGuest:
     """Pause the guest on this host permanently, because it runs on the secondary."""
 
 
 @dataclass(frozen=True, slots=True)
-class SendSwitchoverRequest(Instruction):
+class SendSwitchoverRequest:
     """Ask the secondary whether it could start the guest now. Result: SwitchoverAnswered."""
 
 
 @dataclass(frozen=True, slots=True)
-class ResumeGuest(Instruction):
+class ResumeGuest:
     """Resume the guest after a Checkpoint with `keep_suspended`."""
 
 
 @dataclass(frozen=True, slots=True)
-class StoreHandover(Instruction):
+class StoreHandover:
     """Store the handover (ha/handovers.py), then pause the guest, so that it stays stopped without this engine.
     Result: HandoverStored or HandoverNotStored.
     """
@@ -503,7 +517,7 @@ class StoreHandover(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class SendHandover(Instruction):
+class SendHandover:
     """Ask the secondary to start the guest. Result: HandoverPending, HandoverCompleted or HandoverDeclined."""
 
     epoch: int
@@ -511,39 +525,71 @@ class SendHandover(Instruction):
 
 
 @dataclass(frozen=True, slots=True)
-class UnpauseGuest(Instruction):
+class UnpauseGuest:
     """Let a guest that was handed over run here again. Its output stays buffered."""
 
 
 @dataclass(frozen=True, slots=True)
-class ClearHandover(Instruction):
+class ClearHandover:
     """Remove the stored handover."""
 
 
 @dataclass(frozen=True, slots=True)
-class SwitchoverFailed(Instruction):
+class SwitchoverFailed:
     """Log that the guest stays on this host, and count it in the metrics."""
 
     problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
-class Warn(Instruction):
+class Warn:
     """Log a warning."""
 
     problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
-class Alarm(Instruction):
+class Alarm:
     """Log an error, and count it in the metrics."""
 
     problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
-class Exit(Instruction):
+class Exit:
     """Stop the engine."""
 
     status: ExitStatus
     unanswered: SendInvalidate | SendEnd | None = None  # an unconfirmed final message, which the supervisor repeats
+
+
+# The instructions that only send a control message (translation.py).
+Request = QueryMissing | SendInvalidate | SendEnd | SendSwitchoverRequest | SendHandover
+Instruction = (
+    Request
+    | SendHello
+    | NewSession
+    | StartFullSync
+    | FetchDigests
+    | CaptureDisks
+    | Precopy
+    | Checkpoint
+    | SendPart
+    | AbortSend
+    | RetainDirty
+    | ClearDirty
+    | DiscardInFlight
+    | ReleaseOutput
+    | UnplugOutput
+    | ProbeGuest
+    | FenceSecondary
+    | PauseGuest
+    | ResumeGuest
+    | StoreHandover
+    | UnpauseGuest
+    | ClearHandover
+    | SwitchoverFailed
+    | Warn
+    | Alarm
+    | Exit
+)

@@ -30,3 +30,4 @@ class PendingShutdown:
     status: ExitStatus  # if the secondary confirms
     deadline: int  # when the engine exits without a confirmation
     sent_ns: int = 0  # when the request was last sent
+    withheld: bool = False  # the request is INVALIDATE, and the guest was not alive at the last probe

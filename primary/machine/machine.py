@@ -210,8 +210,8 @@ class PrimaryMachine:
         return None if self._next_arena() is None else self._next.start
 
     def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
-        """Process an event, and return the resulting instructions. After CaptureDisks, Precopy, Checkpoint or
-        StoreHandover, the next event must be its result.
+        """Process an event, and return the resulting instructions. After CaptureDisks, Precopy, Checkpoint,
+        ProbeGuest or StoreHandover, the next event must be its result.
         """
         if self.state is PrimaryState.STOPPED:
             return []
@@ -221,7 +221,10 @@ class PrimaryMachine:
         elif isinstance(event, e.PolicyChanged):
             self._set_policy(self.policy.changed_to(event.policy, now))
         elif isinstance(event, e.FitnessChanged):
-            self.fitness, self.peer_fitness = self._yield.own, self._yield.peer = event.own, event.peer
+            self.fitness, self.peer_fitness = event.own, event.peer
+            self._yield.fitness_changed(event.own, event.peer)
+        elif isinstance(event, e.ColoUseChanged):
+            self._switchover.colo_changed(in_use=event.in_use)
         elif isinstance(event, e.PeerFenced | e.FenceFailed):
             self._on_fence_done(event)
         elif self._handover is None:
@@ -277,7 +280,7 @@ class PrimaryMachine:
                     self._enter(PrimaryState.SYNCING, problem)
                     self._next.start_sync()
             case e.VolumeFailed(problem):
-                self._yield.damage = problem
+                self._yield.volume_failed(problem)
                 if self.state is not PrimaryState.STOPPING:
                     self._abort(problem)
             case e.SuspendDelayed():
@@ -310,6 +313,8 @@ class PrimaryMachine:
                     self._emit(e.Alarm(problems.REPLICA_DROPPED))
                     self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)
                 self.acked_epoch = self._earlier_epoch = None
+            case e.GuestProbed(alive):
+                self._send_invalidate(guest_alive=alive)
             case e.InvalidatedReceived():
                 self._on_invalidated()
             case e.PeerShutdownRequested():
@@ -318,7 +323,7 @@ class PrimaryMachine:
             case e.StandaloneForced(last_contact_ns):
                 self._continue_alone(self._forced_term, last_contact_ns, "confirmed by the operator")
             case e.GuestEnded(reason):
-                self._yield.storage_waiting = event.storage_waiting
+                self._yield.storage_polled(waiting=event.storage_waiting)
                 self._on_guest_ended(reason)
             case e.Unprotectable(problem, exit_code, accepted) if self.state is not PrimaryState.STOPPING:
                 self._abort(problem, exit_code, in_session=accepted)
@@ -338,7 +343,8 @@ class PrimaryMachine:
 
     def _set_policy(self, policy: PrimaryPolicy) -> None:
         if policy is not self.policy:
-            self.policy = self._yield.policy = policy
+            self.policy = policy
+            self._yield.reconfigure(policy)
             self._next.reconfigure(policy, self._now)
 
     def _on_tick(self, event: e.Tick) -> None:
@@ -354,7 +360,7 @@ class PrimaryMachine:
         if self._yield.damage and not self.keeps_replica:
             self._abort(self._yield.damage)
             return
-        self._yield.storage_waiting = event.storage_waiting
+        self._yield.storage_polled(waiting=event.storage_waiting)
         if self.awaits_storage:
             self._delay_limit.postpone(self._now)
         if self.awaits_storage or self._yield.storage_failed:
@@ -453,7 +459,7 @@ class PrimaryMachine:
         if not event.has_replica:
             self._peer_has_no_replica()
         self._next.stall.progressed(self._now)
-        self._next.number = max(self._next.number, event.last_epoch)
+        self._next.skip_to(event.last_epoch)
         self.acked_epoch, self._earlier_epoch = None, event.replica_epoch if self.output.buffering else None
         self._discard_in_flight()
         self._emit(e.StartFullSync(peer_empty=not event.has_image))
@@ -619,8 +625,7 @@ class PrimaryMachine:
         """Discard all parts in flight. Their pages become pending again, and their epoch numbers are never reused."""
         self._emit(e.DiscardInFlight())
         self._in_flight.clear()
-        self._next.advance()
-        self._next.phase = CapturePhase.WAITING
+        self._next.discard()
 
     # ------------------------------------------------------------ loss of the secondary
 
@@ -681,7 +686,16 @@ class PrimaryMachine:
 
     def _send_request(self, pending: _PendingRequest) -> None:
         pending.sent_ns = self._now
-        self._emit(pending.request)
+        self._emit(e.ProbeGuest() if isinstance(pending.request, e.SendInvalidate) else pending.request)
+
+    def _send_invalidate(self, *, guest_alive: bool) -> None:
+        """Send the pending INVALIDATE, unless the replica may be the only remaining copy. A later tick probes again."""
+        pending = self._shutdown or self._invalidation
+        assert pending is not None, "the result of ProbeGuest is the next event"
+        if self._shutdown:
+            self._shutdown.withheld = not guest_alive
+        if guest_alive:
+            self._emit(pending.request)
 
     def _repeat_request(self, pending: _PendingRequest) -> None:
         if self._now - pending.sent_ns > self.policy.retry_interval_ns:
@@ -728,28 +742,31 @@ class PrimaryMachine:
             case e.HandoverPending(problem):
                 self.reason = problems.handed_over(handover.request.epoch, handover.request.fault, problem)
             case e.HandoverCompleted():
-                self._on_handover_reply(handover, None, started=True)
-            case e.HandoverDeclined(problem):
-                self._on_handover_reply(handover, problem, started=False)
+                if isinstance(decision := self._arbiter.on_handover_reply(started=True), SwitchedOver):
+                    self._exit(handover.completed(decision, self._now))
+            case e.HandoverDeclined():
+                if isinstance(self._arbiter.on_handover_reply(started=False), HandedBack):
+                    self._emit(handover.end(event))
             case e.StandaloneForced():
-                self._emit(e.UnpauseGuest())
-                self.output.no_replica()
-                self._exit(ExitStatus(0, problems.HANDOVER_OVERRIDDEN, decision=self._forced_term))
+                self._emit(handover.end(event))
+            case e.GuestProbed(ended=ended) if handover.ended_by:
+                self._take_back(handover.ended_by, guest_ended=ended)
             case e.GuestEnded(EndReason.HOST_LOST):
                 self._exit(ExitStatus(HostLostError.exit_code, problems.HOST_LOST))
             case e.StopRequested(resize=False):
                 self._exit(ExitStatus(1, problems.HANDOVER_UNRESOLVED))
 
-    def _on_handover_reply(self, handover: PendingHandover, problem: Problem | None, *, started: bool) -> None:
-        match decision := self._arbiter.on_handover_reply(started=started):
-            case SwitchedOver():
-                self._exit(handover.completed(decision, self._now))
-            case HandedBack():
-                self._emit(e.UnpauseGuest())
-                self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
-                cause = problems.handover_declined(problem)
-                self._switchover.report_failure(cause, self._now)
-                self._new_session(cause)
+    def _take_back(self, ended_by: e.HandoverDeclined | e.StandaloneForced, *, guest_ended: bool) -> None:
+        if not guest_ended:  # otherwise its domain is gone, or another tool has moved the guest
+            self._emit(e.UnpauseGuest())
+        if isinstance(ended_by, e.StandaloneForced):
+            self.output.no_replica()
+            self._exit(ExitStatus(0, problems.HANDOVER_OVERRIDDEN, decision=self._forced_term))
+        else:
+            self._emit(e.ClearHandover())  # second, or a crash in between would leave the guest paused
+            cause = problems.handover_declined(ended_by.problem)
+            self._switchover.report_failure(cause, self._now)
+            self._new_session(cause)
 
     # ------------------------------------------------------------ shutdown
 
@@ -833,7 +850,9 @@ class PrimaryMachine:
             return
         blocked = self.output.buffering and not self._end_sent
         reason = problems.invalidation_unconfirmed(shutdown.status.reason, blocked=blocked)
-        self._exit(ExitStatus(max(shutdown.status.exit_code, 1), reason), shutdown.request)
+        self._exit(
+            ExitStatus(max(shutdown.status.exit_code, 1), reason), None if shutdown.withheld else shutdown.request
+        )
 
     def _exit(self, status: ExitStatus, unanswered: e.SendInvalidate | e.SendEnd | None = None) -> None:
         self._enter(PrimaryState.STOPPED, status.reason)

@@ -148,6 +148,15 @@ class NextEpoch:
         self.has_resync = self._throttled = False
         self._precopy = self._new_budget()
 
+    def discard(self) -> None:
+        """Abandon the epoch. Nothing is captured until start_sync()."""
+        self.advance()
+        self.phase = CapturePhase.WAITING
+
+    def skip_to(self, number: int) -> None:
+        """Have the next discard() continue above `number`, which the secondary has already received."""
+        self.number = max(self.number, number)
+
     def start_sync(self) -> None:
         """Resync the disks, if there are any, and then pre-copy memory."""
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY

@@ -35,6 +35,12 @@ class PendingHandover:
     request: e.SendHandover
     stopped_ns: int | None = None  # when the guest was suspended; None: by an earlier engine
     sent_ns: int = 0  # when the request was last sent
+    ended_by: e.HandoverDeclined | e.StandaloneForced | None = None
+
+    def end(self, event: e.HandoverDeclined | e.StandaloneForced) -> e.ProbeGuest:
+        """Record why the guest may continue on this host, and return the probe that has to precede that."""
+        self.ended_by = event
+        return e.ProbeGuest()
 
     def completed(self, decision: SwitchedOver, now: int) -> ExitStatus:
         """Return the engine's result once the guest runs on the secondary."""
@@ -51,6 +57,7 @@ class Switchover:
         self.problem: Problem | None = None  # why the last one has failed
         self._yields = yields
         self._emit = emit
+        self._colo_in_use = False
         self._step: SwitchoverStep | None = None  # None: none is pending, and the fields below have no meaning
         self._deadline = 0  # of the step
         self._fault: Fault | None = None  # the cause of a yield; None: an operator or the agent has requested it
@@ -79,6 +86,10 @@ class Switchover:
     def ends_capture(self) -> bool:
         """Whether no further part may be captured."""
         return self._step not in (None, SwitchoverStep.PREPARING) and not self.awaits_checkpoint
+
+    def colo_changed(self, *, in_use: bool) -> None:
+        """See ColoUseChanged."""
+        self._colo_in_use = in_use
 
     def request(self, state: PrimaryState, now: int) -> None:
         """Start a switchover for an operator or the agent, unless one is pending."""
@@ -160,5 +171,9 @@ class Switchover:
         self._send_request(now)
 
     def _send_request(self, now: int) -> None:
+        """COLO ends before a last checkpoint. Otherwise the guest would stay suspended while a long epoch is sent, and
+        while the secondary replaces its VM by a new domain.
+        """
         self._sent_ns = now
-        self._emit(e.SendSwitchoverRequest())
+        if not (self._last_checkpoint and self._colo_in_use):
+            self._emit(e.SendSwitchoverRequest())

@@ -25,17 +25,17 @@ LAST_RETRY_NS: Final = 60_000_000_000
 
 
 class YieldPolicy:
-    """The state machine sets the four inputs, and then calls update(). No decision here affects safety."""
+    """Keeps the evidence about both hosts. Call update() after each event. No decision here affects safety."""
 
     def __init__(self, policy: PrimaryPolicy, last: LastYield | None) -> None:
         """`last`: the yield that has brought the guest here since this host's boot."""
         self.own: Fitness = NO_EVIDENCE
         self.peer: Fitness = NO_EVIDENCE
-        self.storage_waiting = False  # as in Tick and GuestEnded
+        self._storage_waiting = False  # as in Tick and GuestEnded
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
         self.end_deferred = False  # the last result of defer_end()
         self._resync_fault: Problem | None = None  # like `damage`, but it ends if the guest cannot move
-        self.policy = policy
+        self._policy = policy
         self._last = last
         self._confirmed_ns: dict[Resource, int] = {}  # when each present fault has lasted long enough
         self._shared_until_ns = 0
@@ -61,11 +61,25 @@ class YieldPolicy:
     @property
     def replica_may_be_better(self) -> bool:
         """The same until it is known whether the storage has hung, which takes longer than --max-output-delay."""
-        return (self.storage_failed or self.storage_waiting) and self._replica_is_sound
+        return (self.storage_failed or self._storage_waiting) and self._replica_is_sound
 
     @property
     def _replica_is_sound(self) -> bool:
-        return self.policy.lossless_failover and not self.peer.storage.failed
+        return self._policy.lossless_failover and not self.peer.storage.failed
+
+    def reconfigure(self, policy: PrimaryPolicy) -> None:
+        self._policy = policy
+
+    def fitness_changed(self, own: Fitness, peer: Fitness) -> None:
+        self.own, self.peer = own, peer
+
+    def storage_polled(self, *, waiting: bool) -> None:
+        """Record whether requests to a volume of this host make no progress."""
+        self._storage_waiting = waiting
+
+    def volume_failed(self, problem: Problem) -> None:
+        """Record that the guest may have received an I/O error."""
+        self.damage = problem
 
     def update(self, now: int, *, disconnected: bool, resyncing: bool = False) -> None:
         """`disconnected`: the secondary has timed out. One switch may serve both the clients and replication.
@@ -111,14 +125,14 @@ class YieldPolicy:
         """
         if (fault := self.fault) is None:
             return None
-        if not self.policy.lossless_failover:
+        if not self._policy.lossless_failover:
             return problems.YIELD_UNSAFE
         if not has_replica:
             return problems.YIELD_WITHOUT_REPLICA
         if not self.peer.ok:
             return problems.yield_to_unfit_standby(self.peer.failure)
         if self._is_held_down(fault, now):
-            return problems.yield_held_down(self.policy.hold_down_ns)
+            return problems.yield_held_down(self._policy.hold_down_ns)
         if now < self._shared_until_ns and not self.damage:
             return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
         if self._failure and now < self._retry_ns:
@@ -131,4 +145,4 @@ class YieldPolicy:
         last = self._last
         if last is None or (fault.resource is Resource.STORAGE and last.resource is not Resource.STORAGE):
             return False
-        return now < last.at_ns + self.policy.hold_down_ns
+        return now < last.at_ns + self._policy.hold_down_ns

@@ -22,10 +22,14 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
+from typing import Final
 
 from checkpointd.secondary.machine.states import MachineState
 from checkpointd.util.problem import Problem, sentence
 from checkpointd.wire.messages import ColoReport, Divergence, SecondaryVmState
+
+# ns after the end of COLO for which a switchover waits for the paused domain. The primary cancels it after 30 s.
+SWITCHOVER_DELAY_NS: Final = 20_000_000_000
 
 
 class VmPhase(Enum):
@@ -46,6 +50,7 @@ class VmRequested:
     """The session's primary has sent COLO_REQUEST, or with the attempt None has changed to Remus mode."""
 
     attempt: int | None  # 0: no VM
+    now_ns: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +152,7 @@ class SecondaryVmMachine:
         self._vm_session: int | None = None  # whose description of the guest the VM has
         self._divergence: Divergence | None = None
         self._last_rollback = (0, 0)  # its base, and its duration in ns
+        self._switchover_by_ns = 0  # see delays_switchover()
 
     @property
     def is_active(self) -> bool:
@@ -162,6 +168,14 @@ class SecondaryVmMachine:
     def is_watched(self) -> bool:
         """Whether the driver has to report the end of the VM. A rollback revives a VM that has ended while obsolete."""
         return self.phase in (VmPhase.COMPARING, VmPhase.PAUSED) and not self._replica.is_promoting_vm
+
+    def delays_switchover(self, now_ns: int, *, preparing: bool) -> bool:
+        """Return whether COLO has just ended, and the replica is not back in a domain. The guest would be down
+        meanwhile. `preparing`: that domain is being built.
+        """
+        if self._replica.peer_fitness.fault:  # an unfit primary may never send the checkpoint that ends COLO
+            return False
+        return now_ns < self._switchover_by_ns and (preparing or self.phase is not VmPhase.NONE)
 
     def report(self) -> ColoReport:
         """Return the state for the primary."""
@@ -191,7 +205,9 @@ class SecondaryVmMachine:
         if self._session != self._replica.session.number:
             self._session, self.attempt, self.failure = self._replica.session.number, None, None
         match event:
-            case VmRequested(attempt) if attempt != self.attempt:
+            case VmRequested(attempt, now_ns) if attempt != self.attempt:
+                if self.attempt and not attempt:
+                    self._switchover_by_ns = now_ns + SWITCHOVER_DELAY_NS
                 self.attempt, self.failure = attempt, None
             case VmOpened():
                 self.phase = VmPhase.IDLE

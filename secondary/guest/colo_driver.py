@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 OVERLAY_LEVEL: Final = 0.5  # share of the disk overlay at which a checkpoint is requested; a full one blocks the VM
-# ns after the end of COLO for which a switchover waits for the paused domain. The primary cancels it after 30 s.
-SWITCHOVER_DELAY_NS: Final = 20_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +89,6 @@ class SecondaryVmDriver:
         self._rollback_started_ns = 0
         self._report = self.machine.report()  # the current state
         self._lost_since_ns = 0  # while `_report.lost`
-        self._switchover_by_ns = 0  # see delays_switchover
 
     def status(self) -> SecondaryVmStatus | None:
         """Return the state of the VM; None in Remus mode and after a failover."""
@@ -114,17 +111,13 @@ class SecondaryVmDriver:
 
     @property
     def delays_switchover(self) -> bool:
-        """Whether COLO has just ended, and the replica is not back in a domain. The guest would be down meanwhile."""
-        if self._clock() >= self._switchover_by_ns:
-            return False
-        return self._worker.is_preparing or self.machine.phase is not colo.VmPhase.NONE
+        """See SecondaryVmMachine."""
+        return self.machine.delays_switchover(self._clock(), preparing=self._worker.is_preparing)
 
     def on_request(self, attempt: int | None, interval_ns: int) -> NextEvent:
         """See VmRequested. `interval_ns`: the primary's --interval."""
         self._interval_ns = interval_ns
-        if self.machine.attempt and not attempt:
-            self._switchover_by_ns = self._clock() + SWITCHOVER_DELAY_NS
-        return colo.VmRequested(attempt)
+        return colo.VmRequested(attempt, self._clock())
 
     def follow(self) -> NextEvent:
         """Call this after each event of the guest's machine."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
@@ -25,7 +25,6 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
-from checkpointd.ha.standby.problems import HANDOVER_WITHOUT_REPLICA
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
@@ -43,7 +42,6 @@ from checkpointd.secondary.guest.monitor import (
     FailoverMonitor,
     FenceChecked,
     HostChecked,
-    MonitorEvent,
     ReplicaChecked,
     SwitchoverChecked,
 )
@@ -59,7 +57,7 @@ from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
 from checkpointd.secondary.guest.switchover import SwitchoverResponder
 from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, problems
+from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, translation
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.states import REPLICATING
@@ -83,8 +81,6 @@ log = logging.getLogger(__name__)
 LATE_FENCE_NS = 5_000_000_000
 GUEST_POLL_NS = 1_000_000_000  # how often to check that a promoted guest still runs here
 EVENTS_LOGGED = 20  # with an alarm that indicates a bug
-# States in which the guest is either protected or not expected to be.
-READY_STATES = (SecondaryState.WAITING, SecondaryState.STANDBY, *PROMOTED, SecondaryState.INVALIDATED)
 
 
 class GuestDriver:
@@ -223,16 +219,6 @@ class GuestDriver:
             self._worker.problem() if self.state is SecondaryState.STANDBY else None,
         )
 
-    def supervisor_refusal(self, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
-        """Return the reply to a supervisor without a session, if the guest has failed over. There is none if the guest
-        has since left this host and the supervisor belongs to a later engine, or if the machine is muted.
-        """
-        machine = self.machine
-        later_engine = machine.state in PROMOTED and machine.session.number != session
-        if machine.muted or not machine.failed_over or (later_engine and not is_running()):
-            return None
-        return messages.Refused(session, machine.term, "active", str(machine.reason))
-
     # ------------------------------------------------------------ the published state
 
     @contextmanager
@@ -296,18 +282,8 @@ class GuestDriver:
         return self._not_ready(self._monitor.storage_stall())
 
     def _not_ready(self, stall: Problem | None) -> Problem | None:
-        """Return why a guest that should be protected could not fail over now."""
-        machine, state = self.machine, self.state
-        abandoned = machine.peer.unreachable_ns and machine.committed is None
-        if abandoned and state in (SecondaryState.SYNCING, SecondaryState.INVALIDATED):
-            return None
-        if stall:
-            return stall
-        if state not in READY_STATES or machine.session.resync_reason:
-            return self._reporter.reason or machine.session.resync_reason
-        if state is not SecondaryState.STANDBY:
-            return None
-        return machine.session.vm_lost or self._monitor.problem() or self._agent_problem()
+        problem = self.machine.not_ready(stall, lambda: self._monitor.problem() or self._agent_problem())
+        return problem and self._reporter.named(problem)
 
     def _agent_problem(self) -> Problem | None:
         return self._host.agent.problem(self.uuid) if self.machine.arbiter.needs_agent else None
@@ -337,35 +313,32 @@ class GuestDriver:
         # Replies go to the connection of the last message, which is the supervisor's once the engine is dead. A late
         # message on a replaced connection misdirects them only until the next heartbeat.
         self._connections.peer = peer
-        if isinstance(message, messages.EngineLost):
+        contact = translation.contact_event(message, session, self._clock())
+        if isinstance(contact, ev.EngineLostReceived):
             self._receiver.yield_memory()
-            detail = f"the guest is {message.guest}; {message.detail}"
-            running = message.guest is messages.GuestCondition.RUNNING
-            self._handle(ev.EngineLostReceived(session, running, detail, self._clock()))
+            self._handle(contact)
             return
-        self._handle(ev.MessageReceived(session))
+        self._handle(contact)
         self._handle(self._receiver.request_space())
         self._handle(self._receiver.retry_blocked())
         if stall := self._worker.disks.stall:
             self._handle(ev.StorageStalled(session, str(stall), self._receiver.waits_for_sync))
+        self._handle(translation.to_event(message, session))
         match message:
             case messages.Heartbeat():
-                self._on_heartbeat(message)
+                self._owner_ready = message.ready
+                self._liveness.on_heartbeat(message, f"{self.label} at {self._reporter.address}")
             case messages.Query(epoch, part):
-                self._handle(ev.QueryReceived(session))
                 self._handle(self._receiver.query(epoch, part))
             case messages.ContentReply(content) if self._content_request and has_live_session(self.machine):
                 self._content_request = None
                 self._jobs.replica.submit(self._open_disks, self._hello, peer.address, content)
             case messages.RegionsRequest():
                 self._jobs.disks.submit(self._read_regions, self._hello, message)
-            case messages.Invalidate(reason, keep_pages, split_brain):
-                self._handle(ev.InvalidateReceived(session, reason, keep_pages))
+            case messages.Invalidate(split_brain=split_brain):
                 if split_brain and self.state is SecondaryState.INVALIDATED:  # the primary exits, and cannot report it
                     self._raise_new_alarm(split_brain)
                     self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, split_brain)
-            case messages.End(reason, disks):
-                self._handle(ev.EndReceived(session, reason, disks))
             case messages.Settings() if has_live_session(self.machine):
                 self._on_settings(message)
             case messages.SyncRequest() if has_live_session(self.machine):
@@ -373,8 +346,7 @@ class GuestDriver:
             case messages.ColoRequest(attempt):
                 self._reporter.in_colo_mode = True
                 self._handle(self._colo.on_request(attempt, self._hello.interval_ns))
-            # A delayed request is repeated. An unfit primary may never send the checkpoint that ends COLO.
-            case messages.SwitchoverRequest() if self.machine.peer_fitness.fault or not self._colo.delays_switchover:
+            case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # the primary repeats it
                 self._check_replica(at_once=True)
                 self._monitor.check_switchover(self._hello.info)
 
@@ -402,14 +374,6 @@ class GuestDriver:
         """Suspend the session if the malformed frame arrived on one of its connections."""
         if self.machine.session.number is not None and peer in (self._connections.peer, self._connections.bulk_peer):
             self.handle(ev.ProtocolFault(self._session, text))
-
-    def _on_heartbeat(self, heartbeat: messages.Heartbeat) -> None:
-        self._owner_ready = heartbeat.ready
-        self._liveness.on_heartbeat(heartbeat, f"{self.label} at {self._reporter.address}")
-        if not (self.machine.has_claimed or self.state in PROMOTED):
-            disks = self._worker.disks
-            facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready, self._fitness.read())
-            self._send(messages.HeartbeatAck(heartbeat.count, heartbeat.sent_ns, self.machine.committed, *facts))
 
     def _on_settings(self, settings: messages.Settings) -> None:
         old, network = self._hello, settings.network
@@ -464,13 +428,17 @@ class GuestDriver:
             self._jobs.fencer.submit(self._poll_guest)
         if unreachable_ns is None:
             return
-        if unreachable_ns > MAX_UNREACHABLE_NS:
-            self._drop_partial_copy()
+        if (
+            unreachable_ns > MAX_UNREACHABLE_NS
+            and self.state is SecondaryState.INVALIDATED
+            and self._receiver.has_pages
+        ):
+            self._receiver.drop(keep_pages=False)  # they were kept for a resync
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
 
     def _check_replica(self, *, at_once: bool = False) -> None:
-        if not (self.is_idle or self.machine.has_claimed or self.state in PROMOTED):
+        if not (self.is_idle or self.machine.is_past_claim):
             self._monitor.check_replica(at_once=at_once)
 
     def _poll_guest(self) -> PollDone:
@@ -515,13 +483,6 @@ class GuestDriver:
             self._fitness.report(own, self.label, self._on_unfit)
             self._handle(ev.FitnessChanged(own, peer))
 
-    def _drop_partial_copy(self) -> None:
-        """Free the pages of an abandoned full sync for other guests."""
-        if self.state is SecondaryState.SYNCING and not self.machine.pending:
-            self._handle(ev.ReplicaDamaged(problems.SYNC_ABANDONED))
-        elif self.state is SecondaryState.INVALIDATED and self._receiver.has_pages:
-            self._receiver.drop(keep_pages=False)
-
     # ------------------------------------------------------------ events and instructions
 
     def _on_queued(self, event: GuestEvent | Exception) -> None:
@@ -562,18 +523,20 @@ class GuestDriver:
                 self._on_disks_synced(event)
             case VolumesVerified():
                 self._volume_monitor.on_verified(event)
-                result = self._on_damage(event.problem)
+                result = ev.ReplicaDamaged(event.problem) if event.problem else None
             case Quiesced():
                 self.quiescer.on_quiesced(event)
             case DigestsComputed(sender, digests):
                 sender.on_computed(digests)
             case ReplyReady():
                 self._on_reply_ready(event)
-            case FenceChecked() | HostChecked() | SwitchoverChecked():
+            case SwitchoverChecked(problem):
+                result = ev.SwitchoverRequested(problem or self._fitness.read().failure or self._agent_problem())
+            case FenceChecked() | HostChecked():
                 self._on_checked(event)
             case ReplicaChecked(damage):
                 self._monitor.on_replica_checked()
-                result = self._on_damage(damage)
+                result = ev.ReplicaDamaged(damage) if damage else None
             case WritePrepared():
                 if event.vm_ended:
                     self._run_machine(event.vm_ended)
@@ -602,7 +565,10 @@ class GuestDriver:
         before, code = self.state, self._reason_code
         self._status_changed = True
         instructions = self.machine.handle(event)
-        self.trace.record(event, instructions, self.state)
+        # Heartbeats would displace all other entries of the trace.
+        self.trace.record(
+            event, [step for step in instructions if not isinstance(step, ev.SendHeartbeatAck)], self.state
+        )
         for instruction in instructions:
             self._execute(instruction)
         # The reasons of `peer-lost` are the steps of the arbiter, which belong in the history too.
@@ -643,8 +609,8 @@ class GuestDriver:
                 self._start_session(step)
             case ev.SendHelloAck():
                 self._send_hello_ack(step)
-            case ev.SendNoReplica():
-                self._send(messages.NoReplica(self._session))
+            case ev.SendHeartbeatAck():
+                self._send_heartbeat_ack(step)
             case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
                 conflict = Problem(step.code, text)
                 self._raise_new_alarm(conflict)
@@ -661,16 +627,8 @@ class GuestDriver:
                 failpoints.point("secondary.after-ack")
             case ev.SendOutputAck():
                 self._colo.send_output_ack(step)
-            case ev.SendCommitted(epoch, commit_ns, audited):
-                self._send(messages.Committed(epoch, commit_ns, audited))
-            case ev.SendResyncRequest(reason):
-                self._send(messages.ResyncRequest(reason))
-            case ev.SendInvalidated():
-                self._send(messages.Invalidated(self._session))
-            case ev.SendEngineLostAck():
-                self._send(messages.EngineLostAck(self._session))
-            case ev.SendShutdownRequest(session):
-                self._send(messages.ShutdownRequest(session))
+            case _ if isinstance(step, ev.PlainReply):
+                self._connections.reply(step)
             case ev.Commit(epoch):
                 self._receiver.commit(epoch)
             case ev.DropReplica(keep_pages, ended):
@@ -728,6 +686,11 @@ class GuestDriver:
             )
         )
 
+    def _send_heartbeat_ack(self, step: ev.SendHeartbeatAck) -> None:
+        disks = self._worker.disks
+        facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready, self._fitness.read())
+        self._send(messages.HeartbeatAck(step.count, step.sent_ns, self.machine.committed, *facts))
+
     def _log_start(self, step: ev.StartGuest) -> None:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO
         action = "Promoting the secondary VM, which has run" if step.secondary_vm else "Starting the guest"
@@ -769,14 +732,7 @@ class GuestDriver:
         if event.ok:
             self._receiver.on_disks_synced()
 
-    def _on_damage(self, problem: Problem | None) -> ev.ReplicaDamaged | None:
-        if problem and self.state in REPLICATING:
-            return ev.ReplicaDamaged(problem)
-        if problem and problem.message not in str(self._reporter.alarm):  # the alarm of a failed failover quotes it
-            self._raise_alarm(problem)
-        return None
-
-    def _on_checked(self, event: MonitorEvent) -> None:
+    def _on_checked(self, event: FenceChecked | HostChecked) -> None:
         match event:
             case FenceChecked() if problem := self._monitor.on_fence_checked(event):
                 self._raise_alarm(problem)
@@ -786,10 +742,6 @@ class GuestDriver:
                 else:
                     self._guests.publish(self.uuid)
                     log.info("%s: This host is ready for failover.", self.label)
-            case SwitchoverChecked(problem):
-                if self.state is not SecondaryState.STANDBY or not self.machine.accepts_epochs:
-                    problem = problem or self.machine.reason or HANDOVER_WITHOUT_REPLICA
-                self._send(messages.SwitchoverReply(problem or self._fitness.read().failure or self._agent_problem()))
 
     # ------------------------------------------------------------ commands
 

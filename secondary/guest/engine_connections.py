@@ -5,7 +5,7 @@ from __future__ import annotations
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, compare_memory
 from checkpointd.ha.ownership import Lineage, Ownership
-from checkpointd.secondary.machine import SecondaryMachine
+from checkpointd.secondary.machine import SecondaryMachine, translation
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.util.domain_info import identity_of, same_host
@@ -110,6 +110,11 @@ class Connections:
         """Send a message to the session's primary. If it is lost, the primary repeats its request."""
         if self.peer and self.hello and self._is_open(self.hello):
             self._server.send(self.peer, message, session=self.hello.session, term=self.hello.term)
+
+    def reply(self, step: ev.PlainReply) -> None:
+        """Send an instruction's message, as send() does."""
+        if self.hello:
+            self.send(translation.to_message(step, self.hello.session))
 
     def protected_from(self, domain: str) -> str:
         """Return the location of the guest that has a live session, if that is not `domain` (see identity_of())."""

@@ -87,6 +87,14 @@ class MessageReceived(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
+class HeartbeatReceived(SessionEvent):
+    """That message was a HEARTBEAT with these fields."""
+
+    count: int
+    sent_ns: int
+
+
+@dataclass(frozen=True, slots=True)
 class QueryReceived(SessionEvent):
     """The primary asks which frames of a part are missing."""
 
@@ -130,7 +138,7 @@ class ProtocolFault(SessionEvent):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDamaged(ReplicaEvent):
-    """The replica's image or volumes are damaged, or its initial sync was abandoned."""
+    """The replica's image or volumes are damaged."""
 
     problem: Problem
 
@@ -189,6 +197,13 @@ class EndReceived(SessionEvent):
 
     reason: EndReason
     disks: bool = False  # all disk writes after the last epoch have arrived
+
+
+@dataclass(frozen=True, slots=True)
+class SwitchoverRequested(ReplicaEvent):
+    """The primary has sent SWITCHOVER_REQUEST, and this host has been checked since."""
+
+    problem: Problem | None  # why this host could not start the guest now
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,6 +345,17 @@ class SendRefused:
 
 
 @dataclass(frozen=True, slots=True)
+class SendHeartbeatAck:
+    count: int
+    sent_ns: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendSwitchoverReply:
+    problem: Problem | None
+
+
+@dataclass(frozen=True, slots=True)
 class SendAck:
     epoch: int
     part: int
@@ -417,19 +443,17 @@ class LogExitDelay:
     urgent: bool  # the replica may be the only copy of the guest
 
 
-# The messages to a primary.
-Reply = (
-    SendHelloAck
-    | SendNoReplica
-    | SendRefused
-    | SendAck
-    | SendOutputAck
+# The messages to a primary. A plain one needs nothing from the driver but the connection (translation.py).
+PlainReply = (
+    SendNoReplica
     | SendCommitted
     | SendResyncRequest
     | SendInvalidated
     | SendEngineLostAck
     | SendShutdownRequest
+    | SendSwitchoverReply
 )
+Reply = PlainReply | SendHelloAck | SendHeartbeatAck | SendRefused | SendAck | SendOutputAck
 Instruction = (
     Reply
     | BeginSession

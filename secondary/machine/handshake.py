@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from checkpointd.daemon.states import SecondaryState
 from checkpointd.secondary.machine.states import PROMOTED, REPLICATING, MachineState
 from checkpointd.util.problem import Problem
+from checkpointd.wire import messages
 
 if TYPE_CHECKING:
     from checkpointd.secondary.machine.events import HelloReceived
@@ -72,6 +74,16 @@ def refusal(machine: MachineState, hello: HelloReceived) -> Problem | None:
     if hello.resume and machine.session.number not in (None, hello.session):
         return Problem("busy", "Another engine has started to protect this guest.", "Stop one of the two engines.")
     return None
+
+
+def supervisor_refusal(machine: MachineState, session: int, is_running: Callable[[], bool]) -> messages.Refused | None:
+    """Return the reply to a supervisor without a session, if the guest has failed over. There is none if the guest
+    has since left this host and the supervisor belongs to a later engine, or if the machine is muted.
+    """
+    later_engine = machine.state in PROMOTED and machine.session.number != session
+    if machine.muted or not machine.failed_over or (later_engine and not is_running()):
+        return None
+    return messages.Refused(session, machine.term, "active", str(machine.reason))
 
 
 def already_protected(hello: HelloReceived) -> Problem:

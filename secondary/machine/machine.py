@@ -41,6 +41,7 @@ from checkpointd.ha.standby import arbiter as a
 from checkpointd.ha.standby import problems as failover_problems
 from checkpointd.ha.standby.arbiter import RETRY_NS, FailoverPolicy
 from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
 from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.secondary.machine import events as ev
@@ -88,6 +89,7 @@ class SecondaryMachine(MachineState):
         super().__init__(policy, record)
         self._policy = policy
         self._out: list[ev.Instruction] = []  # of the current event
+        self._reported_damage: set[ProblemCode] = set()  # in this session; each periodic check finds it again
         self._recovering = False  # the first tick has to report an interrupted failover
         self._missing_since_ns: int | None = 0  # of the promoted guest; None: the last poll found it; 0: none did
         failover = record.failover
@@ -152,6 +154,8 @@ class SecondaryMachine(MachineState):
                 self._emit(*replies.values())
             case ev.MessageReceived(session):
                 self._on_message(session)
+            case ev.HeartbeatReceived():
+                self._on_heartbeat(event)
             case ev.QueryReceived():
                 self._request_resync()
             case ev.PartComplete():
@@ -169,10 +173,8 @@ class SecondaryMachine(MachineState):
                 self._on_commit_done(event)
             case ev.CommitFailed(epoch, error) if self._awaits_commit(epoch, failed=True):
                 self._reject_replica(problems.commit_failed(epoch, error))
-            case ev.ReplicaDamaged(problem) if self.state in REPLICATING:
-                self._reject_replica(problem)
-            case ev.ReplicaDamaged(problem):  # what remains may be the only copy of the guest
-                self._emit(ev.Alarm(problem))
+            case ev.ReplicaDamaged(problem):
+                self._on_damage(problem)
             case ev.DisksUnusable():
                 self._on_disks_unusable(event)
             case ev.ContextRejected():
@@ -188,6 +190,8 @@ class SecondaryMachine(MachineState):
                 self._emit(ev.SuspendSession(), ev.Alarm(problems.session_suspended(error)))
             case ev.InvalidateReceived() | ev.EndReceived():
                 self._on_session_end(event)
+            case ev.SwitchoverRequested(problem):
+                self._on_switchover_requested(problem)
             case ev.HandoverReceived():
                 self._on_handover(event)
             case ev.DisksFlushed():
@@ -311,6 +315,7 @@ class SecondaryMachine(MachineState):
         session = self.session
         self._on_primary_returned(sent_replica=False)
         self.peer.on_new_session()
+        self._reported_damage.clear()
         self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
         session.handover = None  # the new engine repeats it, unless it was lost with the run directory
@@ -432,6 +437,13 @@ class SecondaryMachine(MachineState):
         self._emit(ev.Alarm(problems.resync_required(reason)))
         self._request_resync()
 
+    def _on_damage(self, problem: Problem) -> None:
+        if self.state in REPLICATING:
+            self._reject_replica(problem)
+        elif problem.code not in self._reported_damage:  # what remains may be the only copy of the guest
+            self._emit(ev.Alarm(problem))
+        self._reported_damage.add(problem.code)
+
     def _on_disks_unusable(self, event: ev.DisksUnusable) -> None:
         code = "storage" if event.temporary else event.code
         # The code "storage" already implies that there is no replica.
@@ -461,7 +473,7 @@ class SecondaryMachine(MachineState):
 
     def _on_session_end(self, event: ev.InvalidateReceived | ev.EndReceived) -> None:
         """Invalidate the replica and confirm that, unless the replica may be the only copy of the guest."""
-        if self.has_claimed or self.state in PROMOTED:
+        if self.is_past_claim:
             self._on_message(event.session)
             return
         if isinstance(event, ev.InvalidateReceived):
@@ -533,6 +545,13 @@ class SecondaryMachine(MachineState):
         if not self._refuse_if_claimed(session):
             self._on_engine_alive()
 
+    def _on_heartbeat(self, event: ev.HeartbeatReceived) -> None:
+        """No epoch is acked after a claim. A primary that misses the refusal must time out, or its output would stay
+        blocked.
+        """
+        if not self.is_past_claim:
+            self._emit(ev.SendHeartbeatAck(event.count, event.sent_ns))
+
     def _on_contact(self, *, new_engine: bool) -> None:
         """The primary's host is up, whatever an operator has confirmed."""
         if not self.has_claimed:
@@ -541,10 +560,9 @@ class SecondaryMachine(MachineState):
             self._report(a.ContactDuringHold(new_engine))
 
     def _refuse_if_claimed(self, session: int) -> bool:
-        claimed = self.has_claimed or self.state in PROMOTED
-        if claimed:
+        if self.is_past_claim:
             self._refuse(session, handshake.failed_over(self))
-        return claimed
+        return self.is_past_claim
 
     def _on_engine_alive(self) -> None:
         sent_replica = self.committed is not None and self.committed >= self.session.first_epoch
@@ -581,6 +599,8 @@ class SecondaryMachine(MachineState):
                 self._promote(self.reason)
         elif self.state is SecondaryState.FAILED and self.settled:
             self._promote(self.reason)
+        elif self.state is SecondaryState.SYNCING and tick.unreachable_ns > MAX_UNREACHABLE_NS and not self.pending:
+            self._reject_replica(problems.SYNC_ABANDONED)  # other guests may need its pages
         elif self.state is SecondaryState.SYNCING and tick.unreachable_ns and not self._sync_interrupted:
             self.reason = problems.SYNC_INTERRUPTED
             self._emit(ev.Alarm(self.reason))
@@ -600,6 +620,11 @@ class SecondaryMachine(MachineState):
         if not self.peer.engine_reported_lost:
             self.peer.engine_reported_lost = True
             self._emit(ev.Alarm(reason))
+
+    def _on_switchover_requested(self, problem: Problem | None) -> None:
+        if self.state is not SecondaryState.STANDBY or not self.accepts_epochs:
+            problem = problem or self.reason or failover_problems.HANDOVER_WITHOUT_REPLICA
+        self._emit(ev.SendSwitchoverReply(problem))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
         """Record that the old guest is paused, for which the arbiter orders the claim. After a yield it has run beyond

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING
@@ -30,6 +31,8 @@ PROMOTED = (SecondaryState.ACTIVE, SecondaryState.ENDED)
 REPLICATING = (SecondaryState.SYNCING, SecondaryState.STANDBY)
 # States in which this host owns the guest's term, and has not started the guest yet.
 STARTING = (SecondaryState.PROMOTING, SecondaryState.FAILED)
+# States in which the guest is either protected or not expected to be.
+READY_STATES = (SecondaryState.WAITING, SecondaryState.STANDBY, *PROMOTED, SecondaryState.INVALIDATED)
 
 
 class EpochAcceptance(Enum):
@@ -199,6 +202,11 @@ class MachineState:
         return self.state in CLAIMS or self.state in STARTING
 
     @property
+    def is_past_claim(self) -> bool:
+        """Whether a claim has begun, whether or not the guest has started since."""
+        return self.has_claimed or self.state in PROMOTED
+
+    @property
     def resumes_failover(self) -> bool:
         """Whether the guest has to start without a replica in this process, as after the death of an earlier one."""
         return self.state in STARTING and self.committed is None
@@ -270,6 +278,21 @@ class MachineState:
                 # A message during a hold has restarted the peer timeout, but may have been the last one.
                 return not self.has_only_copy and self.arbiter.awaits_primary(self.report)
         return False
+
+    def not_ready(self, stall: Problem | None, host_problem: Callable[[], Problem | None]) -> Problem | None:
+        """Return why a guest that should be protected could not fail over now. `stall`: of this host's storage.
+        `host_problem` returns what else would prevent the promotion of a sound replica.
+        """
+        abandoned = self.peer.unreachable_ns and self.committed is None
+        if abandoned and self.state in (SecondaryState.SYNCING, SecondaryState.INVALIDATED):
+            return None
+        if stall:
+            return stall
+        if self.state not in READY_STATES or self.session.resync_reason:
+            return self.reason or self.session.resync_reason
+        if self.state is not SecondaryState.STANDBY:
+            return None
+        return self.session.vm_lost or host_problem()
 
     def may_need_fence(self, *, recent_contact: bool) -> bool:
         """Return whether the primary's host may still have to be fenced for this guest."""

@@ -1,5 +1,5 @@
-"""Random schedules find bugs that are planted in the product. Only a safety check of the simulation counts, and no
-assertion of a state machine. test_cluster.py has directed schedules for the cluster's bugs.
+"""Random schedules and scenarios find bugs that are planted in the product. Only a check of the simulation counts, and
+no assertion of a state machine. test_cluster.py has directed schedules for the cluster's bugs.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.simulation import bugs
 from tests.support.simulation.event_loop import ViolationError
+from tests.support.simulation.scenarios import SCENARIOS, play
 from tests.support.simulation.schedules import explore
 
 SCHEDULES = 1000  # at most; the rarest bug shows in about one of 200
@@ -52,6 +53,27 @@ def test_planted_bug_is_found_by_random_schedules(
     plant(monkeypatch)
     with pytest.raises(ViolationError):
         search(mode, check)
+
+
+@pytest.mark.parametrize(
+    ("scenario", "plant", "check"),
+    [
+        ("claim-refusal-lost", bugs.ack_heartbeats_after_a_claim, "survival"),
+        ("stop-as-guest-crashes", bugs.invalidate_for_a_dead_guest, "survival"),
+        ("stop-as-guest-crashes", bugs.pass_a_withheld_invalidate_to_the_supervisor, "survival"),
+        ("switchover-colo", bugs.request_a_switchover_during_colo, "outage"),
+        ("switchover-colo", bugs.accept_a_switchover_without_a_domain, "outage"),
+        ("switchover-guest-migrated", bugs.unpause_a_guest_that_has_ended, "two copies"),
+    ],
+)
+def test_removed_guard_is_found_by_its_scenario(
+    monkeypatch: pytest.MonkeyPatch, scenario: str, plant: Callable[[pytest.MonkeyPatch], None], check: str
+) -> None:
+    """test_scenarios.py plays each of them with the guard."""
+    (path,) = (each for each in SCENARIOS if each.stem == scenario)
+    plant(monkeypatch)
+    with pytest.raises(ViolationError, match=f"^{check}:"):
+        play(path)
 
 
 def test_violation_has_its_trace_and_the_seed_that_repeats_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -65,9 +65,10 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.policy.INVALIDATE_TIMEOUT_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.yield_policy.CONFIRMATION_NS": ON_REQUEST_NS // 4,  # below the peer timeout
-    "checkpointd.secondary.guest.colo_driver.SWITCHOVER_DELAY_NS": _DAY_NS,
+    "checkpointd.secondary.colo.machine.SWITCHOVER_DELAY_NS": _DAY_NS,
     "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
     "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
+    "checkpointd.secondary.machine.machine.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,
     "checkpointd.ha.standby.old_guest.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.service.STUCK_NS": _DAY_NS,

@@ -44,7 +44,7 @@ def parameters(engine: Engine) -> list[object]:
         service._control._probe_ns,
         service._memory.suspend_timeout_ns,
         service._memory.audit_rate,
-        service._late_acks._unit,
+        service._reporter._late_acks._unit,
         service._fencer._options.fence_command,
         type(service._sender._compressor.policy),
         service._colo._policy._max_grace_ns,

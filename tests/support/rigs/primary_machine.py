@@ -31,13 +31,23 @@ BASE = PrimaryPolicy(
 )
 
 
-def welcomed(arbiter: OwnerArbiter | None = None, **changes: Any) -> p.PrimaryMachine:
-    machine = p.PrimaryMachine(replace(BASE, **changes), arbiter or PairOwnerArbiter(), 1, 0)
+class MachineWithGuest(p.PrimaryMachine):
+    """Executes ProbeGuest itself, and returns the instructions that follow from its result."""
+
+    guest = e.GuestProbed(alive=True, ended=False)
+
+    def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
+        steps = super().handle(event, now)
+        return steps[:-1] + super().handle(self.guest, now) if steps[-1:] == [e.ProbeGuest()] else steps
+
+
+def welcomed(arbiter: OwnerArbiter | None = None, **changes: Any) -> MachineWithGuest:
+    machine = MachineWithGuest(replace(BASE, **changes), arbiter or PairOwnerArbiter(), 1, 0)
     machine.handle(e.HelloAcked(same_process=False, has_image=False), 0)
     return machine
 
 
-def protected(arbiter: OwnerArbiter | None = None, **changes: Any) -> p.PrimaryMachine:
+def protected(arbiter: OwnerArbiter | None = None, **changes: Any) -> MachineWithGuest:
     """A machine that has just had its first epoch acked."""
     machine = welcomed(arbiter, **changes)
     if machine.policy.disks:  # the disks are already in sync

@@ -18,7 +18,10 @@ from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
 from checkpointd.ha.standby.pair import PairStandbyArbiter
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.invalidation import PendingShutdown
+from checkpointd.primary.machine.switchover import Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
+from checkpointd.secondary.colo.machine import SecondaryVmMachine
 from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.fitness import FIT, Fault, Resource
@@ -90,6 +93,39 @@ def take_the_guest_back_without_a_reply(patch: pytest.MonkeyPatch) -> None:
 
 def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(start_rules, "must_query_peer", lambda *_: False)
+
+
+# -------------------------------------------------------------------- found by a scenario
+
+
+def ack_heartbeats_after_a_claim(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(
+        SecondaryMachine,
+        "_on_heartbeat",
+        lambda self, event: self._emit(ev.SendHeartbeatAck(event.count, event.sent_ns)),
+    )
+
+
+def invalidate_for_a_dead_guest(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._send_invalidate
+    patch.setattr(PrimaryMachine, "_send_invalidate", lambda self, **_: original(self, guest_alive=True))
+
+
+def pass_a_withheld_invalidate_to_the_supervisor(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PendingShutdown, "withheld", property(lambda _: False, lambda *_: None))
+
+
+def request_a_switchover_during_colo(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Switchover, "colo_changed", lambda *_, **__: None)
+
+
+def accept_a_switchover_without_a_domain(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SecondaryVmMachine, "delays_switchover", lambda *_, **__: False)
+
+
+def unpause_a_guest_that_has_ended(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._take_back
+    patch.setattr(PrimaryMachine, "_take_back", lambda self, ended_by, **_: original(self, ended_by, guest_ended=False))
 
 
 # -------------------------------------------------------------------- only in a cluster

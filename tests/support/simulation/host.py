@@ -264,7 +264,7 @@ class Host(ABC):
             self.world.publish(f"{self}: guest paused")
 
     def unpause(self, domain: Domain) -> None:
-        if domain.held and not domain.end:
+        if domain.held:
             domain.held = False
             self.world.publish(f"{self}: guest unpaused")
             self.world.oracles.on_run(self, domain.memory)
@@ -273,6 +273,13 @@ class Host(ABC):
         if self.domain:
             self.domain.end, self.domain = EndReason.DESTROYED, None
             self.world.publish(f"{self}: guest destroyed")
+
+    def migrate_domain(self) -> None:
+        """Run `xl migrate` to a host outside the simulation. The source domain is stopped, and not destroyed yet."""
+        if domain := self.domain:
+            domain.end, domain.held, self.domain = EndReason.MOVED, True, None
+            self.world.oracles.runs_elsewhere = True
+            self.world.publish(f"{self}: guest migrated")
 
     def end_guest(self, reason: EndReason) -> bool:
         """Shut the guest down from inside, and return whether it was running."""

@@ -28,6 +28,7 @@ class Oracles:
         self._world = world
         self.replied: set[Host] = set()  # the hosts from which a new reply has arrived
         self.overridden = False  # an operator has promoted a stale replica, so the other copy needs `discard`
+        self.runs_elsewhere = False  # the guest was migrated to a host outside the simulation
         self.last_reply_ns = 0
         self._acknowledged: Data = ()
         self._server: Host | None = None  # sent the last new reply
@@ -44,6 +45,7 @@ class Oracles:
         for other in self._world.hosts:
             if other is not host and other.domain and not other.domain.held:
                 require(self._world.is_contained(other.domain), f"two copies: the guest runs on {host} and on {other}")
+        require(not self.runs_elsewhere, f"two copies: the guest runs on {host} and on the target of its migration")
         current = memory is not None and contains(memory, self._acknowledged)
         require(current, f"lost write: {host} runs the guest without an acknowledged write")
 

@@ -19,6 +19,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from tests.support.simulation import primary, secondary
+from tests.support.simulation.colo import ColoMode
 from tests.support.simulation.event_loop import SECOND, Thread
 from tests.support.simulation.fence import SWITCHING, PowerSwitch
 from tests.support.simulation.host import NAME, UUID, Domain, Host
@@ -70,12 +71,20 @@ class Pair(World):
                 host(name).request(e.StopRequested())
             case ["xl-destroy", name]:
                 host(name).destroy_domain()
+            case ["xl-migrate", name]:
+                host(name).migrate_domain()
+            case ["colo", name]:
+                if engine := host(name).engine:
+                    engine.colo = ColoMode(engine)
             case ["switchover", name]:
                 host(name).request(e.SwitchoverRequested())
             case ["force-standalone", name]:
                 host(name).force_standalone()
             case ["force-failover", name]:
                 host(name).force_failover()
+            case ["force-failover", name, "unchecked"]:  # the old guest may still run
+                if standby := host(name).secondary:
+                    standby.post(ev.OverrideRequested())
             case _:
                 super().execute(words)
 

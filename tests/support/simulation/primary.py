@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import assert_never
 
 from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.ha import start_gate
@@ -12,10 +13,11 @@ from checkpointd.ha.owner.arbiter import FailedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.hypervisor.base import SuspendState
-from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState, translation
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import Fixed, OutputDriven
+from checkpointd.primary.status import not_ready
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import NO_EVIDENCE
 from checkpointd.util.problem import Problem
@@ -23,6 +25,7 @@ from checkpointd.wire import messages as m
 from checkpointd.wire.server import Peer
 from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
 from tests.support.rigs.primary_machine import BASE
+from tests.support.simulation.colo import ColoMode
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process
 from tests.support.simulation.host import FAULT, UUID, Host
 from tests.support.simulation.oracles import Data
@@ -42,7 +45,7 @@ POLICIES = {
 class Connection:
     """A client's connection to a secondary, which is replaced when it breaks or times out (wire/control_client.py)."""
 
-    def __init__(self, host: Host, process: Process, address: str, deliver: Callable[[int, object], None]) -> None:
+    def __init__(self, host: Host, process: Process, address: str, deliver: Callable[[int, m.Message], None]) -> None:
         """`deliver` receives each reply, after the number of its session."""
         self.address = address
         self.server: Secondary | None = None  # None: not connected
@@ -64,13 +67,13 @@ class Connection:
             accepting.clients[self._peer.route] = self._reply
         return self.server is not server
 
-    def send(self, hello: m.Hello, message: object) -> None:
+    def send(self, hello: m.Hello, message: m.Message | Epoch) -> None:
         """Send a message in the session of `hello`. It is lost without a connection."""
         if server := self.server:
             link, peer = ("replication", self._host.name, self.address), self._peer
             self._network.send(link, message, server, lambda: server.receive(peer, hello.session, hello.term, message))
 
-    def _reply(self, peer: Peer, session: int, message: object) -> None:
+    def _reply(self, peer: Peer, session: int, message: m.Message) -> None:
         def arrive() -> None:
             if self.server and peer is self._peer:
                 self._received_ns = self._host.world.now
@@ -111,6 +114,7 @@ class Engine(Process):
         if handed_over:
             host.pause(domain)
         self.overrides: Mapping[str, str] = {}
+        self.colo: ColoMode | None = None
         self.contact_ns = 0  # of the last reply
         self.lost_ns: int | None = None  # when the connection of that reply ended; None: it is open
         self.peer_process: Secondary | None = None  # the last one that has accepted a session
@@ -130,6 +134,8 @@ class Engine(Process):
         if not self._refused:
             self._send_hello_if_due()
             self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=self.host.fitness, ready=not self._not_ready()))
+        if self.colo:
+            self._send(self.colo.tick())
         waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
         if self.loop.now - self.contact_ns > self.machine.policy.peer_timeout_ns:
             self._peer_fitness = NO_EVIDENCE
@@ -175,16 +181,12 @@ class Engine(Process):
         )
 
     def _not_ready(self) -> Problem | None:
-        return problems.readiness(
-            self.machine.state,
-            self.machine.reason,
-            suspend=self.machine.suspend_problem,
-            since=0,
+        return not_ready(
+            self.machine,
+            contact_age_ns=self.loop.now - self.contact_ns,
             waiting_ns=int(len(self.domain.buffer) * TICK * SECOND),
-            interval_ns=self.machine.scheduler.policy.ns,
-            delay_limited=True,
-            reachable=self.machine.peer_up,
-            fences=False,
+            since=0,
+            fences=False,  # only changes the advice
             secondary=self._connection.address,
             guest=UUID,
             now=self.loop.now / SECOND,
@@ -217,42 +219,27 @@ class Engine(Process):
             self._hello_due_ns = self.loop.now + HELLO_RETRY_NS
             self._send(self._hello)
 
-    def _send(self, message: object) -> None:
+    def _send(self, message: m.Message | Epoch) -> None:
         self._connection.send(self._hello, message)
 
-    def _receive(self, session: int, message: object) -> None:
+    def _receive(self, session: int, message: m.Message) -> None:
         if session != self._hello.session:
             return
         self.contact_ns, self.lost_ns = self.loop.now, None
         match message:
             case m.HeartbeatAck():
                 self._peer_fitness, self._standby_ready = message.fitness, message.ready
-            case m.Ack(epoch, part):
-                self.handle(e.Acked(epoch, part))
-            case m.HelloAck(_, _, last_epoch, replica):
+            case m.HelloAck():
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None
-                self.handle(e.HelloAcked(same, False, replica is not None, last_epoch, replica))
-            case m.NoReplica():
-                self.handle(e.NoReplicaReceived())
-            case m.Refused(_, term, code, text):
+                self.handle(translation.hello_acked(message, same_process=same))
+            case m.Refused(_, _, code, text):
                 self._refused = True
                 self.loop.log(f"{self.host}: engine refused ({code}): {text}")
-                self.handle(e.RefusedReceived(code, text, term))
-            case m.Missing(epoch, part):
-                self.handle(e.FramesMissing(epoch, part, None))
-            case m.ResyncRequest(reason):
-                self.handle(e.ReplicaRejected(reason))
-            case m.Invalidated():
-                self.handle(e.InvalidatedReceived())
-            case m.SwitchoverReply(problem):
-                self.handle(e.SwitchoverAnswered(problem))
-            case m.HandoverReply(m.HandoverOutcome.RUNNING):
-                self.handle(e.HandoverCompleted())
-            case m.HandoverReply(m.HandoverOutcome.DECLINED, problem):
-                self.handle(e.HandoverDeclined(problem))
-            case m.HandoverReply(_, problem):
-                self.handle(e.HandoverPending(problem))
+            case m.ColoReport() if self.colo:
+                self.colo.policy.reported(message, self.loop.now)
+        if event := translation.to_event(message):
+            self.handle(event)
 
     # ------------------------------------------------------------ events and instructions
 
@@ -276,7 +263,8 @@ class Engine(Process):
         while event is not None and self.alive:
             steps, event = self.machine.handle(event, self.loop.now), None
             for step in steps:
-                event = self.execute(step) or event
+                assert event is None, "an instruction with an immediate result must be the last of its batch"
+                event = self.execute(step)
 
     def execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         """Execute an instruction, and return its result if that must be the next event. Raises StateError."""
@@ -297,34 +285,35 @@ class Engine(Process):
                 domain.suspended = step.keep_suspended
                 if domain.suspended:
                     self.loop.publish(f"{host}: guest suspended")
+                if self.colo:
+                    self.colo.policy.staged(step.epoch, self.loop.now)
                 return e.Staged(arena, 1, closed=closed)
             case e.SendPart(arena, epoch, part):
                 self._send(Epoch(epoch, self._arenas[arena]))
                 self.after(LATENCY, lambda: self.handle(e.Sent(epoch, part)))
             case e.ReleaseOutput(closed):
                 host.release(domain, closed)
-            case e.ClearDirty() | e.RetainDirty() | e.DiscardInFlight() | e.StartFullSync() | e.Alarm() | e.Warn():
+            case e.ClearDirty(_, epoch):
+                if self.colo:
+                    self.colo.policy.acked(epoch, 0, self.loop.now)
+            case e.RetainDirty() | e.DiscardInFlight() | e.StartFullSync() | e.Alarm() | e.Warn():
                 pass
-            case e.QueryMissing(epoch, part):
-                self._send(m.Query(epoch, part))
+            case _ if isinstance(step, e.Request):
+                self._send(translation.to_message(step, UUID))
+            case e.ProbeGuest():
+                return e.GuestProbed(alive=domain.end is None, ended=domain.end is not None)
             case e.Precopy(arena):
                 return e.Staged(arena, 0)
             case e.NewSession():
                 self._open(next(self.loop.numbers), resume=False)
             case e.SendHello(resume):
                 self._open(self._hello.session, resume=resume)
-            case e.SendInvalidate() | e.SendEnd():
-                self._send(_final_message(step))
             case e.UnplugOutput():
                 host.unblock(domain)
-            case e.SendSwitchoverRequest():
-                self._send(m.SwitchoverRequest())
             case e.StoreHandover(epoch, fault):
                 domain.handover = StoredHandover(self._record.domain, self._record.generations, epoch, fault)
                 host.pause(domain)
                 return e.HandoverStored(epoch)
-            case e.SendHandover(epoch, fault):
-                self._send(m.Handover.of(epoch, UUID, fault))
             case e.ClearHandover():
                 domain.handover = None
             case e.PauseGuest():
@@ -338,10 +327,12 @@ class Engine(Process):
             case e.Exit(status, unanswered):
                 self.detach()
                 if unanswered:
-                    host.supervisor = Supervisor(self, _final_message(unanswered))
+                    host.supervisor = Supervisor(self, translation.final_message(unanswered))
                 self.on_exit(replace(status, guest=domain.end))
+            case e.FenceSecondary() | e.CaptureDisks() | e.FetchDigests() | e.AbortSend():
+                raise NotImplementedError(step)  # pair.py adds the fence; disks, pages and frames are not simulated
             case _:
-                raise NotImplementedError(step)
+                assert_never(step)
         return None
 
     # ------------------------------------------------------------ the end
@@ -373,10 +364,6 @@ class Engine(Process):
         return True
 
 
-def _final_message(step: e.SendInvalidate | e.SendEnd) -> m.Invalidate | m.End:
-    return m.End(step.reason) if isinstance(step, e.SendEnd) else m.Invalidate(step.reason.message, step.keep_pages)
-
-
 class Supervisor(Process):
     """Repeats a message in the session of an engine that has ended, until another engine or term replaces it."""
 
@@ -399,7 +386,7 @@ class Supervisor(Process):
         self._connection.maintain()
         self._connection.send(self._hello, self._message)
 
-    def _receive(self, _session: int, message: object) -> None:
+    def _receive(self, _session: int, message: m.Message) -> None:
         if self._is_replaced():
             return
         match message:

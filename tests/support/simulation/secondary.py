@@ -5,9 +5,9 @@ It also uses the real failure detector, table of connections and failover log.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import NamedTuple, cast
+from typing import NamedTuple, assert_never, cast
 
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha import start_rules
@@ -16,12 +16,12 @@ from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
-from checkpointd.ha.standby.problems import HANDOVER_WITHOUT_REPLICA
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
+from checkpointd.secondary.colo.machine import ReplicaChanged, VmRequested
 from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.switchover import SwitchoverResponder, reply_from_record
-from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState
+from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, translation
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.util.clock import Clock
@@ -32,6 +32,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.server import Peer, ReplicationServer
+from tests.support.simulation.colo import SecondaryVm
 from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process, Thread
 from tests.support.simulation.host import NAME, UUID, Host
 from tests.support.simulation.oracles import Data
@@ -54,10 +55,11 @@ class Secondary(Process):
         super().__init__(host.world, "secondary", host.frozen)
         self.host = host
         self.machine = machine = SecondaryMachine(POLICY, host.record)
-        self.clients: dict[bytes, Callable[[Peer, int, object], None]] = {}  # how to reply, by route
+        self.clients: dict[bytes, Callable[[Peer, int, m.Message], None]] = {}  # how to reply, by route
         self.acked: Data | None = None  # the last epoch that was acknowledged, until it is dropped or started
         self.connections = Connections(machine, cast("ReplicationServer", self))
         self._switchover = SwitchoverResponder(machine, cast("ReplicationServer", self))
+        self._vm = SecondaryVm(self)
         self.failover_log = FailoverLog(host.store)
         self.detector: FailureDetector | None = None  # None before the first session
         self.replica_thread, self.record_thread = Thread(self), Thread(self)
@@ -91,8 +93,10 @@ class Secondary(Process):
         )
 
     def _not_ready(self) -> Problem | None:
-        needs_agent = self.machine.state is SecondaryState.STANDBY and self.machine.arbiter.needs_agent
-        return self.machine.session.resync_reason or (self.agent_contact.problem(UUID) if needs_agent else None)
+        return self.machine.not_ready(None, self._agent_problem)
+
+    def _agent_problem(self) -> Problem | None:
+        return self.agent_contact.problem(UUID) if self.machine.arbiter.needs_agent else None
 
     # ------------------------------------------------------------ messages
 
@@ -108,11 +112,11 @@ class Secondary(Process):
             self.handle(ev.BootPermitted(Sender(arbiter, key, term)))
         return refusal
 
-    def send(self, peer: Peer, message: object, *, session: int, term: int) -> None:
+    def send(self, peer: Peer, message: m.Message, *, session: int, term: int) -> None:
         """The part of ReplicationServer that the product's classes use here."""
         self.clients[peer.route](peer, session, message)
 
-    def receive(self, peer: Peer, session: int, term: int, message: object) -> None:
+    def receive(self, peer: Peer, session: int, term: int, message: m.Message | Epoch) -> None:
         if isinstance(message, m.Hello):
             self.on_hello(peer, message)
         elif isinstance(message, m.Handover):
@@ -143,35 +147,32 @@ class Secondary(Process):
         if reply := reply_from_record(self.host.store, self.host.record, term, guest_here=self.host.domain is not None):
             self.send(peer, reply, session=session, term=term)
 
-    def _on_control(self, peer: Peer, session: int, message: object) -> None:
+    def _on_control(self, peer: Peer, session: int, message: m.Message) -> None:
         machine, reply = self.machine, self.connections.send
         assert self.detector is not None
         self.detector.on_message(self.loop.now)
         self.connections.peer = peer
-        if isinstance(message, m.EngineLost):
-            self.handle(ev.EngineLostReceived(session, running=True, detail=message.detail, now_ns=self.loop.now))
+        self.handle(contact := translation.contact_event(message, session, self.loop.now))
+        if isinstance(contact, ev.EngineLostReceived):
             return
-        self.handle(ev.MessageReceived(session))
         if self.host.memory_full and machine.accepts_epochs:
             self.handle(ev.MemoryUnavailable(session, "There is no memory."))
+        if event := translation.to_event(message, session):
+            self.handle(event)
         match message:
-            case m.Heartbeat() if not (machine.has_claimed or machine.state in PROMOTED):
+            case m.Heartbeat():
                 self._heartbeat, self._heartbeat_ns = message, self.loop.now
-                ready = machine.state is SecondaryState.STANDBY and not self._not_ready()
-                reply(m.HeartbeatAck(1, 0, None, ready=ready, fitness=self.host.standby_fitness))
             case m.Query(epoch, part):
-                self.handle(ev.QueryReceived(session))
                 if self._is_missing(epoch):
                     reply(m.Missing(epoch, part, m.EVERYTHING))
                 elif machine.accepts_epochs and epoch <= machine.session.acked:
                     reply(m.Ack(epoch, part, final=True))
-            case m.Invalidate(reason, keep_pages):
-                self.handle(ev.InvalidateReceived(session, reason, keep_pages))
-            case m.End(end):
-                self.handle(ev.EndReceived(session, end))
+            case m.ColoRequest(attempt):
+                self._vm.handle(VmRequested(attempt, self.loop.now))
+                reply(self._vm.machine.report())
             case m.SwitchoverRequest():
-                ready = machine.state is SecondaryState.STANDBY and machine.accepts_epochs
-                reply(m.SwitchoverReply(self._not_ready() if ready else HANDOVER_WITHOUT_REPLICA))
+                if not self._vm.machine.delays_switchover(self.loop.now, preparing=self._vm.domain_wait > 0):
+                    self.handle(ev.SwitchoverRequested(self._agent_problem()))
 
     def _is_missing(self, epoch: int) -> bool:
         return self.machine.accepts_epochs and epoch > self.machine.session.acked and epoch not in self._received
@@ -186,6 +187,8 @@ class Secondary(Process):
         before = self.machine.state
         for step in self.machine.handle(event):
             self.execute(step)
+        if self._vm.machine.is_active:
+            self._vm.handle(ReplicaChanged())
         if self.machine.state is not before:
             self.on_state_change()
 
@@ -204,7 +207,10 @@ class Secondary(Process):
             case ev.Commit(epoch):
                 memory = self._received.pop(epoch)
                 self.replica_thread.submit(lambda: self._commit(epoch, memory))
-            case ev.SendCommitted() | ev.Alarm():
+            case ev.SendHeartbeatAck(count, sent_ns):
+                ready = self.machine.state is SecondaryState.STANDBY and not self._not_ready()
+                reply(m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=self.host.standby_fitness))
+            case ev.SendCommitted() | ev.Alarm():  # only for statistics and the log
                 pass
             case ev.BeginSession():
                 peer, hello = self.connections.start_session(step)
@@ -217,18 +223,12 @@ class Secondary(Process):
                 if self.machine.accepts_epochs:
                     oracles.on_term_used(self.host, term)
                 reply(m.HelloAck(session, term, last_epoch, replica, False, 1, process))
-            case ev.SendNoReplica():
-                reply(m.NoReplica(self.machine.session.number or 0))
             case ev.SendRefused(session, code, text):
                 if code == RefusalCode.SPLIT_BRAIN:
                     oracles.on_split_brain(self.host, text)
                 self.connections.refuse(session, code, text)
-            case ev.SendResyncRequest(reason):
-                reply(m.ResyncRequest(reason))
-            case ev.SendInvalidated():
-                reply(m.Invalidated(self.machine.session.number or 0))
-            case ev.SendEngineLostAck():
-                reply(m.EngineLostAck(self.machine.session.number or 0))
+            case _ if isinstance(step, ev.PlainReply):
+                self.connections.reply(step)
             case ev.DropReplica(keep_pages):
                 self.acked = None
                 self.replica_thread.submit(lambda: self._drop(keep_pages=keep_pages))
@@ -238,13 +238,17 @@ class Secondary(Process):
                 self.record_thread.submit(lambda: self.post(self.store(step)))
             case ev.StartGuest():
                 term = self.machine.term
-                self.replica_thread.submit(lambda: self.post(self._start_guest(term)))
+                self.replica_thread.submit(lambda: self._promote(term))
             case ev.ResumeFailover():
                 self.replica_thread.submit(self._resume_failover)
             case ev.ClearFailoverRecord():
                 self.record_thread.submit(lambda: self.failover_log.clear(UUID))
+            case ev.ProbePeer() | ev.FencePeer() | ev.CancelFence():
+                raise NotImplementedError(step)  # pair.py adds them
+            case ev.SendOutputAck() | ev.FlushDisks() | ev.SuspendSession() | ev.LogExitDelay():
+                raise NotImplementedError(step)  # their causes are not simulated
             case _:
-                raise NotImplementedError(step)
+                assert_never(step)
 
     # ------------------------------------------------------------ the replica, as in secondary/guest/worker.py
 
@@ -300,6 +304,11 @@ class Secondary(Process):
     def sync_disks(self) -> None:
         if self._memory is not None and self.has_volume_open:
             self.host.disk = self._memory
+
+    def _promote(self, term: int) -> Iterator[float]:
+        if seconds := self._vm.domain_wait:
+            yield seconds
+        self.post(self._start_guest(term))
 
     def _start_guest(self, term: int) -> ev.GuestStarted | ev.StartFailed:
         host, now, info = self.host, self.loop.now, self.host.describe_new_domain()

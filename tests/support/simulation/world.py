@@ -87,6 +87,10 @@ class World(EventLoop, ABC):
             case ["until", *event]:
                 start, expected = len(self.history), " ".join(event)
                 self.wait(lambda: expected in self.history[start:])
+            case ["survives", seconds]:
+                self.require_survival(float(seconds))
+            case ["no-outage"]:
+                require("client: no replies" not in self.history, "outage: the client has waited for a reply")
             case ["recover"]:
                 self.recover()
             case ["power-off", name]:
@@ -163,6 +167,12 @@ class World(EventLoop, ABC):
         self.oracles.replied.clear()
         self.run(seconds - 0.1)
         return [host for host in self.hosts if host in self.oracles.replied]
+
+    def require_survival(self, seconds: float) -> None:
+        """Check that the guest replies after this time, without an operator, and that it has never lost its memory."""
+        self.run(seconds)
+        require(self.serving(1), "survival: the guest does not reply")
+        require(not any(each.endswith("guest boots") for each in self.history), "survival: the guest's memory is lost")
 
     def settle(self, stable: float = STABLE) -> Host:
         """Wait until the guest has been protected and has replied for `stable` seconds. Return its owner."""

@@ -12,7 +12,7 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.machine import LAST_WRITES_NS
 from checkpointd.primary.machine.scheduler import Trigger
-from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, reason_code
+from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, reason_code
 
 GIB = 1 << 30
 SECOND = 1000 * MS
@@ -168,7 +168,7 @@ def test_guest_end_during_resync_skips_last_writes() -> None:
 
 
 def test_refusal_for_internal_error_while_stopping_opens_output_and_exits() -> None:
-    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 1, 0, buffering=True, replicated=True)
+    machine = MachineWithGuest(BASE, PairOwnerArbiter(), 1, 0, buffering=True, replicated=True)
     assert e.SendInvalidate in kinds(machine.handle(e.StopRequested(), 0))
     assert {e.UnplugOutput, e.Exit} <= set(kinds(machine.handle(e.RefusedReceived("internal-error", "A bug.", 1), 0)))
 

@@ -22,6 +22,7 @@ from tests.support.rigs.primary_machine import (
     BASE,
     MS,
     PAGES,
+    MachineWithGuest,
     kinds,
     protected,
     reason_code,
@@ -250,7 +251,7 @@ def test_precopy_of_known_pages_frees_arena_and_retains_dirty_bits() -> None:
 @pytest.mark.parametrize("event", [e.StopRequested(), e.GuestEnded(EndReason.POWEROFF)])
 def test_exit_before_session_invalidates_previous_engines_replica(event: e.PrimaryEvent) -> None:
     """The previous engine may have left a replica, which the secondary would promote after this engine exits."""
-    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 10_001, 0, replicated=True)
+    machine = MachineWithGuest(BASE, PairOwnerArbiter(), 10_001, 0, replicated=True)
     request = e.SendInvalidate if isinstance(event, e.StopRequested) else e.SendEnd
     assert request in kinds(machine.handle(event, 0))
     assert machine.output.replicated
@@ -502,6 +503,18 @@ def test_restarted_secondary_confirms_pending_invalidation() -> None:
     steps = machine.handle(e.HelloAcked(same_process=False, has_image=False, has_replica=False), 20 * MS)
     assert kinds(steps) == [e.SendInvalidate]
     assert kinds(machine.handle(e.InvalidatedReceived(), 30 * MS)) == [e.UnplugOutput, e.Exit]
+
+
+@pytest.mark.parametrize(
+    "cause",
+    [e.StopRequested(), e.PeerShutdownRequested(), e.Unprotectable(problems.STALLED), e.Tick(MS, waiting_ns=9000 * MS)],
+)
+def test_invalidate_for_unresponsive_guest_waits_until_it_is_alive(cause: e.PrimaryEvent) -> None:
+    machine = protected()
+    machine.guest = e.GuestProbed(alive=False, ended=False)
+    assert e.SendInvalidate not in kinds(machine.handle(cause, MS) + machine.handle(e.Tick(1500 * MS), 1500 * MS))
+    machine.guest = e.GuestProbed(alive=True, ended=False)
+    assert e.SendInvalidate in kinds(machine.handle(e.Tick(3000 * MS), 3000 * MS))
 
 
 def test_unconfirmed_invalidation_leaves_output_blocked() -> None:

@@ -121,6 +121,7 @@ class Driver(RuleBasedStateMachine):
         while todo:
             follow = self.perform(todo.pop(0))
             if follow is not None:
+                assert not todo, "an instruction with an immediate result must be the last of its batch"
                 todo += self.machine.handle(follow, self.now)
 
     def stage(self, arena: int, part: int, epoch: int, *, final: bool, close: bool) -> e.PrimaryEvent:
@@ -177,6 +178,8 @@ class Driver(RuleBasedStateMachine):
         assert not self.handed_over or isinstance(step, e.SendHandover | e.Exit), "the secondary may run the guest"
         assert not (self.stopped and isinstance(step, e.Checkpoint | e.Precopy)), "captured after the last epoch"
         match step:
+            case e.ProbeGuest():
+                return e.GuestProbed(alive=True, ended=False)
             case e.SendSwitchoverRequest():
                 self.ready_asked = True
             case e.ResumeGuest() | e.UnpauseGuest():

@@ -12,7 +12,7 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.output_delay import BACKOFF_NS, BACKOFF_RESET_NS, RECONNECT_GRACE_NS
 from checkpointd.primary.machine.scheduler import Fixed
-from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_next
+from tests.support.rigs.primary_machine import BASE, MS, MachineWithGuest, kinds, protected, send_next
 
 LIMIT = BASE.max_output_delay_ns
 
@@ -61,7 +61,7 @@ def test_exceeded_delay_releases_output_after_invalidation() -> None:
 
 def test_limit_applies_to_output_buffered_by_previous_engine() -> None:
     """The secondary has the previous engine's replica, and updating that may take minutes."""
-    machine = p.PrimaryMachine(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
+    machine = MachineWithGuest(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
     machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
     assert kinds(tick_waiting(machine, LIMIT + MS)) == [e.Alarm, e.SendInvalidate]
 

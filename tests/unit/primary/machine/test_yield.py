@@ -100,7 +100,7 @@ def test_yield_that_the_standby_refuses_is_reported_and_retried() -> None:
 )
 def test_hold_down_delays_all_but_the_first_storage_fault(last: Resource, own: Fitness, held: bool) -> None:
     policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(last, 0))
-    policy.own, policy.peer = own, FIT
+    policy.fitness_changed(own, FIT)
     policy.update(0, disconnected=False)
     assert (policy.obstacle(HOUR - 1, has_replica=True) is not None) == held
     assert policy.obstacle(HOUR, has_replica=True) is None
@@ -224,9 +224,9 @@ def test_brief_faults_outside_a_resync_move_nothing(own: Fitness) -> None:
 def test_second_fault_needs_its_own_confirmation() -> None:
     """Storage that both hosts use fails during a hold-down, and the standby has not probed it yet."""
     policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(Resource.CLIENT_NETWORK, 0))
-    policy.own, policy.peer = NO_NETWORK, FIT
+    policy.fitness_changed(NO_NETWORK, FIT)
     policy.update(0, disconnected=False)
-    policy.own = replace(NO_NETWORK, storage=NO_STORAGE.storage)
+    policy.fitness_changed(replace(NO_NETWORK, storage=NO_STORAGE.storage), FIT)
     policy.update(DUE, disconnected=False)
     assert policy.obstacle(2 * DUE - 1, has_replica=True)
     assert policy.obstacle(2 * DUE, has_replica=True) is None

@@ -223,7 +223,9 @@ def test_damaged_replica_is_invalidated_unless_only_copy() -> None:
     damage = Problem("disk-write-failed", "I/O error")
     out = feed(in_standby(), ev.ReplicaDamaged(damage))
     assert [type(step) for step in out] == [ev.DropReplica, ev.Alarm, ev.SendResyncRequest]
-    assert feed(fencing(), ev.ReplicaDamaged(damage)) == [ev.Alarm(damage)]
+    secondary = fencing()
+    assert feed(secondary, ev.ReplicaDamaged(damage)) == [ev.Alarm(damage)]
+    assert feed(secondary, ev.ReplicaDamaged(Problem(damage.code, "The next check has another text."))) == []
 
 
 def test_invalidate_with_keep_pages_keeps_pages() -> None:

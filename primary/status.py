@@ -1,0 +1,277 @@
+"""Reports one engine's state: to the log, the history, the agent, the metrics and `checkpointd status`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from dataclasses import replace
+from typing import TYPE_CHECKING, Protocol
+
+from checkpointd.daemon import runbook
+from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.fitness_monitor import FitnessMonitor
+from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.status import ColoStatus, LinkStatus, PrimaryStatus, unsafe_settings
+from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
+from checkpointd.ha.ownership import Ownership
+from checkpointd.hypervisor.base import Domain
+from checkpointd.primary.colo.problems import VM_LOST
+from checkpointd.primary.colo_driver import ColoDriver
+from checkpointd.primary.disk.monitor import VolumePathMonitor
+from checkpointd.primary.fencer import SecondaryFencer
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.exit_status import ExitStatus
+from checkpointd.primary.machine.late_acks import LateAcks
+from checkpointd.primary.peer import SecondaryPeer
+from checkpointd.primary.reload import Configuration
+from checkpointd.primary.scheduler_driver import SchedulerDriver
+from checkpointd.primary.send import Sender
+from checkpointd.primary.stats import PrimaryStats
+from checkpointd.primary.sync_driver import SyncDriver
+from checkpointd.util.clock import Clock
+from checkpointd.util.fitness import NO_EVIDENCE, Fitness
+from checkpointd.util.problem import Problem
+from checkpointd.wire.control_client import ControlLink
+
+if TYPE_CHECKING:
+    from checkpointd.daemon.metrics import PrimaryMetrics
+    from checkpointd.devices.block.io_stall import Stall
+
+
+log = logging.getLogger(__name__)
+
+
+class EngineObserver(Protocol):
+    """Follows an engine. It is called on the epoch loop's thread."""
+
+    def on_state(self, change: StateChange) -> None:
+        """The engine's state has changed."""
+
+    def on_colo_event(self, change: StateChange) -> None:
+        """The mode in effect has changed, or the secondary VM was lost."""
+
+    def on_progress(self, copied: int, total: int) -> None:
+        """A pre-copy iteration has ended. Both numbers are pages."""
+
+
+def not_ready(
+    machine: PrimaryMachine,
+    *,
+    contact_age_ns: int,
+    waiting_ns: int,
+    fences: bool,
+    secondary: str,
+    guest: str,
+    since: float,
+    now: float,
+) -> Problem | None:
+    """Return problems.readiness() for a machine. `contact_age_ns`: since the secondary's last message. Pure."""
+    return problems.readiness(
+        machine.state,
+        machine.reason,
+        suspend=machine.suspend_problem,
+        since=since,
+        waiting_ns=waiting_ns,
+        interval_ns=machine.scheduler.policy.ns,
+        delay_limited=machine.policy.max_output_delay_ns > 0,
+        reachable=machine.peer_up and contact_age_ns < machine.policy.peer_timeout_ns,
+        fences=fences,
+        secondary=secondary,
+        guest=guest,
+        now=now,
+    )
+
+
+class EngineReporter:
+    """Publishes the StatusSnapshot. It only reads the state machine and the engine's other parts."""
+
+    def __init__(
+        self,
+        machine: PrimaryMachine,
+        configuration: Configuration,
+        *,
+        domain: Domain,
+        stored: Ownership,
+        stats: PrimaryStats,
+        peer: SecondaryPeer,
+        control: ControlLink,
+        sender: Sender,
+        fitness: FitnessMonitor,
+        fencer: SecondaryFencer,
+        paths: VolumePathMonitor | None,
+        scheduling: SchedulerDriver,
+        sync: SyncDriver,
+        colo: ColoDriver,
+        observer: EngineObserver,
+        metrics: PrimaryMetrics,
+        clock: Clock,
+    ) -> None:
+        self._machine = machine
+        self._options, self._options_status = configuration.options, configuration.status
+        self._domain = domain
+        self._stored = stored
+        self._stats = stats
+        self._peer = peer
+        self._control = control
+        self._sender = sender
+        self._fitness = fitness
+        self._fencer = fencer
+        self._paths = paths
+        self._scheduling = scheduling
+        self._sync = sync
+        self._colo = colo
+        self._observer = observer
+        self._metrics = metrics
+        self._clock = clock
+        self._stall: Stall | None = None  # of a volume on this host, at the last check
+        self._capture_problem: Problem | None = None  # of the last checkpoint
+        self._late_acks = LateAcks(self._options.peer_timeout, clock())
+        self.snapshot = self._next_snapshot(None)  # the last one; any thread may read it
+
+    # ------------------------------------------------------------ from any thread
+
+    def read(self) -> StatusSnapshot[PrimaryStatus]:
+        """Return the last snapshot with current measurements."""
+        return self.snapshot.read(self._clock(), self._metrics.alarms)
+
+    def add_measurements(self, status: PrimaryStatus, age_ns: int) -> PrimaryStatus:
+        """See StatusSource."""
+        ack, colo = self._peer.heartbeat_ack, status.colo
+        return replace(
+            self._stats.add_to(status),
+            unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
+            standby_ready=ack is not None and ack.ready,
+            fitness=self._fitness.read(),
+            peer_fitness=self.peer_fitness(),
+            links=self._links(),
+            overhead=self._scheduling.overhead,
+            overhead_limit=self._machine.scheduler.share,
+            sent_bytes=self._sender.sent_bytes,
+            staged_bytes=self._sender.staged_bytes,
+            secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
+            colo=colo and replace(colo, vm_lost_ns=aged(colo.vm_lost_ns, age_ns)),
+        )
+
+    def peer_fitness(self) -> Fitness:
+        """Return the fitness in the secondary's reply to a recent heartbeat. Thread-safe."""
+        ack, options = self._peer.heartbeat_ack, self._options
+        max_age_ns = self._machine.policy.peer_timeout_ns + options.heartbeat + 2 * self._control.round_trip_ns
+        return ack.fitness if ack and self._clock() - ack.sent_ns <= max_age_ns else NO_EVIDENCE
+
+    def _links(self) -> tuple[LinkStatus, ...]:
+        control, secondary, peer_up = self._control, self._options.secondary, self.snapshot.peer_connected
+        return tuple(
+            LinkStatus(address=each, up=peer_up and not control.has_failed(each), active=control.is_active(each))
+            for each in (secondary.addresses if secondary.fallbacks else ())
+        )
+
+    def unpublished_problem(self) -> Problem | None:
+        """See StatusSource."""
+        return self._readiness(self.snapshot.status.since, self._colo.status())
+
+    # ------------------------------------------------------------ from the epoch loop
+
+    def reconfigure(self, configuration: Configuration) -> None:
+        if configuration.options.peer_timeout != self._options.peer_timeout:
+            self._late_acks = LateAcks(configuration.options.peer_timeout, self._clock())
+        self._options, self._options_status = configuration.options, configuration.status
+
+    def on_checkpoint(self, epoch: int, result: e.PrimaryEvent) -> None:
+        """Record the result of a Checkpoint."""
+        self._capture_problem = (
+            problems.capture_failed(epoch, result.error) if isinstance(result, e.StageFailed) else None
+        )
+
+    def on_storage_checked(self, stall: Stall | None) -> None:
+        self._stall = stall
+        self._metrics.storage_stalled(stall.seconds if stall else 0)
+
+    def observe_acks(self) -> None:
+        """Measure whether the secondary is slow. Call this in each iteration of the loop."""
+        machine = self._machine
+        is_awaited = machine.in_flight > 0 and machine.output.buffering
+        self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
+
+    def publish(self, exit_status: ExitStatus | None) -> None:
+        """Replace the snapshot. Then report a change, so that `status` is never older than the log or the history."""
+        before = self.snapshot.status
+        self.snapshot = self._next_snapshot(self.snapshot)
+        status = self.snapshot.status
+        if status.state != before.state:
+            self._report_change(before.state, status, exit_status.pause_ns if exit_status else None)
+        storage_changed = status.awaits_storage != before.awaits_storage
+        if storage_changed or (status.state, status.peer_lost) != (before.state, before.peer_lost):
+            wake_agent(self._options.run_dir)
+
+    def _report_change(self, before: str, status: PrimaryStatus, pause_ns: int | None) -> None:
+        state, reason = status.state, status.reason
+        log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
+        text, code = (reason.message, reason.code) if reason else ("", None)
+        change = StateChange("primary", status.name, status.uuid, before, state, text, status.since, code=code)
+        self._observer.on_state(replace(change, duration_ns=pause_ns))
+
+    def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:
+        machine, options, info = self._machine, self._options, self._domain.info
+        since = previous.status.since if previous and previous.status.state == machine.state else time.time()
+        colo = self._colo.status()
+        status = PrimaryStatus(
+            uuid=info.uuid,
+            domain=info.name,
+            domid=info.domid,
+            hypervisor=info.hypervisor,
+            state=machine.state,
+            since=since,
+            reason=machine.reason,
+            not_ready=self._readiness(since, colo),
+            peer=options.secondary.host,
+            term=self._stored.term,
+            epoch=machine.epoch,
+            acked_epoch=machine.acked_epoch,
+            committed_epoch=self._stats.committed_up_to(machine.acked_epoch),
+            in_flight=machine.in_flight,
+            interval_ns=machine.scheduler.interval_ns,
+            early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
+            output_buffering=machine.output.buffering,
+            can_force=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
+            switching=machine.switching,
+            protocol=self._control.version,
+            switchover_problem=machine.switchover_problem,
+            yield_obstacle=obstacle.for_guest(info.name) if (obstacle := machine.yield_obstacle) else None,
+            awaits_storage=machine.awaits_storage,
+            peer_lost=machine.peer_lost,
+            standby_slow=self._late_acks.is_slow,
+            arbiter=self._stored.arbiter,
+            options=self._options_status,
+            on_peer_loss=options.on_peer_loss,
+            secondary=str(options.secondary),
+            sync=self._sync.status(),
+            colo=colo,
+        )
+        return StatusSnapshot(
+            status=status,
+            alarms=self._metrics.alarms,
+            peer_connected=machine.peer_up,
+            protection_since=protection_since(previous, status),
+            published_ns=self._clock(),
+            peer_timeout_ns=self._options.peer_timeout,
+            source=self,
+        )
+
+    def _readiness(self, since: float, colo: ColoStatus | None) -> Problem | None:
+        problem = not_ready(
+            self._machine,
+            contact_age_ns=self._clock() - (self._control.last_received_ns or 0),
+            waiting_ns=self._stats.output_waiting(),
+            since=since,
+            fences=self._options.on_peer_loss == "fence",
+            secondary=self._options.secondary.host,
+            guest=self._domain.info.name,
+            now=time.time(),
+        )
+        peer_stalled = self._peer.heartbeat_ack is not None and self._peer.heartbeat_ack.stalled
+        storage = problems.storage(self._machine.state, self._stall, peer_stalled=peer_stalled)
+        storage = problems.combined(storage, self._paths.problem if self._paths else None)
+        if colo and colo.vm_lost_ns is not None:
+            problem = problems.combined(VM_LOST.for_guest(self._domain.info.name), problem)
+        return problems.combined(storage, problem) or self._capture_problem or self._fencer.problem

@@ -1,0 +1,51 @@
+"""Translates the primary's control messages into events, and instructions into control messages. Pure."""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from checkpointd.secondary.machine import events as ev
+from checkpointd.wire import messages
+
+
+def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.MessageReceived | ev.EngineLostReceived:
+    """Return the first event for any message of `session`: what it proves about the engine."""
+    if not isinstance(message, messages.EngineLost):
+        return ev.MessageReceived(session)
+    running = message.guest is messages.GuestCondition.RUNNING
+    return ev.EngineLostReceived(session, running, f"the guest is {message.guest}; {message.detail}", now_ns)
+
+
+def to_event(message: messages.Message, session: int) -> ev.SessionEvent | None:
+    """Return the event that follows MessageReceived, if the message has one."""
+    match message:
+        case messages.Heartbeat():
+            return ev.HeartbeatReceived(session, message.count, message.sent_ns)
+        case messages.Query():
+            return ev.QueryReceived(session)
+        case messages.Invalidate(reason, keep_pages):
+            return ev.InvalidateReceived(session, reason, keep_pages)
+        case messages.End(reason, disks):
+            return ev.EndReceived(session, reason, disks)
+    return None
+
+
+def to_message(reply: ev.PlainReply, session: int) -> messages.FromSecondary:
+    """Return the message that an instruction sends in `session`."""
+    match reply:
+        case ev.SendNoReplica():
+            return messages.NoReplica(session)
+        case ev.SendCommitted(epoch, commit_ns, audited):
+            return messages.Committed(epoch, commit_ns, audited)
+        case ev.SendResyncRequest(reason):
+            return messages.ResyncRequest(reason)
+        case ev.SendInvalidated():
+            return messages.Invalidated(session)
+        case ev.SendEngineLostAck():
+            return messages.EngineLostAck(session)
+        case ev.SendShutdownRequest():
+            return messages.ShutdownRequest(reply.session)
+        case ev.SendSwitchoverReply(problem):
+            return messages.SwitchoverReply(problem)
+        case _:
+            assert_never(reply)
