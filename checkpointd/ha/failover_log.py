@@ -75,6 +75,18 @@ class FailoverLog:
                 raise
             log.error("%s: Cannot store the failover phase %s. The failover continues. %s", uuid, phase, error)
 
+    def seal(self, uuid: str, domid: int) -> None:
+        """Record that this domain has all of the last acked epoch. An error is logged, not raised."""
+        self.advance(uuid, FailoverPhase.SEALED, domid=domid)
+
+    def finish(self, uuid: str) -> None:
+        """Record that the guest may run from now on. Raises StateError and OwnershipError: it then must not run."""
+        self.advance(uuid, FailoverPhase.FINISHED)
+
+    def revert(self, uuid: str) -> None:
+        """Undo seal() and finish() for a domain that has never run. An error is logged, not raised."""
+        self.advance(uuid, FailoverPhase.FEEDING, domid=None)
+
     def clear(self, uuid: str) -> None:
         """Remove the record once the guest runs on either host, or its replica is gone. An error is logged, not
         raised.

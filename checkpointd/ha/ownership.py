@@ -137,6 +137,11 @@ class FailoverRecord:
     complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed
     booted: bool = False  # the start gate has admitted a boot since, so the replica is older than the volumes
 
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the domain `domid` has all of the epoch, and has not been allowed to run yet."""
+        return self.phase is FailoverPhase.SEALED
+
     def is_of(self, record: Ownership) -> bool:
         """Return whether `record` holds the term of this failover. Then only this host may run the guest."""
         return record.promoted and record.term == self.term
@@ -250,6 +255,11 @@ class Ownership:
     def is_past(self, arbiter: ArbiterKind, term: int) -> bool:
         """Return whether this `term` of this `arbiter` has ended, so that its sessions may store nothing."""
         return self.arbiter is not arbiter or self.term > term
+
+    @property
+    def needs_shutdown_monitor(self) -> bool:
+        """Whether a promoted domain needs a process that applies its shutdown actions. In a cluster, the agent does."""
+        return self.arbiter is ArbiterKind.PAIR
 
     @property
     def never_ran(self) -> bool:

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final, Protocol, assert_never
 
 from checkpointd.daemon.drill import DrillOutcome, DrillPhase, DrillProgress, DrillResult, DrillSettings
 from checkpointd.daemon.history import DRILL_ROLE, StateChange
@@ -135,24 +135,31 @@ class DrillDriver:
     def _handle(self, drill: _Drill, event: m.Event) -> None:
         steps, machine = drill.steps, drill.machine
         with self._guests.reporting(drill.guest.uuid):
-            match machine.handle(event, self._host.clock()), machine.result:
-                case DrillPhase.COPYING, _:
+            phase, result = machine.handle(event, self._host.clock()), machine.result
+            match phase:
+                case None | DrillPhase.CHECKING | DrillPhase.PROBING:
+                    pass  # no job belongs to these phases
+                case DrillPhase.COPYING:
                     drill.guest.attach_snapshot(steps.snapshot)
                     self._submit(drill, lambda: steps.attempt(steps.copy))
-                case DrillPhase.RESUMING, _:
+                case DrillPhase.RESUMING:
                     self._submit(drill, lambda: steps.attempt(steps.resume))
-                case DrillPhase.CONFIRMING, _:
+                case DrillPhase.CONFIRMING:
                     self._submit(drill, lambda: steps.attempt(steps.confirm))
-                case DrillPhase.REMOVING, _:
+                case DrillPhase.REMOVING:
                     try:
                         steps.interrupt()
                     finally:
                         self._submit(drill, lambda: self._remove(steps))
-                case DrillPhase.RECORDING, DrillResult() as result:
+                case DrillPhase.RECORDING:
+                    assert result is not None, "the copy has been removed"
                     self._submit(drill, lambda: self._record(drill.guest.uuid, result))
-                case DrillPhase.DONE, DrillResult() as result:
+                case DrillPhase.DONE:
+                    assert result is not None, "the copy has been removed"
                     self._current = None
                     self._report(drill.guest, result)
+                case _:
+                    assert_never(phase)
 
     def _submit(self, drill: _Drill, step: Callable[[], m.Event]) -> None:
         self._jobs.submit(lambda: (drill, step()))

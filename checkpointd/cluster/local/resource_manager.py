@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar, assert_never
 
 import checkpointd
 from checkpointd.cluster.local import volumes
@@ -553,6 +553,8 @@ class LocalHost:
                 self._hold_file(uuid).unlink(missing_ok=True)
             case a.CompareAndSwap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
                 raise TypeError(f"{type(action).__name__} is not a local action")
+            case _:
+                assert_never(action)
 
     def _begin_term(self, uuid: str, record: TermRecord) -> None:
         """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest

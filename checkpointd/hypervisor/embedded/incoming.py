@@ -24,7 +24,6 @@ from uuid import uuid4
 
 from checkpointd.daemon import paths
 from checkpointd.daemon.background import BackgroundCall
-from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
@@ -114,12 +113,12 @@ def check_can_start(namespace: Path) -> Problem | None:
 def finishing(failover_log: FailoverLog, uuid: str) -> Iterator[None]:
     """Store FINISHED before a start request, and withdraw it if the process reports that the guest has never run."""
     never_ran = failover_log.records.load(uuid).never_ran
-    failover_log.advance(uuid, FailoverPhase.FINISHED)
+    failover_log.finish(uuid)
     try:
         yield
     except protocol.NotStartedError:
         if never_ran:
-            failover_log.advance(uuid, FailoverPhase.FEEDING)
+            failover_log.revert(uuid)
         raise
 
 

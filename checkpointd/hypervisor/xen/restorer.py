@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
@@ -25,7 +25,6 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.hypervisor.xen.toolstack.shell import can_have_shell
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
@@ -148,8 +147,7 @@ class XenRestorer:
                 f"run `xl destroy {other.domid}`."
             )
         domid = lifecycle.create(config)
-        # In a cluster, the agent applies the shutdown actions.
-        if self._failover_log.records.load(info.uuid).arbiter is ArbiterKind.PAIR:
+        if self._failover_log.records.load(info.uuid).needs_shutdown_monitor:
             monitor.start(self._vm_host.directory.parent, domid, info.uuid)
         return domid
 
@@ -209,14 +207,14 @@ class XenRestorer:
         memory, uuid = self._opened, info.uuid
         domid = memory.ensure()
         try:
-            self._failover_log.advance(uuid, FailoverPhase.SEALED, domid=domid)
+            self._failover_log.seal(uuid, domid)
             failpoints.point("xl.sealed")
             memory.finish(replica)
             failpoints.point("xl.finished")
             pages = replica.populated.count()
             unpause_guest(self._domains, self._incoming_files, self._failover_log, uuid, domid, pages)
         except BaseException:
-            self._failover_log.advance(uuid, FailoverPhase.FEEDING, domid=None)
+            self._failover_log.revert(uuid)
             memory.discard()
             raise
         memory.hand_over()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import TypeAlias
+from typing import TypeAlias, assert_never
 
 from checkpointd.admin.cluster import forced_stop
 from checkpointd.cluster.local.resource_manager import _with_evidence
@@ -327,27 +327,37 @@ class ClusterHost(Host):
                 )
             case a.Unmanage():
                 self.update(Ownership.left_cluster)
-            case a.StartEngine() if domain and not engine:
-                assert self.record.peer is not None, "the record names a standby"
-                self.engine = primary.Engine(self, self.record.peer)
-            case a.ReloadEngine(_, options) if engine:
-                engine.reload(options)
-            case a.StopEngine() if engine:
-                self.frozen.discard("engine")
-                engine.detach()
-            case a.StartSwitchover() if engine:
-                engine.call(lambda: engine.handle(e.SwitchoverRequested()))
-            case a.UnblockOutput() if domain:
-                self.unblock(domain)
-            case a.PauseGuest() if domain:
-                self.pause(domain)
-            case a.ResumeGuest() if domain:
-                self.unpause(domain)
+            case a.StartEngine():
+                if domain and not engine:
+                    assert self.record.peer is not None, "the record names a standby"
+                    self.engine = primary.Engine(self, self.record.peer)
+            case a.ReloadEngine(_, options):
+                if engine:
+                    engine.reload(options)
+            case a.StopEngine():
+                if engine:
+                    self.frozen.discard("engine")
+                    engine.detach()
+            case a.StartSwitchover():
+                if engine:
+                    engine.call(lambda: engine.handle(e.SwitchoverRequested()))
+            case a.UnblockOutput():
+                if domain:
+                    self.unblock(domain)
+            case a.PauseGuest():
+                if domain:
+                    self.pause(domain)
+            case a.ResumeGuest():
+                if domain:
+                    self.unpause(domain)
             case a.DestroyGuest():
                 self.destroy_domain()
                 self._end = None
-            case a.ShutDownGuest() if domain and not self.world.guest_ignores_shutdown:
-                self.world.after(SHUTDOWN_TAKES, lambda: self.domain is domain and self.end_guest(EndReason.POWEROFF))
+            case a.ShutDownGuest():
+                if domain and not self.world.guest_ignores_shutdown:
+                    self.world.after(
+                        SHUTDOWN_TAKES, lambda: self.domain is domain and self.end_guest(EndReason.POWEROFF)
+                    )
             case a.BootGuest(_, spec):
                 require(not spec.change or spec.change.host == self.id, f"stale disk: {self} boots another's change")
                 self._booting = lifecycle.to_boot(spec)
@@ -360,6 +370,12 @@ class ClusterHost(Host):
                 if isinstance(action, a.Promote):
                     self._forget_end(action.record)
                 return self.secondary.command(action) if self.secondary else TIMEOUT
+            case a.CrashGuest() | a.CompleteShutdown():
+                raise NotImplementedError(action)  # there is no device model, and an ended domain disappears at once
+            case a.CompareAndSwap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
+                raise TypeError(f"{type(action).__name__} is not a local action")
+            case _:
+                assert_never(action)
         return None
 
     def _forget_end(self, record: TermRecord) -> None:

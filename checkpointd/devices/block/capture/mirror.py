@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, assert_never
 
 from checkpointd.devices.block import dm, io_stall
 from checkpointd.devices.block.capture import dm_mirror_log
@@ -430,6 +430,8 @@ class _Disk:
                 case MirrorStep.COPY_SOME:
                     nbytes = min(self._write_log.ring_bytes // RING_SHARE, self._write_log.copy_allowance)
                     self._copy_some(max(1, nbytes // REGION_BYTES))
+                case _:
+                    assert_never(step)
             self.machine.done(step)
 
     def _copy_some(self, count: int) -> None:

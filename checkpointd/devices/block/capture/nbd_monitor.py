@@ -7,7 +7,7 @@ import os
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Final, assert_never
 
 from checkpointd.devices.block.capture.nbd_machine import NbdAction, NbdMachine, NbdObservation
 from checkpointd.devices.block.capture.nbd_server import NbdServer
@@ -103,6 +103,8 @@ class NbdMonitor:
                     self._server.remove(unless_superseded=True)
                 case NbdAction.EXIT:
                     return True
+                case _:
+                    assert_never(action)
         return False
 
     def _reap(self, pid: int) -> bool:

@@ -20,7 +20,6 @@ from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net.isolated_port import IsolatedPort
 from checkpointd.devices.net.packets import Packet, parse_ethernet
 from checkpointd.devices.net.topology import LinkEvents
-from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
 from checkpointd.hypervisor.xen.core.lib import Xenstore
@@ -76,7 +75,7 @@ class XenSecondaryVm:
         self._connecting: list[str] = []  # those that have not connected since the last rollback
         self._tampered: str | None = None  # how another program has changed the isolation of a vif
         self._ports: dict[int, IsolatedPort] = {}  # by the guest's number of the NIC
-        self._phase = FailoverPhase.FEEDING  # the last one that promote() has stored
+        self._sealed = self._finished = False  # what promote() has stored in the failover log
         self._resources = contextlib.ExitStack()
         self._interrupted = threading.Event()
         self._events = self._resources.enter_context(select.epoll())
@@ -124,16 +123,16 @@ class XenSecondaryVm:
         """See SecondaryVm. The phases are those of a replica's domain (restorer.py)."""
         assert self._domain is not None, "drain() was called"
         host, uuid = self._host, info.uuid
-        if self._phase is FailoverPhase.FEEDING:
-            host.failover_log.advance(uuid, FailoverPhase.SEALED, domid=self._domid)
-            self._phase = FailoverPhase.SEALED
+        if not self._sealed:
+            host.failover_log.seal(uuid, self._domid)
+            self._sealed = True
             failpoints.point("xl.sealed")
         for port in self._ports.values():
             port.close()  # it would restore the isolation
         host.convert(uuid, self._domid)
         failpoints.point("xl.finished")
-        host.failover_log.advance(uuid, FailoverPhase.FINISHED)
-        self._phase = FailoverPhase.FINISHED
+        host.failover_log.finish(uuid)
+        self._finished = True
         failpoints.point("xl.before-unpause")
         host.incoming_files.remove(uuid)
         failpoints.point("xl.incoming-removed")
@@ -166,7 +165,7 @@ class XenSecondaryVm:
         """Return whether the domain must outlive this object. From SEALED on it is the only copy of the guest, and the
         next process can finish its promotion.
         """
-        return self._phase is FailoverPhase.FINISHED or (self._phase is FailoverPhase.SEALED and not self.ended())
+        return self._finished or (self._sealed and not self.ended())
 
     # ------------------------------------------------------------ creation
 

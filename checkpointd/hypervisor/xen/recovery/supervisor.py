@@ -31,7 +31,7 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, assert_never
 
 from checkpointd.daemon import logs, paths
 from checkpointd.devices.block.capture.nbd_monitor import NbdMonitor
@@ -166,12 +166,18 @@ class EngineMonitor:
                 return self._unplug(invalidated=invalidated)
             case m.PauseDomain(reason):
                 return self._pause(reason)
-            case m.KillEngine() if self._pidfd is not None:
-                with contextlib.suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            case m.KillEngine():
+                self._kill_engine()
+            case _:
+                assert_never(instruction)
         return None
 
     # ------------------------------------------------------------ the engine
+
+    def _kill_engine(self) -> None:
+        if self._pidfd is not None:
+            with contextlib.suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     def _monitor(self) -> None:
         """Wait at most one tick for a line from the engine or for its exit, and report the outcome."""

@@ -235,7 +235,7 @@ def unpause_guest(
         )
     refuse_others(domains, uuid, domid)
     domains.resume_device_model(domid)
-    failover_log.advance(uuid, FailoverPhase.FINISHED)
+    failover_log.finish(uuid)
     failpoints.point("xl.before-unpause")
     incoming_files.remove(uuid)
     failpoints.point("xl.incoming-removed")

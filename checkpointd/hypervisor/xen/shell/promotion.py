@@ -16,7 +16,7 @@ from checkpointd.devices.block import overlay_devices
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net import isolated_port
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
 from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
@@ -28,7 +28,6 @@ from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.shell.loader import end_loading
 from checkpointd.hypervisor.xen.toolstack import monitor
 from checkpointd.util import failpoints
-from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.proc import is_this_boot
 
@@ -114,8 +113,7 @@ class ShellHost:
         """
         marker = self._unmonitored(uuid, domid)
         try:
-            # In a cluster, the agent applies the shutdown actions.
-            if marker.exists() and self.failover_log.records.load(uuid).arbiter is ArbiterKind.PAIR:
+            if marker.exists() and self.failover_log.records.load(uuid).needs_shutdown_monitor:
                 monitor.start(self.directory.parent, domid, uuid)
             marker.unlink(missing_ok=True)
         except (CheckpointdError, OSError) as error:
@@ -137,7 +135,7 @@ class ShellHost:
         for found in self.domains.all_of(record.uuid):
             if not found.is_shell:
                 continue
-            sealed = record.phase is FailoverPhase.SEALED and record.domid == found.domid
+            sealed = record.is_sealed and record.domid == found.domid
             if sealed and is_this_boot(record.boot_id) and self._has_registers(found):
                 self.convert(record.uuid, found.domid)
             else:
@@ -161,7 +159,7 @@ class ShellHost:
                 record = self.failover_log.load(uuid)
                 if uuid not in with_shell:  # a paused domain with this UUID may be the promoted guest
                     OverlayDevices(uuid).remove()
-                elif record is None or record.phase is not FailoverPhase.SEALED:
+                elif record is None or not record.is_sealed:
                     self.destroy(uuid)
             except (CheckpointdError, OSError) as error:
                 log.error(

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
-from typing import IO, Any, Final, Protocol
+from typing import IO, Any, Final, Protocol, assert_never
 
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.xen.core.lib import ffi, lib
@@ -178,6 +178,8 @@ def handle_shutdown(
                 decision.setting,
                 info.domid,
             )
+        case _:
+            assert_never(decision.action)
 
 
 def _configuration(info: DomainInfo, toolstack: Toolstack) -> str:
