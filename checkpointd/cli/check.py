@@ -12,6 +12,7 @@ from checkpointd.cli.stdio import printable
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
     from checkpointd.util.check_result import CheckResult
@@ -40,7 +41,7 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
   checkpointd check web --secondary beta.lan --mode colo
 
 In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
-it has one.
+it has one. It also checks that etcd would keep its quorum after the loss of either host.
 
 Each line has a verdict: ok, warning (works, with a caveat), refused (does not work) or unknown (could not be checked).
 The exit code is 0 if nothing is refused: protection would start or is running, and the secondary would fail over if
@@ -63,7 +64,12 @@ def run(args: argparse.Namespace) -> int:
     membership = Membership.load(parsed.state_dir) if parsed.secondary == defaults.secondary else None
     if membership and parsed.namespace == defaults.namespace:
         parsed = replace(parsed, namespace=membership.name)
-    results = run_checks(gather_for_standby(parsed) if membership else gather(parsed))
+    facts = gather_for_standby(parsed) if membership else gather(parsed)
+    results = list(run_checks(facts))
+    if membership and facts.domain and not isinstance(facts.domain, CheckpointdError):
+        from checkpointd.admin.cluster.quorum_check import check_quorum  # only a member needs the etcd client
+
+        results.append(check_quorum(membership, facts.domain.info.uuid))
     code = exit_code(results)
     args.result.data = {"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}
     args.result.line("\n".join(lines(results)))

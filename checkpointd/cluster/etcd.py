@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import ipaddress
 import json
+import re
 import socket
 import ssl
 import time
@@ -34,6 +35,7 @@ _SLOW_FACTOR: Final = 3  # the last attempt gets this many timeouts, so that an 
 _RETRY_DELAY: Final = 0.2  # s between two rounds over all members; an election takes 1 to 2 s
 _CONNECTIONS: Final = 32  # kept open per member, for concurrent compare-and-swaps
 _OUT_OF_RANGE: Final = 11  # the gRPC status of a read at a compacted or future revision
+_ACTIVE_PEER: Final = re.compile(rb'\netcd_network_active_peers\{[^}]*Remote="([0-9a-f]+)"[^}]*\} 1(?=\n)')
 
 UNREACHABLE: Final = "etcd-unreachable"
 NO_QUORUM: Final = "no-quorum"
@@ -171,6 +173,7 @@ class Range:
 @dataclass(frozen=True, slots=True)
 class Reply:
     cluster_id: str  # in hexadecimal, as etcdctl prints it
+    member_id: str  # of the member that has replied, likewise
     revision: int
     succeeded: bool  # all conditions were true
     ranges: Sequence[Range]  # one for each get() that was executed
@@ -181,6 +184,7 @@ def _reply(document: Any) -> Reply:
     ranges = [each["response_range"] for each in document.get("responses", ()) if "response_range" in each]
     return Reply(
         f"{int(document['header']['cluster_id']):x}",
+        f"{int(document['header']['member_id']):x}",
         int(document["header"]["revision"]),
         document.get("succeeded", False),
         [Range(dict(map(_key_value, each.get("kvs", ()))), int(each.get("count", 0))) for each in ranges],
@@ -203,7 +207,16 @@ class MemberHealth:
     problem: Problem | None = None  # why it is not healthy
 
 
-class _MemberError(Exception):
+@dataclass(frozen=True, slots=True)
+class Voter:
+    """A member that counts for the quorum, with the URLs that it advertises."""
+
+    name: str  # its peer URL, until it has started for the first time
+    peer_urls: Sequence[str]
+    client_urls: Sequence[str]
+
+
+class EndpointError(Exception):
     """One member has failed a request."""
 
     def __init__(self, code: ProblemCode, detail: str, *, slow: bool = False) -> None:
@@ -218,8 +231,8 @@ def _causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__ or error.__context__
 
 
-class _Member:
-    """The connections to one member. Thread-safe."""
+class Endpoint:
+    """The connections to one member. Thread-safe. Requests raise EndpointError, at the latest after `timeout` s."""
 
     def __init__(self, url: str, certificates: Path | None, timeout: float) -> None:
         try:
@@ -279,6 +292,32 @@ class _Member:
         except (self._library_error, OSError, ValueError, LookupError, TypeError, AttributeError) as error:
             raise self._classify(error) from error
 
+    def voters(self) -> dict[str, Voter]:
+        """Return all members of the cluster except learners, by their IDs in hexadecimal."""
+        try:
+            members = self._client.post(self._client.get_url("/cluster/member/list"), json={})["members"]
+            return {
+                f"{int(each['ID']):x}": Voter(
+                    one_line(each.get("name") or each["peerURLs"][0], 200), each["peerURLs"], each.get("clientURLs", ())
+                )
+                for each in members
+                if not each.get("isLearner")
+            }
+        except (self._library_error, OSError, ValueError, LookupError, TypeError, AttributeError) as error:
+            raise self._classify(error) from error
+
+    def connections(self) -> tuple[set[str], bool]:
+        """Return the IDs of the members that this one lists as active peers, and whether it is the leader.
+
+        Only etcd's metrics show a connection between two followers. They are about 150 kB, and cost it 10 ms.
+        """
+        try:
+            reply = self._client.session.get(f"{self.url}/metrics", headers={"Accept-Encoding": "identity"})
+        except OSError as error:
+            raise self._classify(error) from error
+        text = reply.content
+        return {each.decode() for each in _ACTIVE_PEER.findall(text)}, b"\netcd_server_is_leader 1\n" in text
+
     def close(self) -> None:
         self._client.session.close()
 
@@ -287,28 +326,28 @@ class _Member:
         transport = [each for each in causes if isinstance(each, OSError) and not isinstance(each, ValueError)]
         if any(isinstance(each, TimeoutError) for each in causes):
             slow = any(type(each).__name__ == "ReadTimeout" for each in causes)
-            return _MemberError(UNREACHABLE, f"no reply within {self._timeout:g} s", slow=slow)
+            return EndpointError(UNREACHABLE, f"no reply within {self._timeout:g} s", slow=slow)
         if transport:
             # A member that has just begun to listen would pass the handshake, which takes a whole timeout to show.
             refused = any(isinstance(each, ConnectionRefusedError) for each in transport)
             if self._tls and not refused and (detail := self._handshake_failure()):
-                return _MemberError(CERTIFICATE, detail)
-            return _MemberError(UNREACHABLE, transport[-1].strerror or "the connection was closed")
+                return EndpointError(CERTIFICATE, detail)
+            return EndpointError(UNREACHABLE, transport[-1].strerror or "the connection was closed")
         try:
             body = json.loads(getattr(error, "detail_text", None) or "")
             status, message = body["code"], one_line(body["message"], 200)
         except (ValueError, LookupError, TypeError):
-            return _MemberError(REFUSED, "the reply is not from the JSON gateway of etcd 3.4 or later")
+            return EndpointError(REFUSED, "the reply is not from the JSON gateway of etcd 3.4 or later")
         if status == _OUT_OF_RANGE:
             return RevisionError(Problem(REFUSED, f"{self.url}: {message}."))
         if "database space exceeded" in message:
-            return _MemberError(NO_SPACE, message)
+            return EndpointError(NO_SPACE, message)
         if any(text in message for text in ("no leader", "leader changed", "timed out", "deadline exceeded")):
-            return _MemberError(NO_QUORUM, message)
+            return EndpointError(NO_QUORUM, message)
         if self._tls and "connection" in message:
             # The gateway connects to its member as a client, and presents the member's certificate.
-            return _MemberError(REFUSED, f"{message} (the member's certificate must also allow clientAuth)")
-        return _MemberError(REFUSED, message)
+            return EndpointError(REFUSED, f"{message} (the member's certificate must also allow clientAuth)")
+        return EndpointError(REFUSED, message)
 
     def _handshake_failure(self) -> str | None:
         """Return why a TLS handshake fails, or None. In TLS 1.3 the server rejects a client certificate after the
@@ -337,7 +376,7 @@ class _Member:
         return None
 
 
-def _problem(failures: Mapping[str, _MemberError]) -> Problem:
+def _problem(failures: Mapping[str, EndpointError]) -> Problem:
     code = next(code for code in _EXPLANATIONS if any(each.code == code for each in failures.values()))
     summary, hint = _EXPLANATIONS[code]
     details = "; ".join(f"{url}: {failure}" for url, failure in sorted(failures.items()))
@@ -359,8 +398,8 @@ class EtcdClient(Closing):
         self, endpoints: Sequence[str], certificates: Path | None, *, patience: float = 0.0, timeout: float = TIMEOUT
     ) -> None:
         urls = parse_endpoints(",".join(endpoints))
-        self._members = [_Member(url, certificates, timeout) for url in urls]
-        self._slow = {url: _Member(url, certificates, _SLOW_FACTOR * timeout) for url in urls}
+        self._members = [Endpoint(url, certificates, timeout) for url in urls]
+        self._slow = {url: Endpoint(url, certificates, _SLOW_FACTOR * timeout) for url in urls}
         self._patience = patience
         self.failed_attempts = 0  # so far; etcd may have applied any of them before the transaction was repeated
         self._first = 0  # the index of the member to try first. Only a hint, so threads may race for it
@@ -379,12 +418,12 @@ class EtcdClient(Closing):
         request = {"compare": list(conditions), "success": list(then), "failure": list(otherwise)}
         deadline = time.monotonic() + self._patience
         while True:
-            failures: dict[str, _MemberError] = {}
+            failures: dict[str, EndpointError] = {}
             foreign = None
             for index, member in self._attempts(failures):
                 try:
                     reply = member.transaction(request)
-                except _MemberError as failure:
+                except EndpointError as failure:
                     failures[member.url] = failure
                     self.failed_attempts += 1
                 else:
@@ -407,10 +446,10 @@ class EtcdClient(Closing):
         member = self._members[self._first]
         try:
             return member.renew_lease(lease, seconds)
-        except _MemberError as failure:
+        except EndpointError as failure:
             raise EtcdError(_problem({member.url: failure})) from failure
 
-    def _attempts(self, failures: Mapping[str, _MemberError]) -> Iterator[tuple[int, _Member]]:
+    def _attempts(self, failures: Mapping[str, EndpointError]) -> Iterator[tuple[int, Endpoint]]:
         """Yield each member with its index, and then one that was too slow again, with a longer timeout."""
         members = list(enumerate(self._members))
         first = self._first
@@ -425,10 +464,10 @@ class EtcdClient(Closing):
     def health(self, cluster_id: str) -> tuple[MemberHealth, ...]:
         """Query all members concurrently. Raises nothing."""
 
-        def check(member: _Member) -> MemberHealth:
+        def check(member: Endpoint) -> MemberHealth:
             try:
                 found, leader = member.status()
-            except _MemberError as failure:
+            except EndpointError as failure:
                 return MemberHealth(member.url, healthy=False, problem=_problem({member.url: failure}))
             if found != cluster_id:
                 return MemberHealth(member.url, healthy=False, problem=restored(found, cluster_id))

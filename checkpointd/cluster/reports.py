@@ -156,6 +156,19 @@ class GuestReport:
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class MemberReport:
+    """One voting member of etcd, as probed from one host."""
+
+    name: str  # in etcd; only for messages
+    local: bool | None = None  # it has an address of this host; None: none of its addresses can be resolved
+    healthy: bool = False  # it has served a linearizable read
+    usable: bool = False  # it has done so at one of the URLs through which this host writes
+    peers: tuple[str, ...] = ()  # the IDs of the members that it is connected to; only from a host that has a member
+    cut_off: bool = False  # the network fails between it and a member on this host, whatever `peers` shows
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HostReport:
     """One host, and every guest of the cluster of which it has a record, a domain or a replica."""
 
@@ -169,6 +182,7 @@ class HostReport:
     edited_files: Mapping[str, Problem] = field(default_factory=dict)  # as from Hypervisor.edited_files()
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
     etcd_problem: Problem | None = None  # why its last write to etcd has failed
+    etcd_members: Mapping[str, MemberReport] = field(default_factory=dict)  # by ID; empty without a recent probe
     state_problem: Problem | None = None  # why its secondary cannot write to the state directory
     secondary_problem: Problem | None = None  # `secondary_ready` has been false for longer than a restart takes
 

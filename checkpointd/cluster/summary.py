@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from checkpointd.cluster.liveness import evidence_of_life
+from checkpointd.cluster.quorum import NO_SPARE_QUORUM, HostMembers, spare_quorum_problem
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -110,11 +111,18 @@ class GuestSummary:
         return bool(resyncing) if self.state is GuestState.BLOCKED else self.state in _IN_PROGRESS
 
     @property
+    def needs_only_spare_quorum(self) -> bool:
+        """Whether it would be protected if etcd survived the loss of either host. No agent can repair that."""
+        return self.detail is not None and self.detail.code == NO_SPARE_QUORUM
+
+    @property
     def can_move(self) -> bool:
         """Whether a switchover may begin. One resolves a changed volume path or another fault of the owner's host."""
         if (primary := self.primary) and primary.state is PrimaryState.PROTECTED and not primary.fitness.ok:
             return primary.standby_ready and primary.peer_fitness.ok
-        return self.state is GuestState.PROTECTED or bool(self.detail and self.detail.code == "volume-path-changed")
+        if self.state is GuestState.PROTECTED or self.needs_only_spare_quorum:  # a switchover stops no etcd member
+            return True
+        return bool(self.detail and self.detail.code == "volume-path-changed")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,6 +230,16 @@ def newest_record(uuid: str, record: TermRecord, reports: Mapping[HostId, HostRe
     """Return the record with the highest term among `record` and those that the hosts have adopted."""
     stored = (guest.stored for report in reports.values() if (guest := report.guests.get(uuid)))
     return max((record, *(each.record for each in stored if each)), key=lambda each: each.term)
+
+
+def spare_quorum_of(
+    owner: HostId, standby: HostId, state: ClusterState, reports: Mapping[HostId, HostReport]
+) -> Problem | None:
+    """Return spare_quorum_problem() for two hosts. One that is not in `reports` has no evidence."""
+    hosts = (owner, standby)
+    return spare_quorum_problem(
+        *(HostMembers(host_name(state, each), reports[each].etcd_members if each in reports else {}) for each in hosts)
+    )
 
 
 def owner_replaced(host: str, name: str) -> Problem:
@@ -459,6 +477,10 @@ class _GuestView:
             return verdict
         if self._spec.move_to == self.record.standby:
             return GuestState.SWITCHING, Problem("switching-over", f"Switching over to {self._standby_name}.")
+        assert self.record.standby is not None
+        if problem := spare_quorum_of(self.record.owner, self.record.standby, self._state, self._reports):
+            message = f"{problem.message} Replication continues. {owner.problem or ''}"
+            return GuestState.UNPROTECTED, replace(problem, message=message.rstrip())
         if self._spec.shutdown:
             return GuestState.PROTECTED, Problem("guest-stopping", f"Shutting down on {self._owner_name}.")
         return GuestState.PROTECTED, owner.problem  # such as a failed switchover

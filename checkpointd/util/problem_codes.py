@@ -32,6 +32,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["agent-unreachable"], "Host is down"]
     | Annotated[Literal["action-overdue"], "Agent does not complete an action"]
     | Annotated[Literal["no-quorum"], "etcd has no quorum"]
+    | Annotated[Literal["no-spare-quorum"], "etcd has no spare quorum"]
     | Annotated[Literal["etcd-unreachable", "etcd-certificate", "etcd-refused", "cluster-error"], "etcd cannot be used"]
     | Annotated[Literal["etcd-no-space"], "etcd is full"]
     | Annotated[Literal["standby-slow"], "Standby is slow"]

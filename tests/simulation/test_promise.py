@@ -31,6 +31,7 @@ def test_partial_failures_keep_the_promise(mode: str) -> None:
         ("pair", bugs.yield_for_missing_evidence, "needless move"),
         ("pair", bugs.yield_to_an_unfit_standby, "futile move"),
         ("pair", bugs.forget_the_last_yield, "hold-down"),
+        ("cluster", bugs.take_the_present_quorum_for_a_spare_one, "promise"),
     ],
 )
 def test_planted_bug_is_found_by_partial_failures(
@@ -46,6 +47,8 @@ def test_planted_bug_is_found_by_partial_failures(
     [
         (bugs.take_a_read_for_a_write, "etcd-alarm raised", "owner"),
         (bugs.take_own_quorum_for_that_of_all_hosts, "cut a - all etcd", "standby"),
+        (bugs.take_the_present_quorum_for_a_spare_one, "etcd-cut b w peer", "owner"),
+        (bugs.take_the_present_quorum_for_a_spare_one, "etcd-stop w", "standby"),
     ],
 )
 def test_planted_bug_of_the_cluster_is_found_with_its_fault(

@@ -421,7 +421,7 @@ class Operations(Procedure):
             ]
             if not pending:
                 break
-            stuck = [each for each in pending if self.is_stuck(survey, each.uuid)]
+            stuck = [each for each in pending if self._stays_unprotected(survey, each.uuid)]
             if stuck == pending:
                 reasons = (f"{each.name}: {each.detail}" for each in stuck)
                 raise ProtectionLostError("\n  ".join(["Not all guests are protected.", *reasons]))

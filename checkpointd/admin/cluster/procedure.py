@@ -87,7 +87,7 @@ class Procedure:
             if guest.state is GuestState.PROTECTED:
                 self._output.line(f"{guest.name} is protected by {guest.standby}.")
                 break
-            if self.is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
+            if self._stays_unprotected(survey, uuid) or guest.state is GuestState.STOPPED:
                 return f"{guest.name} is {guest.state}. {guest.detail}"
             self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
         return None
@@ -189,8 +189,16 @@ class Procedure:
     def is_stuck(self, survey: Survey, uuid: str) -> bool:
         """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
         guest = survey.guest(uuid)
-        has_problem = guest.detail is not None and guest.detail.code not in _QUEUED
+        problem = guest.detail
+        if guest.needs_only_spare_quorum:  # which delays no action of an agent
+            problem = survey.report(survey.state.guests[uuid].record.owner, uuid).problem
+        has_problem = problem is not None and problem.code not in _QUEUED
         return self._has_lasted(uuid, has_problem and not guest.is_progressing)
+
+    def _stays_unprotected(self, survey: Survey, uuid: str) -> bool:
+        """Return whether the guest is stuck, or has had no spare quorum for PATIENCE."""
+        no_spare_quorum = self._has_lasted(f"spare quorum {uuid}", survey.guest(uuid).needs_only_spare_quorum)
+        return self.is_stuck(survey, uuid) or no_spare_quorum
 
     def _has_lasted(self, key: str, condition: bool) -> bool:
         """Return whether `condition` has been true at every call with this key for PATIENCE."""

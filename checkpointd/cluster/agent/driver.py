@@ -19,7 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster import etcd
-from checkpointd.cluster.agent import certificate_expiry
+from checkpointd.cluster.agent import certificate_expiry, member_probe
 from checkpointd.cluster.agent.etcd_cache import EtcdCache
 from checkpointd.cluster.agent.events import EventLog, describe_action
 from checkpointd.cluster.agent.handlers import BlockingHandlers
@@ -31,7 +31,7 @@ from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.machine.placement import NO_REPORT
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.reports import HostReport, MemberReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.background import BackgroundCall
@@ -136,7 +136,8 @@ class Agent(Closing):
         self._cache = EtcdCache(state)
         self._heartbeat = Heartbeat(store, clock, options.timeout_factor, machine_boot())
         self._etcd_problem: Problem | None = problems.ETCD_UNRESPONSIVE  # of the last write
-        self._etcd_expires_ns = self._observed_expires_ns = 0  # see EVIDENCE_VALID_NS
+        self._members: Mapping[str, MemberReport] = {}  # see HostReport.etcd_members
+        self._etcd_expires_ns = self._observed_expires_ns = self._members_expire_ns = 0  # see EVIDENCE_VALID_NS
         self._secondary_expires_ns = clock() + self._validity_ns  # from when a secondary that is not ready is reported
         self._read_began = 0  # the tick of the last read
         self._observed: HostReport | None = None  # None: this host cannot be observed, so nothing is decided
@@ -154,6 +155,7 @@ class Agent(Closing):
 
         self._etcd = Poller("etcd", self._read, self._fail)
         self._lease = Poller("lease", self._keep_alive, self._fail)
+        self._prober = Poller("members", self._probe_members, self._fail)
         self._certificates = Poller("certificates", self._check_certificates, self._fail)
         self._files = Poller("files", self._check_files, self._fail)
         self._observer = Poller("observer", self._observe, self._fail)
@@ -169,6 +171,8 @@ class Agent(Closing):
         with ExitStack() as stack:
             self._signal = Wake()
             stack.callback(self._signal.close)
+            timeout = member_probe.TIMEOUT * options.timeout_factor
+            self._probe = stack.enter_context(member_probe.MemberProbe(host.addresses[0], timeout))
             self._client = stack.enter_context(RpcClient(keys, options.timeout_factor))
             self._server = stack.enter_context(RpcServer({**fast, **slow}, keys, fast=fast, on_fatal=self._fail))
             self._listen(host)
@@ -176,7 +180,7 @@ class Agent(Closing):
 
     def close(self) -> None:
         """Stop polling and serving. Running actions are not waited for, because each may be interrupted."""
-        for poller in (self._etcd, self._lease, self._certificates, self._files, self._observer):
+        for poller in (self._etcd, self._lease, self._prober, self._certificates, self._files, self._observer):
             poller.stop()
         for peer in self._peers.values():
             peer.close()
@@ -259,6 +263,7 @@ class Agent(Closing):
         self._update_peers()
         self._etcd.start()
         self._lease.start()
+        self._prober.start()
         self._observer.start()
         self._certificates.start()
         self._files.start()
@@ -299,13 +304,17 @@ class Agent(Closing):
     def _quorum(self) -> bool:
         return self._etcd_problem is None
 
+    @property
+    def _recent_members(self) -> Mapping[str, MemberReport]:
+        return self._members if self._clock() < self._members_expire_ns else {}
+
     def _now(self) -> int:
         """Return the reconciler's time in ns. A slower clock lengthens all its timers."""
         return self._clock() // self._factor
 
     def _step(self, observed: HostReport) -> None:
-        state = self._cache.state
-        view = a.View(host=self._host.id, cluster=state, quorum=self._quorum, local=observed, peers=self._reports)
+        state, local = self._cache.state, replace(observed, etcd_members=self._recent_members)
+        view = a.View(host=self._host.id, cluster=state, quorum=self._quorum, local=local, peers=self._reports)
         actions = self._reconciler.step(view, self._now(), {*self._running, *self._unobserved})
         for action in self._confirmed(actions):
             self._start(action)
@@ -380,6 +389,7 @@ class Agent(Closing):
             edited_files=self._edited,
             peers=tuple(sorted(self._reports)),
             etcd_problem=self._etcd_problem,
+            etcd_members=self._recent_members,
             secondary_problem=problems.SECONDARY_DOWN if self._clock() >= self._secondary_expires_ns else None,
         )
         if old and old.report == new:
@@ -440,6 +450,15 @@ class Agent(Closing):
     def _keep_alive(self) -> float:
         self._heartbeat.keep_alive()
         return POLL_INTERVAL
+
+    def _probe_members(self) -> float:
+        """Probe etcd's members, in their poller's thread."""
+        self._post(self._on_members, self._probe.run(self._store.membership))
+        return member_probe.INTERVAL
+
+    def _on_members(self, members: Mapping[str, MemberReport]) -> None:
+        self._members = members
+        self._members_expire_ns = self._clock() + round(member_probe.INTERVAL * 1e9) + self._validity_ns
 
     def _has_left(self) -> bool:
         """Return whether the membership was deleted. An agent that exited on an I/O error could not report it."""
@@ -514,6 +533,8 @@ class Agent(Closing):
     def _on_read(self, began: int, state: ClusterState | None, problem: Problem | None) -> None:
         self._events.etcd_read(str(problem) if problem else None)
         self._listen((state or self._cache.state).hosts.get(self._host.id, self._host))
+        if not (problem or self._members):
+            self._prober.wake()  # etcd is back
         self._etcd_problem, self._read_began = problem, began
         self._etcd_expires_ns = self._clock() + self._validity_ns
         if state is None:
@@ -706,7 +727,7 @@ class Agent(Closing):
 def _health_of(report: HostReport) -> object:
     """Return the part of a report whose change wakes every host, because an idle one polls too rarely."""
     protecting = {uuid for uuid, guest in report.guests.items() if guest.is_protecting}
-    return report.secondary_ready, bool(report.problem), protecting
+    return report.secondary_ready, bool(report.problem), report.etcd_members, protecting
 
 
 def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:

@@ -10,6 +10,7 @@ from collections import Counter
 from typing import Final
 
 from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport
 from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
@@ -40,8 +41,8 @@ class Placement:
 
     def ranking(self, uuid: str) -> list[Host]:
         """Return the hosts that can be the guest's standby once they have no domain of it, best first: the preferred
-        one, the one that has just handed it over, those that have its volumes, and then by free memory. A guest that is
-        not in the cluster yet counts as owned by this host.
+        one, the one that has just handed it over, those that have its volumes, those with a spare quorum, and then by
+        free memory. A guest that is not in the cluster yet counts as owned by this host.
         """
         guest = self._view.cluster.guests.get(uuid)
         owner, preferred = (guest.record.owner, guest.spec.first_standby) if guest else (self._view.host, None)
@@ -54,7 +55,8 @@ class Placement:
             there = report.guests.get(uuid, NO_REPORT)
             if not there.overdue:
                 free = self.free_memory(host_id)
-                rank = host_id != preferred, host_id != former, not there.has_volumes, -free, host.name
+                no_spare_quorum = bool(spare_quorum_problem(self._members(owner), self._members(host_id)))
+                rank = host_id != preferred, host_id != former, not there.has_volumes, no_spare_quorum, -free, host.name
                 ranked.append((rank, host))
         return [host for _, host in sorted(ranked, key=lambda each: each[0])]
 
@@ -92,6 +94,10 @@ class Placement:
         report = self._guest_report(owner, uuid)
         starting = report.engine is None or report.engine.state in (EngineState.UNRESPONSIVE, EngineState.SYNCING)
         return report.domain is DomainState.RUNNING and starting
+
+    def _members(self, host: HostId) -> HostMembers:
+        report = self._host_report(host)
+        return HostMembers(host, report.etcd_members if report else {})
 
     def _host_report(self, host: HostId) -> HostReport | None:
         return self._view.local if host == self._view.host else self._view.peers.get(host)

@@ -221,7 +221,7 @@ def run_round(faults: Faults, rng: random.Random, count: int, applied: Counter[s
 def campaign(directory: Path, seed: int, count: int) -> dict[str, Any]:
     """Apply `count` faults, or fewer if there is a violation. Return the result."""
     rng, applied, settled, began = random.Random(seed), Counter[str](), [], time.monotonic()
-    with Cluster(directory, len(HOSTS), members=3) as cluster:
+    with Cluster(directory, len(HOSTS), members=("etcd0", "etcd1", "etcd2")) as cluster:
         for number in range(GUESTS):
             fixed = ("--interval", "100ms") if (seed + number) % 3 == 0 else ()
             cluster.add_guest(

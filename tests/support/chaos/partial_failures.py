@@ -23,7 +23,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import Enum, auto
 from itertools import pairwise, product
 from pathlib import Path
@@ -36,7 +36,16 @@ from tests.support.processes import WaitTimeoutError, until
 from tests.support.rigs import network
 from tests.support.rigs.faulty_storage import FaultyStorage
 from tests.support.rigs.fork_server import forking
-from tests.support.rigs.namespace_cluster import HOSTS, Cluster, Host, Repair, parse_status
+from tests.support.rigs.namespace_cluster import (
+    CLIENT_PORT,
+    HOSTS,
+    PEER_PORT,
+    WITNESS,
+    Cluster,
+    Host,
+    Repair,
+    parse_status,
+)
 
 OWNER, STANDBY = HOSTS[:2]  # at the start of a round
 # s; the documented detection times: of an error or a lost carrier, of an unresponsive agent or etcd, and of hung I/O
@@ -89,6 +98,20 @@ def _one_way(cluster: Cluster, host: Host) -> Repair:
     return cluster.cut(*((host.link, other.link) for other in cluster.hosts if other is not host))
 
 
+def _stop_witness(cluster: Cluster, _: Host) -> Repair:
+    cluster.etcd.kill(0)
+    return lambda: cluster.etcd.restart(0)
+
+
+def _freeze_witness(cluster: Cluster, _: Host) -> Repair:
+    cluster.etcd.freeze(0)
+    return lambda: cluster.etcd.thaw(0)
+
+
+def _cut_witness(*ports: int) -> Callable[[Cluster, Host], Repair]:
+    return lambda cluster, host: cluster.cut_witness(host, *ports)
+
+
 FAULTS = {
     "client carrier lost": Fault(Part.RESOURCE, ERROR, lambda _, host: host.pull_cable("users")),
     "client carrier flaps": Fault(Part.RESOURCE, 4 * FLAP + ERROR, _flap),
@@ -105,6 +128,11 @@ FAULTS = {
     "etcd unreachable": Fault(Part.AGENT, NO_REPLY, Cluster.cut_etcd),
     "etcd link one-way": Fault(Part.AGENT, NO_REPLY, lambda cluster, host: cluster.cut_etcd(host, only_replies=True)),
     "etcd alarm": Fault(Part.OTHER, NO_REPLY, lambda cluster, _: cluster.etcd_alarm()),
+    "etcd witness off": Fault(Part.OTHER, NO_REPLY, _stop_witness),
+    "etcd witness hangs": Fault(Part.OTHER, NO_REPLY, _freeze_witness),
+    "etcd witness unreachable": Fault(Part.OTHER, NO_REPLY, _cut_witness(CLIENT_PORT, PEER_PORT)),
+    "etcd witness peer port cut": Fault(Part.OTHER, NO_REPLY, _cut_witness(PEER_PORT)),
+    "etcd witness client port cut": Fault(Part.OTHER, NO_REPLY, _cut_witness(CLIENT_PORT)),
 }
 
 
@@ -116,6 +144,7 @@ class Plan:
     mode: str = "remus"
     victim: str = "host"  # of the power cut, as a field of the guest in `status`: "host" or "standby"
     always_cut: bool = False  # also if no host reports `protected`, to reach blocked states
+    members: Sequence[str] = (WITNESS, OWNER, STANDBY)  # the machines that run etcd; the witness is the first
 
     @classmethod
     def draw(cls, seed: int, number: int) -> Plan:
@@ -125,14 +154,23 @@ class Plan:
         different = rng.choice([each for each in every if each[0].split()[0] != name.split()[0]])
         (faults,) = rng.choices([[first], [first, different], [(name, STANDBY), (name, OWNER)]], [75, 15, 10])
         mode, victim = "colo" if rng.random() < 0.2 else "remus", rng.choice(("host", "standby"))
-        return cls(faults, rng.choice((2, 3)), rng.choice((1, 2)), mode, victim, rng.random() < 0.25)
+        plan = cls(faults, rng.choice((2, 3)), rng.choice((1, 2)), mode, victim, rng.random() < 0.25)
+        # A host that loses its network takes the spare quorum with it, unless it has no member.
+        return replace(plan, members=(WITNESS,)) if rng.random() < 0.25 else plan
 
     def hosts_with(self, *parts: Part) -> set[str]:
         return {host for name, host in self.faults if FAULTS[name].part in parts}
 
     @property
+    def isolates_member(self) -> bool:
+        """Whether a fault cuts a host's etcd member off, and with it the second replication link."""
+        cuts = ("client", "etcd unreachable", "etcd link")
+        return any(name.startswith(cuts) and host in self.members for name, host in self.faults)
+
+    @property
     def loses_replication(self) -> bool:
-        has_second = self.links > 1 and not any(name.startswith("client") for name, _ in self.faults)
+        is_cut = self.isolates_member or any(name.startswith("client") for name, _ in self.faults)
+        has_second = self.links > 1 and not is_cut
         return bool(self.hosts_with(Part.LINK)) and not has_second
 
     @property
@@ -160,6 +198,8 @@ DIRECTED = {
     "standby-without-etcd": Plan([("etcd unreachable", STANDBY)]),
     "standby-disk-hangs": Plan([("volume hangs", STANDBY)], hosts=3),
     "etcd-nospace": Plan([("etcd alarm", OWNER)]),
+    "standby-without-witness": Plan([("etcd witness unreachable", STANDBY)]),
+    "witness-off": Plan([("etcd witness off", OWNER)]),
     "failover-to-hung-disk": Plan([("volume hangs", STANDBY)], always_cut=True),
     "override-without-state": Plan(
         [("state directory fails", STANDBY), ("replication carrier lost", OWNER)], hosts=3, always_cut=True
@@ -240,7 +280,7 @@ class Round:
         if len(plan.faults) == 1 and plan.hosts_with(Part.LINK) and plan.links > 1 and (not view or view["term"] > 2):
             raise ViolationError("replication has not continued over the second link")
         deadline = time.monotonic() + PROTECT_LIMIT
-        while plan.has_replacement and not view:
+        while plan.has_replacement and not view and not self._is_replaced_without_spare_quorum():
             if time.monotonic() > deadline:
                 raise ViolationError("the third host has not replaced the unfit one")
             time.sleep(POLL)
@@ -255,6 +295,10 @@ class Round:
             self._cut_power(latest[plan.victim] or latest["host"])
             if len(plan.faults) == 1 and plan.hosts_with(Part.RESOURCE) and self._powered_off != latest["host"]:
                 self._require_served("after the loss of the standby, although the owner reaches etcd")
+
+    def _is_replaced_without_spare_quorum(self) -> bool:
+        details = (view["detail"] for view in self._views.values() if view["standby"] == HOSTS[-1])
+        return self._plan.isolates_member and any(each and each["code"] == "no-spare-quorum" for each in details)
 
     def _cut_power(self, name: str) -> None:
         self._log(f"cut the power of {name}")
@@ -349,7 +393,7 @@ def run_round(directory: Path, plan: Plan) -> Result:
 
     with (directory / "round.log").open("w", buffering=1) as log, network.Host() as switch, switch.entered():
         try:
-            with Cluster(directory, plan.hosts, join=join) as cluster:
+            with Cluster(directory, plan.hosts, members=plan.members, join=join) as cluster:
                 Round(cluster, result, lambda text: log.write(stamped(text))).run()
         except ViolationError as error:
             result.violations.append(str(error))

@@ -23,6 +23,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import Any, ParamSpec
 
@@ -39,7 +40,6 @@ from deploy.demos.etcd import EtcdCluster, Member
 from tests.support import ROOT
 from tests.support.chaos.operators.machines import (
     BOX,
-    CLIENT_BRIDGE,
     WITH_PARENT,
     Machine,
     Program,
@@ -52,11 +52,12 @@ from tests.support.processes import command_line, until
 from tests.support.rigs.faulty_storage import FaultyStorage
 
 HOSTS = ("alpha", "beta", "gamma")
+WITNESS = "witness"
 FIRST_PORT = 47001  # of the guests
 SETTLE_LIMIT = 240.0  # s until all guests are protected; several of the agent's longest timeouts
 STATUS_INTERVAL = 1.0  # s between two `status` commands of a wait
 END = "/campaign/end"  # a key whose change ends the replay of etcd's history
-ETCD_OPTIONS = ("--experimental-peer-skip-client-san-verification",)  # all members connect from the gateway's address
+CLIENT_PORT, PEER_PORT = 2379, 2380  # of etcd
 STATE_SIZE = "512m"  # of a host's state directory; an undo log needs ample free space
 NOWHERE = "02:00:00:00:ff:ff"  # frames to this address are lost without an error
 
@@ -101,10 +102,12 @@ class Host(Machine):
         super().__init__(name, number, directory, disk=STATE_SIZE)
         self.state_storage = FaultyStorage(self.state_dir)
         self.volume_storage = FaultyStorage(self.volumes, "*.disk*")  # the other files there stand for memory
+        self.kill_member: Callable[[], None] = lambda: None  # its etcd member is outside its PID namespace
 
     def cut_power(self) -> None:
         if self.on:
             self.signal_all(signal.SIGSTOP)  # so that no process acts on the errors below
+            self.kill_member()
             with self.state_storage.without_power(), self.volume_storage.without_power():
                 super().cut_power()
 
@@ -170,10 +173,12 @@ class Cluster(Closing):
         directory: Path,
         hosts: int = 2,
         *,
-        members: int = 1,
+        members: Sequence[str] = (WITNESS,),
         join: Callable[[Host], Sequence[str]] = lambda host: ("--address", host.link),
     ) -> None:
-        """`members`: of etcd. `join` returns a host's further options of `cluster join`."""
+        """`members`: the machines that run etcd; a name that is not a host's adds a machine. `join` returns a host's
+        further options of `cluster join`.
+        """
         self.guests: list[Guest] = []
         self._bundles = directory / "tls"
         self._boots: dict[str, set[float]] = defaultdict(set)  # the Unix times of each guest's boots, by UUID
@@ -183,11 +188,17 @@ class Cluster(Closing):
             self.hosts = [stack.enter_context(Host(name, n, directory)) for n, name in enumerate(HOSTS[:hosts], 1)]
             run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
             stack.callback(run, "umount", str(directory / "etcd"))
-            self.etcd = stack.enter_context(
-                EtcdCluster(directory / "etcd", self._members(members), ETCD_OPTIONS)
-            ).start()
+            self.machines: dict[str, Machine] = {host.name: host for host in self.hosts}
+            for number, name in enumerate(members, 100):
+                if name not in self.machines:
+                    self.machines[name] = stack.enter_context(Machine(name, number, directory))
+            for machine in self.machines.values():
+                machine.boot()
+            self._create_certificates(members)
+            self.etcd = stack.enter_context(EtcdCluster(directory / "etcd", list(map(self._member, members)))).start()
             for host in self.hosts:
-                host.boot()
+                if host.name in members:
+                    host.kill_member = functools.partial(self.etcd.kill, members.index(host.name))
                 names = ("--name", host.name, "--certificates", str(self._bundles / host.name))
                 self.run(host, "cluster", "join", "--etcd", self.etcd.endpoints, *names, *join(host), "--no-start")
                 until(host.start_agent().is_ready, f"the agent of {host.name}")
@@ -197,14 +208,14 @@ class Cluster(Closing):
     def _is_ready(self) -> bool:
         return all(len(ready_hosts(host.name, host.status("agent"))) == len(self.hosts) for host in self.hosts)
 
-    def _members(self, count: int) -> list[Member]:
-        """Create the addresses of etcd's members, and all certificates."""
-        addresses = {f"etcd{n}": f"10.78.0.{100 + n}" for n in range(count)}
-        for address in addresses.values():
-            run("ip", "addr", "add", f"{address}/24", "dev", CLIENT_BRIDGE)
-        machines = (*(f"{name}={address}" for name, address in addresses.items()), *HOSTS)
+    def _create_certificates(self, members: Sequence[str]) -> None:
+        machines = (f"{name}={it.client_address}" if name in members else name for name, it in self.machines.items())
         run(*module_command("checkpointd.cli.main", "cluster", "certificates", *machines, "--out", str(self._bundles)))
-        return [Member(name, address, (), self._bundles / name, 2379, 2380) for name, address in addresses.items()]
+
+    def _member(self, name: str) -> Member:
+        """Return the etcd member of a machine, in the network namespace of its current boot."""
+        machine, bundle = self.machines[name], self._bundles / name
+        return Member(name, machine.client_address, tuple(machine.network_prefix), bundle, CLIENT_PORT, PEER_PORT)
 
     def add_guest(self, host: Host, *options: str) -> Guest:
         """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client."""
@@ -230,12 +241,16 @@ class Cluster(Closing):
     # ------------------------------------------------------------ faults
 
     def power_on(self, host: Host) -> None:
-        """Boot a host that is off, and start its agent."""
+        """Boot a host that is off, and start its etcd member and its agent."""
         self._collect_boots(host)
         host.boot()
         for source, destination in +self._cuts:
             if source in (host.link, host.client_address):
                 self._apply_cut(source, destination)
+        for index, member in enumerate(self.etcd.members):
+            if member.name == host.name:
+                self.etcd.members[index] = self._member(host.name)
+                self.etcd.restart(index)
         host.start_agent()
 
     def cut(self, *paths: tuple[str, str]) -> Repair:
@@ -254,15 +269,24 @@ class Cluster(Closing):
 
     def cut_etcd(self, host: Host, *, only_replies: bool = False) -> Repair:
         """Cut a host off from etcd. If only the replies are lost, its compare-and-swaps are still applied."""
-        paths = [(host.client_address, member.address) for member in self.etcd.members]
+        paths = [(host.client_address, member.address) for member in self.etcd.members if member.name != host.name]
         return self.cut(*(path[::-1] if only_replies else path for path in paths))
+
+    def cut_witness(self, host: Host, *ports: int) -> Repair:
+        """Drop the witness's packets to a host, of the connections to these ports on either machine."""
+
+        def change(verb: str) -> None:
+            for side, port in product(("sport", "dport"), ports):
+                rule = ("to", host.client_address, side, str(port), "blackhole")
+                run(*self.machines[WITNESS].network_prefix, "ip", "rule", verb, *rule)
+
+        change("add")
+        return lambda: change("del")
 
     def _apply_cut(self, source: str, destination: str) -> None:
         cut = self._cuts[source, destination] > 0
-        host = next((each for each in self.hosts if source in (each.link, each.client_address)), None)
-        if host is None:
-            run("ip", "rule", "add" if cut else "del", "from", source, "to", destination, "blackhole")
-        elif host.on:
+        host = next(each for each in self.machines.values() if source in (each.link, each.client_address))
+        if host.on:
             entry = (destination, "dev", "link" if source == host.link else "users")
             words = ("replace", *entry, "lladdr", NOWHERE, "nud", "permanent") if cut else ("del", *entry)
             run(*host.network_prefix, "ip", "neigh", *words)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
-from checkpointd.cluster.reports import HostReport
+from checkpointd.cluster.reports import HostReport, MemberReport
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.schema import ClusterState
@@ -30,6 +30,7 @@ class Agent(Process):
         self.host, self.world, self.reconciler = host, host.world, Reconciler()
         self.state, self.quorum, self.busy = host.cached_state, False, False
         self.peers: dict[str, HostReport] = {}
+        self.members: dict[str, MemberReport] = {}  # the last successful probe
         self._read_ns = self._poll_ns = 0  # when `state` was read; when the next poll is due
 
     def tick(self) -> None:
@@ -46,6 +47,7 @@ class Agent(Process):
         self.quorum = host.can_write_etcd()
         if host.can_read_etcd():
             self._receive(world.etcd.read(), world.now)
+            self.members = world.etcd.members.probe(host.name)
         if secondary := host.secondary:
             obstacle = host.standby_fitness.state_directory.problem or (self.state.frozen if self.quorum else TIMEOUT)
             secondary.call(lambda: secondary.agent_contact.polled(AgentPoll(obstacle, EVIDENCE_VALID_NS)))
@@ -113,7 +115,7 @@ class Agent(Process):
             if ("etcd", "etcd", name) not in world.network.cut:
                 self.after(LATENCY, lambda: finish(state, now))
 
-        if ("etcd", name, "etcd") not in world.network.cut:
+        if ("etcd", name, "etcd") not in world.network.cut and world.etcd.members.serving(name):
             world.etcd.write(action, applied)
         self.after(POLL, lambda: finish(None, 0))
 

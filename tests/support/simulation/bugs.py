@@ -201,6 +201,10 @@ def take_own_quorum_for_that_of_all_hosts(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(summary._GuestView, "_obstacle", lambda self, situation, _: original(self, situation, None))
 
 
+def take_the_present_quorum_for_a_spare_one(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(summary, "spare_quorum_problem", lambda *_: None)
+
+
 def yield_for_missing_evidence(patch: pytest.MonkeyPatch) -> None:
     fault = Fault(Resource.STATE_DIRECTORY, FAULT)
     patch.setattr(YieldPolicy, "fault", property(lambda self: self.own.fault or (fault if self.own.unknown else None)))

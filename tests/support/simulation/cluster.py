@@ -36,6 +36,7 @@ from checkpointd.util.problem import Problem
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
+from tests.support.simulation.etcd_members import Members
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process, require
 from tests.support.simulation.host import UUID, Domain, Host
 from tests.support.simulation.oracles import Data
@@ -62,7 +63,8 @@ class Cluster(World):
         first, second, _ = self.hosts
         spec = GuestSpec(info=first.describe_new_domain(), preferred_standby=second.id)
         record = TermRecord(1, first.id, None, Cause.PROTECT)
-        self.etcd = Etcd(self, [host.member for host in self.hosts], spec, record)
+        members = Members(lambda machine: machine not in "abc" or self.host(machine).powered)
+        self.etcd = Etcd(self, [host.member for host in self.hosts], spec, record, members)
         self.guest_was_shut_down = self.guest_ignores_shutdown = False
         self.start()
 
@@ -100,6 +102,16 @@ class Cluster(World):
                 etcd.quorum = change == "regained"
             case ["etcd-alarm", "raised" | "cleared" as change]:
                 etcd.alarm = change == "raised"
+            case ["etcd-members", *names]:
+                etcd.members.names = names
+            case ["etcd-stop", name]:
+                etcd.members.stopped.add(name)
+            case ["etcd-start", name]:
+                etcd.members.stopped.discard(name)
+            case ["etcd-cut", one, other, *ports]:
+                etcd.members.cut |= {(port, one, other) for port in ports}
+            case ["etcd-reconnect", one, other, *ports]:
+                etcd.members.cut -= {(port, one, other) for port in ports}
             case ["etcd-takes", seconds]:
                 etcd.delay = float(seconds)
             case ["switchover-to", name]:
@@ -125,6 +137,7 @@ class Cluster(World):
 
     def repair(self) -> None:
         super().repair()
+        self.etcd.members.repair()
         self.etcd.quorum, self.etcd.alarm, self.etcd.delay = True, False, 0.0
         self.etcd.hosts = {host.id: host.member for host in self.hosts}
 
@@ -245,7 +258,8 @@ class ClusterHost(Host):
     # ------------------------------------------------------------ for the agent
 
     def can_read_etcd(self) -> bool:
-        return self.world.etcd.quorum and self.world.network.connects("etcd", self.name, "etcd")
+        etcd, network = self.world.etcd, self.world.network
+        return etcd.quorum and network.connects("etcd", self.name, "etcd") and bool(etcd.members.serving(self.name))
 
     def can_write_etcd(self) -> bool:
         return self.can_read_etcd() and not self.world.etcd.alarm
@@ -297,6 +311,7 @@ class ClusterHost(Host):
             secondary_ready=ready,
             guests={UUID: guest} if guest.stored or domain else {},
             etcd_problem=None if self.agent and self.agent.quorum else TIMEOUT,
+            etcd_members=self.agent.members if self.agent else {},
             state_problem=self.standby_fitness.state_directory.problem,
         )
 

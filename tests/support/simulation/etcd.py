@@ -10,17 +10,20 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.problem import Problem
+from tests.support.simulation.etcd_members import Members
 from tests.support.simulation.event_loop import LATENCY, EventLoop
 from tests.support.simulation.host import UUID
 
 
 class Etcd:
-    def __init__(self, loop: EventLoop, hosts: list[Host], spec: GuestSpec, record: TermRecord) -> None:
-        self._loop = loop
+    def __init__(
+        self, loop: EventLoop, hosts: list[Host], spec: GuestSpec, record: TermRecord, members: Members
+    ) -> None:
+        self._loop, self.members = loop, members
         self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
         self.frozen: Problem | None = None
         self.forced_until = 0  # ns; when the lease of `stop --force` expires
-        self.quorum = True
+        self.quorum = True  # False: an outage, whichever members run
         self.alarm = False  # NOSPACE: reads succeed, and writes are refused
         self.delay = 0.0  # s until a write that is sent now is applied
         self.pending = 0  # compare-and-swaps that were sent, and are not applied yet
@@ -48,11 +51,12 @@ class Etcd:
 
     def write(self, action: a.CompareAndSwap | a.UpdateSpec | a.Freeze, applied: Callable[[], object]) -> None:
         def apply() -> None:
-            if not self.quorum and self._loop.rng.random() < 0.9:
+            has_quorum = self.quorum and bool(self.members.quorum())
+            if not has_quorum and self._loop.rng.random() < 0.9:
                 self._loop.after(1, apply)  # it may be committed when the quorum returns
                 return
             self.pending -= isinstance(action, a.CompareAndSwap)
-            if self.quorum and not self.alarm:
+            if has_quorum and not self.alarm:
                 self._apply(action)
                 applied()
 

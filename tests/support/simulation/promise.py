@@ -48,8 +48,16 @@ FAULTS = {
         Fault(1, "uplink {host} down; cut {host} - all etcd", "uplink {host} up; reconnect {host} - all etcd"),
         Fault(2, "freeze {host} agent", "thaw {host} agent"),
         Fault(1, "kill {host} agent", "start-agent {host}"),
+        Fault(2, "etcd-stop w", "etcd-start w"),
+        Fault(1, "etcd-stop {host}", "etcd-start {host}"),
+        Fault(2, "etcd-cut {host} w peer client", "etcd-reconnect {host} w peer client"),
+        Fault(1, "etcd-cut {host} w peer", "etcd-reconnect {host} w peer"),
+        Fault(1, "etcd-cut {host} w client", "etcd-reconnect {host} w client"),
+        Fault(1, "etcd-cut {host} {other} peer client", "etcd-reconnect {host} {other} peer client"),
     ),
 }
+# The machines of etcd's members, by seed. The first one of each is the first leader.
+MEMBERS = ("a b w", "b w a", "a b c", "w a b", "a w x", "a b c w x")
 
 
 def is_unfit(host: Host) -> bool:
@@ -134,6 +142,8 @@ def play_round(mode: str, seed: int, victim: str, faults: str = "") -> tuple[Wor
     world = MODES[mode].create(seed)
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation promise {mode} {seed}"):
         apply_all(world, world.rng.choice(MODES[mode].configurations))
+        if mode == "cluster":
+            world.apply(f"etcd-members {MEMBERS[seed % len(MEMBERS)]}")
         require(_await_report(world, DETECTION), "liveness: a healthy guest is not reported as protected")
         world.run(2)
         moves = MoveOracle(world)

@@ -8,10 +8,14 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.admin.cluster.client import Survey
+from checkpointd.admin.cluster.quorum_check import quorum_result
 from checkpointd.admin.status import LocalFacts, status_of
 from checkpointd.cli.status_page import page
 from checkpointd.cluster.local.resource_manager import _Daemons
 from checkpointd.cluster.machine import problems
+from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.states import PrimaryState, SecondaryState
@@ -25,6 +29,7 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fitness import FIT, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
+from tests.support.fakes.etcd_members import ELSEWHERE, LOCAL
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 A, B, C = (Host(name=name, key=name, address=name, agent_port=1, control_port=2, bulk_port=3) for name in "abc")
@@ -42,9 +47,11 @@ def reports_of(primary: PrimaryStatus = PRIMARY, replica: ReplicaStatus = REPLIC
     daemons = _Daemons(primaries={UUID: primary}, replicas={UUID: replica}, is_secondary_unresponsive=False)
     owner = GuestReport(domain=DomainState.RUNNING, engine=daemons.engine(UUID))
     return {
-        A.id: HostReport(secondary_ready=True, guests={UUID: owner}),
-        B.id: HostReport(secondary_ready=True, guests={UUID: GuestReport(replica=daemons.replica(UUID))}),
-        C.id: HostReport(secondary_ready=True),
+        A.id: HostReport(secondary_ready=True, etcd_members=ELSEWHERE, guests={UUID: owner}),
+        B.id: HostReport(
+            secondary_ready=True, etcd_members=ELSEWHERE, guests={UUID: GuestReport(replica=daemons.replica(UUID))}
+        ),
+        C.id: HostReport(secondary_ready=True, etcd_members=ELSEWHERE),
     }
 
 
@@ -211,3 +218,31 @@ def test_secondary_needs_a_recent_poll_of_a_working_agent() -> None:
     assert contact.problem(UUID) is None
     now += 10
     assert contact.problem(UUID) == AGENT_DOWN
+
+
+def with_only_member_on(host: Host) -> dict[str, HostReport]:
+    reports = reports_of()
+    return reports | {host.id: replace(reports[host.id], etcd_members=LOCAL)}
+
+
+@pytest.mark.parametrize("host", [A, B, C], ids=lambda host: host.name)
+def test_quorum_that_needs_a_host_of_the_guest_fails_status_and_check(host: Host) -> None:
+    reports = with_only_member_on(host)
+    summary = summarize(STATE, reports, QUORUM)
+    assert status_of(LocalFacts("a", 0), summary).protected is (host is C)
+    result = quorum_result(Survey(STATE, reports, summary), A.id, UUID)
+    assert (result.code, result.exit_code) == (("ok", 0) if host is C else ("no-spare-quorum", 22))
+    assert summary.guests[0].can_move
+
+
+@pytest.mark.parametrize(("host", "code"), [(A, "no-spare-quorum"), (B, "ok")])
+def test_check_without_a_standby_needs_one_host_with_a_spare_quorum(host: Host, code: str) -> None:
+    reports = with_only_member_on(host)
+    assert quorum_result(Survey(STATE, reports, summarize(STATE, reports, QUORUM)), A.id, "new").code == code
+
+
+@pytest.mark.parametrize(("host", "ranking"), [(B, [C, B]), (C, [B, C])])
+def test_placement_prefers_a_standby_with_a_spare_quorum(host: Host, ranking: list[Host]) -> None:
+    reports = with_only_member_on(host)
+    view = View(host=A.id, cluster=STATE, quorum=True, local=reports[A.id], peers=reports)
+    assert Placement(view).ranking(UUID) == ranking

@@ -43,6 +43,7 @@ from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fitness import Evidence, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
+from tests.support.fakes.etcd_members import ELSEWHERE
 from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
@@ -92,7 +93,11 @@ def summary(
         guests={UUID: Guest(GuestSpec(info=INFO, **spec), record)},
         frozen=frozen,
     )
-    reports = {each.id: HostReport(guests={UUID: guest}) for each, guest in ((ALPHA, alpha), (BETA, beta)) if guest}
+    reports = {
+        each.id: HostReport(guests={UUID: guest}, etcd_members=ELSEWHERE)
+        for each, guest in ((ALPHA, alpha), (BETA, beta))
+        if guest
+    }
     statuses += (
         primary(),
         ReplicaStatus(uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA),

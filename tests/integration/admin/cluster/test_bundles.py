@@ -125,7 +125,7 @@ def test_three_members_start_from_bundles_and_accept_later_host(machines: Machin
 
 def test_refused_connection_is_not_followed_by_a_tls_probe(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     machines.certificates("a")
-    monkeypatch.setattr(etcd._Member, "_handshake_failure", lambda _: pytest.fail("it may take a whole timeout"))
+    monkeypatch.setattr(etcd.Endpoint, "_handshake_failure", lambda _: pytest.fail("it may take a whole timeout"))
     client = EtcdClient([f"https://{machines.address('a')}"], machines.directory / "out/a")
     with client, pytest.raises(EtcdError, match="Connection refused"):
         client.transaction((), [etcd.get("/key")], cluster_id=None)

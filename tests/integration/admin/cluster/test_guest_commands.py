@@ -18,7 +18,7 @@ import pytest
 from checkpointd.admin.cluster import guest_commands, procedure
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
-from checkpointd.cluster.etcd import EtcdClient, EtcdError, _Member, _MemberError, exists, put
+from checkpointd.cluster.etcd import Endpoint, EndpointError, EtcdClient, EtcdError, exists, put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.membership import Membership
@@ -51,6 +51,7 @@ from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageErro
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
+from tests.support.fakes.etcd_members import ELSEWHERE, LOCAL
 from tests.support.rigs import etcd as rig
 from tests.support.status import READY_PRIMARY, READY_REPLICA
 
@@ -74,6 +75,7 @@ class FakeAgent:
         self.purged = False
         self.has_volumes = True
         self.etcd_problem: Problem | None = None
+        self.members = ELSEWHERE
         keys = KeyStore(self.state_dir / "keys").own()
         handlers: Handlers = {
             requests.Report: lambda known: self.report(),
@@ -141,7 +143,9 @@ class FakeAgent:
 
     def report(self) -> HostReport:
         guests = {uuid: self._report_of(guest) for uuid, guest in self.cluster.state.guests.items()}
-        return HostReport(secondary_ready=True, guests=guests, etcd_problem=self.etcd_problem)
+        return HostReport(
+            secondary_ready=True, guests=guests, etcd_problem=self.etcd_problem, etcd_members=self.members
+        )
 
     def _report_of(self, guest: Guest) -> GuestReport:
         record, desired = guest.record, guest.spec.desired
@@ -495,17 +499,17 @@ def test_failed_command_reports_the_request_that_continues(
 def test_write_that_is_repeated_after_a_lost_reply_is_not_reported_as_unchanged(
     protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    transaction = _Member.transaction
+    transaction = Endpoint.transaction
 
-    def lose_reply(member: _Member, request: Any) -> Any:
+    def lose_reply(member: Endpoint, request: Any) -> Any:
         reply = transaction(member, request)
         if request["compare"]:
-            monkeypatch.setattr(_Member, "transaction", transaction)
+            monkeypatch.setattr(Endpoint, "transaction", transaction)
             edit_spec(protected, info=CHANGED)  # an agent's write, before the repetition
-            raise _MemberError("etcd-unreachable", "no reply", slow=True)
+            raise EndpointError("etcd-unreachable", "no reply", slow=True)
         return reply
 
-    monkeypatch.setattr(_Member, "transaction", lose_reply)
+    monkeypatch.setattr(Endpoint, "transaction", lose_reply)
     output = protected.run("switchover web")[1]
     assert ("Nothing was changed" in output, "continue to move web" in output) == (False, True), output
 
@@ -754,3 +758,11 @@ def test_dry_run_predicts_the_change_and_a_repetition_changes_nothing(cluster: F
         assert changed(f"{line} --dry-run"), line
         assert (cluster.store.read(), [len(agent.prepared) for agent in cluster.agents]) == before
         assert [changed(line), changed(f"{line} --dry-run"), changed(line)] == [True, False, False], line
+
+
+def test_guest_without_a_spare_quorum_fails_protect_and_can_still_move(cluster: FakeCluster) -> None:
+    cluster.beta.members = LOCAL
+    code, output = cluster.run("protect web --standby beta")
+    assert (bool(code), "Members on beta: etcd0. Replication continues." in output) == (True, True), output
+    assert "web now runs on beta" in cluster.run("switchover web")[1]
+    assert "beta is empty" in cluster.run("drain beta")[1]

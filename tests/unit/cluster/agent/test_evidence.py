@@ -34,6 +34,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import ClusterError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
+from tests.support.fakes.etcd_members import ELSEWHERE, LOCAL
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 SPEC = GuestSpec(info=DomainInfo(UUID, 4, "web", 1000, 1000, "embedded", HostIdentity("", 1, 1)))
@@ -57,7 +58,8 @@ class Owner:
         self.agent = driver.Agent(self.options, host, self.state, clock=Clock(lambda: self.now), **parts)
         self.third_host = Mock()
         self.agent._peers = {B.id: Mock(failed_links=()), C.id: self.third_host}
-        self.agent._reports = {B.id: HostReport(guests={UUID: STANDBY})}
+        self.agent._reports = {B.id: HostReport(guests={UUID: STANDBY}, etcd_members=ELSEWHERE)}
+        self.agent._on_members(ELSEWHERE)
         assert self.poll() == "protected"
         self.third_host.reset_mock()
 
@@ -88,6 +90,20 @@ def test_hung_action_leaves_its_guest_unprotected_until_it_ends(owner: Owner) ->
     assert "still dropping its stale replica" in str(owner.agent._agent_poll().guests[UUID])
     owner.agent._on_completed(action, None)
     assert (owner.poll(), owner.agent._agent_poll().guests) == ("protected", {})
+
+
+def test_hung_probe_of_the_members_ends_the_protection(owner: Owner) -> None:
+    owner.now += 2 * driver.EVIDENCE_VALID_NS
+    assert owner.poll() == "unprotected"
+    owner.agent._on_members(ELSEWHERE)
+    assert owner.poll() == "protected"
+
+
+def test_lost_spare_quorum_wakes_all_hosts_and_is_no_obstacle_for_the_secondary(owner: Owner) -> None:
+    owner.agent._on_members(LOCAL)
+    assert owner.poll() == "unprotected"
+    owner.third_host.notify.assert_called_once()
+    assert (owner.agent._agent_poll().obstacle, owner.agent._agent_poll().guests) == (None, {})
 
 
 def test_frozen_guest_is_reported_to_the_secondary(owner: Owner) -> None:
@@ -183,7 +199,7 @@ def test_unreadable_membership_does_not_end_the_agent(owner: Owner, monkeypatch:
 def test_steady_wake_ups_do_not_postpone_the_step(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     """The observer hangs, so no observation follows them."""
     agent, wakeups, step = owner.agent, Mock(), Mock()
-    for name in ("_trust", "_update_peers", "_etcd", "_lease", "_observer", "_certificates", "_files"):
+    for name in ("_trust", "_update_peers", "_etcd", "_lease", "_prober", "_observer", "_certificates", "_files"):
         monkeypatch.setattr(agent, name, Mock())
     monkeypatch.setattr(agent, "_step", step)
 

@@ -1,0 +1,60 @@
+"""Tests the network between an etcd member on this host and the other members.
+
+etcd 3.5 lists a peer as active until TCP times out, minutes after the last packet. Each member receives on connections
+that it has opened, so those in both directions must work.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+import struct
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from checkpointd.cluster.membership import CLIENT_CERTIFICATE, CLIENT_KEY
+
+_ESTABLISHED: Final = "01"  # TCP_ESTABLISHED, as in /proc/net/tcp
+_STALLED: Final = 3  # consecutive retransmission timeouts, which take at least 1.4 s; one lost packet causes one
+
+
+def stalled_addresses(own_urls: Iterable[str]) -> set[str]:
+    """Return the addresses that are connected to one of these peer URLs of this host, and acknowledge no data. A
+    member sends a heartbeat on such a connection every 1.7 s. Source: proc_net_tcp.rst in Linux's documentation.
+    """
+    ports, found = {urlsplit(url).port for url in own_urls}, set()
+    for family, table in ((socket.AF_INET, "tcp"), (socket.AF_INET6, "tcp6")):
+        with suppress(OSError):  # IPv6 may be disabled
+            for line in Path("/proc/thread-self/net", table).read_text("ascii").splitlines()[1:]:
+                _, local, remote, state, _, _, timeouts, *_ = line.split()
+                if state == _ESTABLISHED and int(local[-4:], 16) in ports and int(timeouts, 16) >= _STALLED:
+                    words = struct.iter_unpack(">I", bytes.fromhex(remote.partition(":")[0]))
+                    packed = b"".join(struct.pack("=I", *word) for word in words)
+                    found.add(socket.inet_ntop(family, packed).removeprefix("::ffff:"))
+    return found
+
+
+def is_reachable(peer_url: str, stalled: Collection[str], certificates: Path, timeout: float) -> bool:
+    """Return whether a member accepts a connection within `timeout` s, at an address that is not in `stalled`."""
+    url = urlsplit(peer_url)
+    try:
+        with socket.create_connection((url.hostname, url.port or 0), timeout) as connection:
+            address = connection.getpeername()[0]
+            if url.scheme == "https":
+                _complete_handshake(connection, certificates)
+    except (OSError, ValueError):
+        return False
+    return address not in stalled
+
+
+def _complete_handshake(connection: socket.socket, certificates: Path) -> None:
+    """Etcd logs a warning for each connection without one. A failure is ignored: the peers may have a separate CA."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # no data is exchanged
+    with suppress(OSError):
+        context.load_cert_chain(certificates / CLIENT_CERTIFICATE, certificates / CLIENT_KEY, password="")
+        with context.wrap_socket(connection) as secured:
+            secured.unwrap()

@@ -1,0 +1,100 @@
+"""Decides whether a host could still write to etcd after the loss of another host and its etcd members. Pure.
+
+A write that succeeds now does not show that: the lost host's member may be part of every majority, or be the only one
+that is connected to all others. See docs/design/health.md, "Spare quorum".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from itertools import combinations, permutations
+from typing import Final, NamedTuple
+
+from checkpointd.cluster.reports import MemberReport
+from checkpointd.util.problem import Problem
+
+NO_SPARE_QUORUM: Final = "no-spare-quorum"
+
+
+class HostMembers(NamedTuple):
+    """A host's name, and its HostReport.etcd_members."""
+
+    name: str
+    members: Mapping[str, MemberReport]
+
+
+def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | None:
+    """Return why either host may have no quorum after the loss of the other one; None: both would have one.
+
+    The caller checks that both can write to etcd now.
+    """
+    for host, other in ((owner, standby), (standby, owner)):
+        if not host.members or other.members.keys() - host.members.keys():
+            return Problem(
+                NO_SPARE_QUORUM,
+                f"etcd may not survive the loss of a host: {host.name} has no current list of its members.",
+                f"If this lasts, check the agent on {host.name}, its name resolution, and its network to etcd.",
+            )
+    for lost, survivor, consequence in (
+        (owner, standby, "the guest would not fail over"),
+        (standby, owner, "the guest's output would be blocked"),
+    ):
+        if found := _after_loss(lost, survivor):
+            cause, hint = found
+            message = f"After the loss of {lost.name}, {survivor.name} would have no quorum in etcd, and {consequence}."
+            return Problem(NO_SPARE_QUORUM, f"{message} {cause}", hint)
+    return None
+
+
+def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
+    """Return why `survivor` could not write to etcd without `lost`, and the remedy; None: it could."""
+    members, reports = lost.members, (lost.members, survivor.members)
+    majority = len(members) // 2 + 1
+
+    def names(ids: Iterable[str]) -> str:
+        return ", ".join(sorted(members[each].name for each in ids))
+
+    def connected(one: str, other: str) -> bool:
+        if any(
+            each[here].local and each[there].cut_off for each in reports for here, there in permutations((one, other))
+        ):
+            return False
+        return one == other or any(other in each[one].peers or one in each[other].peers for each in reports)
+
+    remaining = {id_ for id_, member in members.items() if member.local is False}
+    if remaining == members.keys():
+        return None  # etcd stays as it is
+    if len(remaining) < majority:
+        if unresolved := names(id_ for id_, member in members.items() if member.local is None):
+            return f"Members whose addresses {lost.name} cannot resolve: {unresolved}.", "Repair its name resolution."
+        local = names(members.keys() - remaining)
+        return (
+            f"A quorum needs {majority} of {len(members)}. Members on {lost.name}: {local}.",
+            "Run three members on three machines. See `checkpointd runbook no-spare-quorum`.",
+        )
+
+    healthy = sorted(id_ for id_ in remaining if any(each[id_].healthy for each in reports))
+    if len(healthy) < majority:
+        return (
+            f"Members that do not respond, or have no leader: {names(remaining.difference(healthy))}.",
+            "Run `systemctl restart etcd` there, or repair the network to their client and peer ports.",
+        )
+
+    # Only the member with the longest log may be able to win an election, so a majority must be fully connected.
+    cuts = [set(pair) for pair in combinations(healthy, 2) if not connected(*pair)]
+    if all(any(cut.issubset(group) for cut in cuts) for group in combinations(healthy, majority)):
+        return (
+            f"Members that are not connected to each other: {'; '.join(map(names, cuts))}.",
+            "Repair the network between their peer ports. If it works, run `systemctl restart etcd` on one of them.",
+        )
+
+    # Any member that is connected to a majority can become the leader, and only its followers forward writes to it.
+    for leader in healthy:
+        group = [each for each in healthy if connected(leader, each)]
+        if len(group) >= majority and not any(survivor.members[each].usable for each in group):
+            return (
+                f"Members that {survivor.name} does not reach, or whose URLs it was not given: {names(group)}.",
+                f"Repair the network to their client ports, or run `checkpointd cluster join --etcd URLS` on "
+                f"{survivor.name} with the URLs of all members.",
+            )
+    return None
