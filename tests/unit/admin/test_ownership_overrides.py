@@ -170,7 +170,7 @@ def boot_only_after_accept(host: OwnedHost) -> None:
     host.boot()
 
 
-def test_standalone_volume_that_lacks_the_peers_writes_still_has_to_be_accepted(host: OwnedHost, peer: Mock) -> None:
+def test_standalone_volume_without_the_peers_writes_still_has_to_be_accepted(host: OwnedHost, peer: Mock) -> None:
     host.protect()
     peer.return_value = Problem(RefusalCode.VOLUME_CHANGED, "Writes are missing.")
     for _ in range(2):
