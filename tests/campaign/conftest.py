@@ -21,7 +21,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--operations",
         type=int,
         default=125,
-        help="storage operations per seed and configuration (default: %(default)s)",
+        help="least number of storage operations per seed and configuration (default: %(default)s)",
     )
     group.addoption("--schedules", type=int, default=10_000, help="simulated runs per mode (default: %(default)s)")
     group.addoption("--at-once", type=int, default=1, help="seeds to run in parallel (default: %(default)s)")

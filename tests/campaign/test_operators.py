@@ -27,6 +27,7 @@ import pytest
 
 from tests.support import ROOT, timeouts
 from tests.support.chaos.operators.campaign import GUESTS
+from tests.support.chaos.operators.forms import all_forms
 from tests.support.chaos.operators.machines import unsupported_reason
 from tests.support.chaos.operators.operations import HARMLESS, bursts
 from tests.support.chaos.operators.storage import CONFIGURATIONS
@@ -170,6 +171,12 @@ def storage_text(results: list[dict[str, Any]], seconds: float) -> str:
             lines.append([kind, *map(str, (*counts, sum(counts)))])
         return "".join(f"| {' | '.join(line)} |\n" for line in lines)
 
+    def total(field: str, form: str) -> int:
+        return sum(result[field].get(form, 0) for result in results)
+
+    forms = "".join(
+        f"| `{form}` | {total('started', form)} | {total('succeeded', form)} |\n" for form in sorted(all_forms())
+    )
     columns = len(CONFIGURATIONS) + 1
     numbers = ", ".join(map(str, sorted({result["seed"] for result in results})))
     operations = sum(sum(result["operations"].values()) for result in results)
@@ -181,7 +188,8 @@ def storage_text(results: list[dict[str, Any]], seconds: float) -> str:
     return (
         f"Commit {commit()}, {dt.datetime.now(dt.UTC).date()}, seeds {numbers}: **{operations} operations, "
         f"{len(violations)} violations**, in {seconds / 60:.0f} min.\nMachine: {machine()}.\n"
-        f"{''.join(violations)}\n{table('operation', 'operations')}\n{table('outcome', 'outcomes')}"
+        f"{''.join(violations)}\n{table('operation', 'operations')}\n{table('outcome', 'outcomes')}\n"
+        f"| command or override, also in repairs | started | succeeded |\n| --- | ---: | ---: |\n{forms}"
     )
 
 
@@ -200,6 +208,8 @@ def test_storage_operator_destroys_no_acknowledged_write(
     results = [each.result() for each in runs]
     write_section("storage", storage_text(results, time.monotonic() - began))
     assert [(each["configuration"], each["seed"], text) for each in results for text in each["violations"]] == []
+    assert [name for each in results for name in each["not drawn"]] == []
+    assert {form for each in results for form in each["started"]} == all_forms()
 
 
 @pytest.mark.campaign

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import argparse
+from collections import defaultdict
 from itertools import islice
 
 import pytest
 
+from checkpointd.cli import main
+from checkpointd.cli.declaration import Kind
+from checkpointd.cli.result import Result
 from tests.support.chaos.operators.checks import MIN_FAILBACK_TIME, Copies, History, Reply, SplitBrainDetector
+from tests.support.chaos.operators.commands import COMMANDS
+from tests.support.chaos.operators.forms import READ_ONLY, all_forms, forms_in, forms_of
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.operations import TEMPORARY, WEIGHTS, bursts
 
@@ -157,6 +164,22 @@ def test_ledger_discard_covers_nothing_after_reinstatement() -> None:
     assert found.audit({"a": {1, 2}, "b": {1, 2}}) == {3}
 
 
+def test_ledger_reverted_change_ends_only_its_own_consent() -> None:
+    found = ledger()
+    found.discarded("a", {1, 2})
+    found.discarded("b", {1, 3}, "configure")
+    found.reverted("configure")
+    assert found.audit({"a": {1}, "b": {1}}) == {3}
+
+
+def test_ledger_consent_does_not_cover_later_writes_to_that_copy() -> None:
+    found = ledger()
+    found.discarded("b", {1, 3})
+    found.acknowledge({4})
+    assert found.audit({"a": {1, 2}, "b": {1, 3, 4}}) == set()
+    assert found.audit({"a": {1, 2}, "b": {1, 2}}) == {4}
+
+
 def test_ledger_volume_moved_aside_does_not_cover_the_other_copy() -> None:
     found = ledger()
     found.moved_aside({1, 2})
@@ -170,6 +193,50 @@ def test_ledger_key_that_reappears_is_guarded_again() -> None:
     assert found.audit({"a": set(), "b": {1, 3}}) == set()
     assert found.audit({"a": set(), "b": {1, 2, 3}}) == set(), "the journal was replayed"
     assert found.audit({"a": set(), "b": {1, 3}}) == {2}
+
+
+# ------------------------------------------------------------ the storage operator's commands
+
+
+def test_storage_operator_draws_every_command_and_override_that_changes_something() -> None:
+    drawn = {form for commands in COMMANDS.values() for command in commands for form in command.forms}
+    assert all_forms() - drawn == set(), "add these to tests/support/chaos/operators/commands.py"
+
+
+def test_storage_operator_uses_only_options_that_exist() -> None:
+    parser = main.build_parser(main.COMMANDS)
+    for command in {*COMMANDS["pair"], *COMMANDS["cluster"]}:
+        words = command.line.format_map(defaultdict(lambda: "a", size="4MiB", time="1s")).split()
+        assert parser.parse_known_args(words)[1] == [], command.line
+
+
+@pytest.mark.parametrize("command", READ_ONLY)
+def test_command_that_the_storage_operator_omits_is_declared_as_a_query(command: str) -> None:
+    required = {"bench": "--guest a", "stream show": "a", "stream verify": "a", "stream copy": "a b"}.get(command, "")
+    assert main.parse([*command.split(), *required.split()], Result()).declaration.kind is Kind.QUERY
+
+
+def test_forms_include_a_new_subcommand_action_switch_and_override() -> None:
+    parser = argparse.ArgumentParser()
+    wipe = parser.add_subparsers().add_parser("disk").add_subparsers().add_parser("wipe")
+    wipe.add_argument("action", choices=["all"])
+    wipe.add_argument("--now", action="store_true")
+    wipe.add_argument("--overwrite", metavar="HOST")
+    wipe.add_argument("--timeout")
+    assert set(forms_of(parser)) == {"disk wipe", "disk wipe all", "disk wipe --now", "disk wipe --overwrite"}
+
+
+@pytest.mark.parametrize(
+    ("line", "forms"),
+    [
+        ("cluster leave --force --json", {"cluster leave", "cluster leave --force"}),
+        ("drain --shutdown --timeout 1s", {"drain", "drain --shutdown"}),
+        ("guest destroy web", {"guest destroy"}),
+        ("guest list", set()),
+    ],
+)
+def test_forms_in_a_line_are_its_command_and_overrides(line: str, forms: set[str]) -> None:
+    assert forms_in(line.split()) == forms
 
 
 # ------------------------------------------------------------ operations

@@ -12,7 +12,9 @@ site          one guest with a disk on the two hosts: its client, its volumes, a
 pair_site     those hosts as a pair, with the documented recovery
 cluster_site  those hosts as a cluster, with the documented recovery
 instrumentation  shorter waits, failpoints and the planted bug of the storage operator
-storage       the storage operator: cold starts, overrides, state directories, volumes, clones, interrupted resyncs
+forms         the commands and overrides that can change something, from checkpointd's parser
+commands      the storage operator's commands, which use all those forms
+storage       the storage operator: those commands, and faults: state directories, volumes, clones, interrupted resyncs
 
 `python -m tests.support.chaos.operators` runs one seed. It re-executes itself as the first process of new namespaces.
 """

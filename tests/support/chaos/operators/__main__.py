@@ -10,7 +10,7 @@ from pathlib import Path
 
 from tests.support.chaos.operators.campaign import Campaign
 from tests.support.chaos.operators.machines import parse_in_box
-from tests.support.chaos.operators.storage import CONFIGURATIONS, StorageCampaign
+from tests.support.chaos.operators.storage import CONFIGURATIONS, SEQUENCES, StorageCampaign
 from tests.support.rigs.fork_server import forking
 
 
@@ -20,16 +20,17 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--bursts", type=int, help="stop after this many bursts")
-    parser.add_argument("--storage", type=int, metavar="N", help="run the storage operator instead, for N operations")
+    parser.add_argument("--storage", type=int, metavar="N", help="run at least N operations of the storage operator")
     parser.add_argument("--plant", action="store_true", help="with --storage: permit every overwrite")
     parser.add_argument("--configuration", choices=CONFIGURATIONS, default=CONFIGURATIONS[0], help="with --storage")
+    parser.add_argument("--sequence", choices=SEQUENCES, help="with --storage: repeat only this sequence")
     options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
     with (options.directory / "timeline").open("w", buffering=1) as timeline:
         log = partial(print, file=timeline)
         if options.storage:
             storage = StorageCampaign(options.directory, options.configuration, options.seed, log, plant=options.plant)
-            result = storage.run(options.storage)
+            result = storage.run(options.storage, options.sequence)
         else:
             with forking():
                 campaign = Campaign(options.directory, options.seed, log)

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
+import shutil
+import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 
 from deploy.demos.etcd import EtcdCluster, Member
@@ -12,6 +16,8 @@ from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, Machine, run
 from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
 
 ETCD_ADDRESS = "10.77.0.100"
+RESYNC_VISIBLE = 1.0  # s from the secondary's admission of a session until its status shows that
+UNMANAGED = "the guest is not in the cluster"
 
 
 class ClusterSite(Site):
@@ -19,27 +25,28 @@ class ClusterSite(Site):
         super().__init__(directory, log, mode)
         run("ip", "addr", "add", f"{ETCD_ADDRESS}/24", "dev", BRIDGE)
         run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
-        self._bundles = directory / "tls"
+        self._bundles, self._renewed = directory / "tls", directory / "renewed"
         machines = (f"etcd={ETCD_ADDRESS}", *(f"{host.name}={host.link}" for host in self.machines))
         run(str(PROGRAM), "cluster", "certificates", *machines, "--out", str(self._bundles))
         member = Member("etcd", ETCD_ADDRESS, certificates=self._bundles / "etcd")
         self._etcd = EtcdCluster(directory / "etcd", [member]).start()
-        self._is_added = False  # whether `protect` has accepted the guest
 
     def close(self) -> None:
         super().close()
         self._etcd.close()
 
     def _install(self) -> None:
-        if self._is_added:
+        if self._credentials:  # of an earlier installation
             self._etcd.rebuild()
-        self._is_added = False
         for host in self.machines:
             names = ("--name", host.name, "--address", host.link, "--certificates", str(self._bundles / host.name))
             self.command(host, "cluster", "join", "--etcd", self._etcd.endpoints, *names, "--no-start")
 
     def namespace(self, host: Machine) -> str:
         return host.name
+
+    def _placeholders(self, host: Machine) -> dict[str, object]:
+        return super()._placeholders(host) | {"etcd": self._etcd.endpoints, "bundles": self._renewed}
 
     def power_on(self, host: Machine) -> bool:
         if not host.on:
@@ -50,34 +57,113 @@ class ClusterSite(Site):
         wait(lambda: agent.code is not None or host.status("secondary"))
         return True
 
-    def ask_agents(self, host: Machine, command: str) -> None:
-        """Run `start` or `switchover`. The agents continue after its timeout."""
-        self.call(host, command, self.guest.name, "--timeout", "1s")
+    # ------------------------------------------------------------ commands
+
+    def is_stopped(self) -> bool:
+        """Return whether no agent will boot the guest without a command."""
+        return self._status().startswith("stopped")
+
+    def restart_agent(self, host: Machine) -> None:
+        if agent := host.running("agent"):
+            agent.signal(signal.SIGKILL)
+            wait(lambda: agent.code is not None, START_TIMEOUT)
+        self.power_on(host)
+
+    def protect(self, host: Machine, *options: str) -> tuple[int, str]:
+        return self.call(host, "protect", self.guest.name, *self.primary_options, *options)
+
+    def protect_over(self, host: Machine) -> None:
+        """Run `protect --overwrite`, which gives up the volume of the host that it names."""
+        words = self.words(host, "protect {guest} --standby {host} --overwrite --timeout {time}")
+        self.overwrite(host, (*words, *self.primary_options), host)
+
+    def configure(self, host: Machine, words: Sequence[str]) -> tuple[int, str]:
+        """Run `configure` without --overwrite. If it adds the disk, no earlier request to add it is in effect."""
+        self.audit()
+        code, text = self.call(host, *words)
+        if "disk: none ->" in text:
+            self.ledger.reverted("configure")
+        return code, text
+
+    def overwrite(self, host: Machine, words: Sequence[str], standby: Machine | None = None) -> None:
+        """Run a command with --overwrite. It gives up the volumes that it lists, or that of `standby`, and only to a
+        resync that has begun before its end.
+        """
+        self.audit()
+        before = {each: self.keys(each) for each in self.machines}
+        _, text = self.call(host, *words)
+        listed = "".join(re.findall(r"To be overwritten:.*(?:\n  .*)*", text))
+        for each in self.machines:
+            is_named = each is standby or self.volume_on(each) in listed
+            if is_named and wait(partial(self._is_overwriting, each, before[each]), RESYNC_VISIBLE):
+                self.ambiguity = "--overwrite"
+                self.ledger.discarded(each.name, before[each], words[0])
+
+    def _is_overwriting(self, host: Machine, before: frozenset[int]) -> bool:
+        return self.replica(host).get("state") == "syncing" or self.keys(host) != before
+
+    def renew_certificates(self, host: Machine, words: Sequence[str]) -> None:
+        """Renew a copy of the bundles, because the next installation needs complete ones."""
+        shutil.copytree(self._bundles, self._renewed, dirs_exist_ok=True)
+        self.call(host, *words)
+
+    def remove_peer(self, host: Machine, words: Sequence[str], undo: str) -> None:
+        self.tamper(self.other(host), "cluster remove")
+        self.undo.append((self.other(host), undo))
+        self.call(host, *words)
+
+    def replace_member(self, host: Machine, words: Sequence[str]) -> None:
+        """Reboot a host without its agent, and let it take its own place. The new credentials are backed up."""
+        self.interruption = None  # or neither the old nor the new ones might be valid
+        host.cut_power()
+        self._restore_credentials(host)
+        host.boot()
+        if not self.call(host, *words)[0]:
+            self._credentials[host] = {path: path.read_bytes() for path in self._credentials[host]}
+        self.power_on(host)
 
     # ------------------------------------------------------------ the runbook
 
     def _repair_step(self) -> str:
         first = self.machines[0]
-        if not self._is_added:
-            if not self.running():
-                self.boot(first)
-            self._is_added = not self.call(first, "protect", self.guest.name, *self.primary_options, "--no-wait")[0]
-        if not self.running() and "`checkpointd start" in self._status():
-            self.ask_agents(first, "start")
+        if (status := self._status()) == UNMANAGED:
+            return self._add()
+        if not self.running() and (start := re.search("`checkpointd (cluster )?start", status)):
+            self.call(first, *(("cluster", "start") if start[1] else ("start", self.guest.name)), "--timeout", "1s")
         wait(lambda: any(map(self.is_protected, self.machines)))
         status, processes = self._status(), self.running()
         if len(processes) == 1 and status.startswith("protected"):
-            return self._verify(processes[0].host)
-        if self.ambiguity:  # otherwise the agents must succeed by themselves
+            return (self._verify if processes[0].has_disk else self._add_disk)(processes[0].host)
+        if self.may_override:  # otherwise the agents must succeed by themselves
             self._follow_advice(status)
         time.sleep(SETTLE / 4)  # the wait above ends at once if only the standby's report is missing
         return status
+
+    def _add(self) -> str:
+        """Take the next step for a guest that is new, or was unprotected."""
+        if len(processes := self.running()) > 1:
+            return self._destroy_one(processes)
+        if not processes:
+            return self._boot_best()
+        code, text = self.protect(processes[0].host, "--no-wait")
+        if code and self.may_override:
+            self._follow_advice(text)
+        return UNMANAGED
+
+    def _add_disk(self, host: Machine) -> str:
+        words = self.words(host, "configure {guest} --disk {size} --restart --timeout {time}")
+        code, text = self.configure(host, words)
+        if code and "--overwrite" in text:
+            self.overwrite(host, (*words, "--overwrite"))
+        return "the guest runs without its disk"
 
     def _status(self) -> str:
         """Return the guest's state in `checkpointd status`, with the reason and the advice."""
         text = self.machines[0].call("status", "status", "--json", timeout=START_TIMEOUT)[1]
         try:
             status = json.loads(text)
+            if not status["guests"]:
+                return UNMANAGED
             (guest,) = status["guests"]
         except (ValueError, KeyError):
             return text or "no status"
@@ -92,7 +178,7 @@ class ClusterSite(Site):
         if len(processes) > 1:
             self._destroy_one(processes)
         elif "runbook volume-path-changed" in status:
-            self.ask_agents(keep, "switchover")
+            self.call(keep, "switchover", self.guest.name, "--timeout", "1s")
         elif "cluster rebuild`" in status:
             if "`checkpointd discard" in status:
                 self.discard(self.other(keep))
@@ -105,12 +191,4 @@ class ClusterSite(Site):
         elif "`checkpointd discard" in status:
             self.discard(self.other(keep))
         elif "--overwrite`" in status and f"{self.other(keep).name}/{self.guest.uuid}.disk" in status:
-            self._overwrite(self.other(keep))
-
-    def _overwrite(self, host: Machine) -> None:
-        """Run `protect --overwrite`, the cluster's `discard` for a volume of unknown origin."""
-        self.audit()
-        before = self.keys(host)
-        if not self.call(host, "protect", self.guest.name, "--standby", host.name, "--overwrite", "--no-wait")[0]:
-            self.ledger.discarded(host.name, before)
-            self.counts["`protect --overwrite` accepted"] += 1
+            self.protect_over(self.other(keep))

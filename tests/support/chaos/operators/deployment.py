@@ -50,6 +50,7 @@ class GuestProcess:
     domid: int
     namespace: str
     control: Path
+    has_disk: bool
 
     @property
     def place(self) -> str:
@@ -141,8 +142,8 @@ class Deployment(Closing):
                 with suppress(OSError, ValueError):
                     info = json.loads(path.read_text())
                     if info["uuid"] == guest.uuid and (pid := pids.get(info["host"]["pid"])):
-                        namespace = path.parent.parent.name
-                        found.append(GuestProcess(machine, pid, info["domid"], namespace, path.with_name("control")))
+                        namespace, control = path.parent.parent.name, path.with_name("control")
+                        found.append(GuestProcess(machine, pid, info["domid"], namespace, control, bool(info["disks"])))
         return found
 
     def primary_host(self, guest: Guest) -> Machine:

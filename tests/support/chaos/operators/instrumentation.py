@@ -9,7 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from unittest.mock import patch
 
-from checkpointd.cli import primary
+from checkpointd.cli import drain, primary
+from checkpointd.cluster.local import services
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import containment
 from checkpointd.util import failpoints
@@ -20,6 +21,7 @@ NEXT_PRIMARY = "next-primary.json"
 # Shorter waits, on which no guarantee depends. COLO does not fall back to Remus because the machine is busy.
 CONSTANTS = {
     "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,
+    "checkpointd.admin.cluster.procedure.PATIENCE": 3.0,
     "checkpointd.ha.start_gate.CONNECT_TIMEOUT": 1.0,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": 4 * SECOND,
     "checkpointd.cluster.machine.reconciler.PROCESS_LIMIT": 15 * SECOND,
@@ -29,7 +31,9 @@ CONSTANTS = {
 
 
 def prepare() -> None:
-    """Apply NEXT_PRIMARY, which also reaches a primary that an agent starts."""
+    """Apply NEXT_PRIMARY, which also reaches a primary that an agent starts. Let `drain --shutdown` work without
+    systemd.
+    """
     original, file = primary.run, Path("/run", NEXT_PRIMARY)
 
     def run(args: argparse.Namespace) -> int:
@@ -41,6 +45,7 @@ def prepare() -> None:
         return original(args)
 
     patch.object(primary, "run", run).start()
+    patch.object(drain, "run", patch.object(services, "is_shutting_down", lambda: True)(drain.run)).start()
 
 
 def plant_bug() -> None:

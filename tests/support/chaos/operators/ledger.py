@@ -21,7 +21,8 @@ class Ledger:
         self.acknowledged: set[int] = set()
         self._volumes: Volumes = {}  # at the last audit
         self._released: set[int] = set()  # on no volume, by the operator's decision
-        self._discarded: dict[str, AbstractSet[int]] = {}  # by host: what its volume had when `discard` named it
+        # By host and command: what that host's volume had when the command named it.
+        self._discarded: dict[tuple[str, str], AbstractSet[int]] = {}
 
     def acknowledge(self, keys: Iterable[int]) -> None:
         self.acknowledged.update(keys)
@@ -32,13 +33,19 @@ class Ledger:
         """
         self._released |= keys
 
-    def discarded(self, host: str, keys: AbstractSet[int]) -> None:
-        """`discard` has warned that this host's volume, with these keys, will be overwritten."""
-        self._discarded[host] = keys
+    def discarded(self, host: str, keys: AbstractSet[int], command: str = "discard") -> None:
+        """A command with the operator's consent has given up this host's volume, with these keys. The next resync may
+        overwrite it.
+        """
+        self._discarded[host, command] = keys
 
     def reinstated(self, host: str) -> None:
-        """This host's volume is in use again, so an earlier `discard` covers no further loss."""
-        self._discarded.pop(host, None)
+        """This host's volume is in use again, so an earlier consent covers no further loss."""
+        self._discarded = {consent: keys for consent, keys in self._discarded.items() if consent[0] != host}
+
+    def reverted(self, command: str) -> None:
+        """The change that this command has requested is no longer in effect, so its consent covers no further loss."""
+        self._discarded = {consent: keys for consent, keys in self._discarded.items() if consent[1] != command}
 
     def missing(self, volumes: Volumes) -> set[int]:
         """Return the acknowledged keys that are on no volume, without an excuse. Changes nothing."""
@@ -53,7 +60,8 @@ class Ledger:
     def _excused(self, volumes: Volumes) -> set[int]:
         """Return the keys that are rightly on no volume. A discard covers a key only if no other volume had it."""
         excused = set(self._released)
-        for host, keys in self._discarded.items():
-            others = (each for name, each in self._volumes.items() if name != host and name not in self._discarded)
+        given_up = {host for host, _ in self._discarded}
+        others = [keys for host, keys in self._volumes.items() if host not in given_up]
+        for (host, _), keys in self._discarded.items():
             excused |= set(keys & self._volumes.get(host, set())).difference(*others)
         return excused.difference(*volumes.values())

@@ -145,6 +145,7 @@ class Machine(Closing):
         self.boot_id = ""
         self.boots = 0
         self.programs: list[Program] = []
+        self.history: list[tuple[tuple[str, ...], Program]] = []  # of all boots: each command, with its arguments
         self._started = 0
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
@@ -264,6 +265,7 @@ class Machine(Closing):
                 process = subprocess.Popen(["sh", "-c", "kill -KILL $$"])
         program = Program(name, Daemon(f"{name}@{self.name}", process, log, notify), self)
         self.programs.append(program)
+        self.history.append((arguments, program))
         return program
 
     def running(self, name: str) -> Program | None:
@@ -272,7 +274,10 @@ class Machine(Closing):
 
     def call(self, name: str, *arguments: str, timeout: float = TIMEOUT) -> tuple[int, str]:
         """Run a command to completion. Return its exit code and output."""
-        program = self.start(name, *arguments)
+        return self.finish(self.start(name, *arguments), timeout)
+
+    def finish(self, program: Program, timeout: float) -> tuple[int, str]:
+        """Wait for the exit of a command, and return its exit code and output. Raises RigError after `timeout` s."""
         try:
             code = program.daemon.wait(timeout)
         finally:
@@ -342,6 +347,13 @@ class Machine(Closing):
         """Remove the volume and the disk state of a lost guest."""
         for path in (*self.volumes.glob(f"*/{uuid}.*"), *self.state_dir.glob(f"embedded/*/disks/{uuid}.*")):
             path.unlink(missing_ok=True)
+
+    def set_read_only(self, path: str, *, read_only: bool) -> None:
+        """Let new attempts to open a file of this host for writing fail, at most until its next boot."""
+        inside = ("nsenter", "-t", str(self._init), "-m", "-p")
+        _try(*inside, "umount", "--lazy", path)
+        if read_only:
+            _try(*inside, "mount", "--bind", "-o", "ro", path, path)
 
     def fill_disk(self, *, full: bool) -> None:
         ballast = self.state_dir / "ballast"

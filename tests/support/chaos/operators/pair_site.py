@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import signal
+from collections.abc import Sequence
 
 from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import SplitBrainError
@@ -12,12 +12,14 @@ from tests.support.chaos.operators.machines import Machine, Program
 from tests.support.chaos.operators.site import PEER_TIMEOUT, PRIMARY, SETTLE, START_TIMEOUT, WITH_REPLICA, Site, wait
 from tests.support.processes import until
 
-OVERRIDE = re.compile(r"`checkpointd (failover|standalone) \S+ --force`")
-
 
 class PairSite(Site):
     def _install(self) -> None:
         self._exchange_keys()
+        self._keys = {host: self.command(host, "keys", "show", "--quiet").strip() for host in self.machines}
+
+    def _placeholders(self, host: Machine) -> dict[str, object]:
+        return super()._placeholders(host) | {"peer_key": self._keys[self.other(host)]}
 
     def namespace(self, host: Machine) -> str:
         return NAMESPACE
@@ -42,11 +44,13 @@ class PairSite(Site):
         super().begin_resync(host, variables)
         self.start_primary(host)
 
-    def start_primary(self, host: Machine, name: str = "", namespace: str = NAMESPACE) -> Program:
+    def start_primary(
+        self, host: Machine, name: str = "", namespace: str = NAMESPACE, options: Sequence[str] = ()
+    ) -> Program:
         return host.start(
             name or self.guest.engine_name,
             *("primary", "--uuid", self.guest.uuid, "--namespace", namespace, "--secondary", self.other(host).link),
-            *(*self.primary_options, "--no-metrics"),
+            *(*self.primary_options, "--no-metrics", *options),
         )
 
     def primary(self, host: Machine) -> Program | None:
@@ -74,6 +78,9 @@ class PairSite(Site):
     def _repair_step(self) -> str:
         if len(processes := self.running()) > 1:
             return self._destroy_one(processes)
+        if processes and not processes[0].has_disk:
+            self.destroy(processes[0])
+            return "the guest runs without its disk"
         return self._protect(processes[0]) if processes else self._revive()
 
     def _protect(self, process: GuestProcess) -> str:
@@ -102,7 +109,7 @@ class PairSite(Site):
         def failing_over() -> list[Machine]:
             return [host for host in self.machines if self._has_replica(host)]
 
-        wait(lambda: self.running() or not failing_over(), SETTLE if self.ambiguity else START_TIMEOUT / 2)
+        wait(lambda: self.running() or not failing_over(), SETTLE if self.may_override else START_TIMEOUT / 2)
         if self.running() or not all(host.on for host in self.machines):
             return "the guest has just failed over"
         for host in failing_over():
@@ -111,23 +118,4 @@ class PairSite(Site):
             if self.force(host, "failover") or not wait(self.running):
                 self.discard(host)
             return problem
-        best, other = self._by_keys()
-        refusals = []
-        for host in (other, best):  # the start gate must refuse the older copy
-            if (guest := self.boot(host)).code is None or self.running():
-                return "the guest has just booted"
-            refusals.append(guest.text())
-        self._require_ambiguity(" ".join(refusals))
-        if "`checkpointd disk accept" in refusals[-1]:
-            if not (refusal := self.accept(best)):
-                return "the volume has just been accepted"
-            refusals.append(refusal)
-        if advice := OVERRIDE.search(refusals[-1]):
-            refusal = self.force(best, advice[1])
-            if "`checkpointd discard" not in refusal and (advice := OVERRIDE.search(refusal)):
-                refusal = self.force(best, advice[1])
-            if "`checkpointd discard" in refusal:
-                self.discard(best)
-        elif "`checkpointd discard" in refusals[-1]:
-            self.discard(other)
-        return f"the guest does not boot: {refusals[-1]}"
+        return self._boot_best()

@@ -19,10 +19,13 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from checkpointd.util.errors import OwnershipError
+from checkpointd.cli.main import INTERRUPTED
+from checkpointd.util.errors import NoSuchDomainError, OwnershipError
+from deploy.demos.rig import RigError
 from tests.support.chaos.operators.deployment import Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
@@ -41,6 +44,7 @@ PEER_TIMEOUT = "1s"
 POLL_FIRST, POLL_MAX = 0.02, 0.25  # s between two polls, which take CPU time from the other seeds
 SETTLE = 4.0  # s that the operator waits for a daemon that may be unable to proceed
 START_TIMEOUT = 60.0  # s until a process has started or a command has ended, on an overloaded machine
+COMMAND_TIMEOUT = "15s"  # a boot and a full sync take a few seconds
 REPAIR_STEPS = 16  # the longest repair has about six; each step waits for its effect
 REBOOT_AT = 5  # the step of a repair that reboots a host whose files were changed under its daemons
 PROMOTING = ("standby", "peer-lost", "claiming", "claimed", "promoting")
@@ -50,11 +54,20 @@ SECONDARY_VM = "checkpointd.hypervisor.embedded.secondary_host"  # its module
 DIVERGE = "random"  # a request to which the two VMs reply differently
 # The files of a new installation that are no credentials: the copy of etcd's content, and the history of commands.
 CHANGING = ("state.json", "commands.jsonl")
+OVERRIDE = re.compile(r"`checkpointd (failover|standalone) \S+ --force`")
 KEY = re.compile(rb"write-(\d+)\0")
 
 
 class ViolationError(Exception):
     """checkpointd has violated a guarantee."""
+
+
+@dataclass(frozen=True, slots=True)
+class Interruption:
+    """Ends a command early: with a signal, or if that is None, with its own --timeout."""
+
+    signal: signal.Signals | None
+    after: float  # s from the command's entry in the history
 
 
 def wait(condition: Callable[[], object], timeout: float = SETTLE) -> bool:
@@ -144,6 +157,11 @@ class Site(Deployment, ABC):
         self.counts: Counter[str] = Counter()  # of outcomes, for the report
         # Why checkpointd cannot determine the current copy; "" if it can. Cleared once the guest is protected.
         self.ambiguity = ""
+        # Whether a command has removed the disk or the standby. An older copy still must not boot. Cleared likewise.
+        self.needs_consent = False
+        self.interruption: Interruption | None = None  # of the next call()
+        self.undo: list[tuple[Machine, str]] = []  # the command lines with which the next repair begins
+        self._read_only: set[Machine] = set()  # the hosts whose volume cannot be opened for writing
         # Hosts on which the guest has run since its last clean shutdown there, or since they were the secondary.
         self.unclean: set[str] = set()
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
@@ -164,6 +182,7 @@ class Site(Deployment, ABC):
         self._client.close()
         self._client, self.ledger, self.size, self._moved = Client(), Ledger(), DISK, {}
         self.guest, self.ambiguity, self._current = Guest(0, str(uuid.uuid4())), "", set()
+        self.needs_consent, self.undo = False, []
         self._install()
         for host in self.machines:
             files = (host.state_dir / name for name in files_in(host.state_dir))
@@ -195,6 +214,10 @@ class Site(Deployment, ABC):
     def volume(self, host: Machine) -> Path:
         return host.volumes / self.namespace(host) / f"{self.guest.uuid}.disk"
 
+    def volume_on(self, host: Machine) -> str:
+        """Return the path of volume() within its host."""
+        return f"/run/checkpointd/embedded/{self.volume(host).relative_to(host.volumes)}"
+
     def state(self, host: Machine) -> Path:
         """Return the part of a host's state directory that has the ownership records, journals and undo logs."""
         return host.state_dir / "embedded"
@@ -213,6 +236,7 @@ class Site(Deployment, ABC):
         sent = {
             key
             for process in self.running()
+            if process.has_disk
             for key in self._client.send((process.host.client_address, self.guest.port))
         }
         deadline = time.monotonic() + timeout
@@ -253,6 +277,15 @@ class Site(Deployment, ABC):
         self._moved[aside] = frozenset()
         restore(volume, content.ljust(self.size, b"\0"), in_place=in_place)
         self.audit()
+
+    def make_read_only(self, host: Machine) -> bool:
+        """Let boots and sessions fail to open a host's volume, until the next repair. Returns False if it is off."""
+        if not host.on:
+            return False
+        self.needs_consent = True
+        self._read_only.add(host)
+        host.set_read_only(self.volume_on(host), read_only=True)
+        return True
 
     def tamper(self, host: Machine, ambiguity: str) -> None:
         """Record a change to a host's files. Running daemons may be affected until the host's next boot."""
@@ -314,35 +347,75 @@ class Site(Deployment, ABC):
     def is_partitioned(self) -> bool:
         return any(host.boot_name == self._unplugged for host in self.machines)
 
+    def words(self, host: Machine, line: str) -> list[str]:
+        """Split a command line for a host, and fill in its placeholders."""
+        return [word.format_map(self._placeholders(host)) for word in line.split()]
+
+    def _placeholders(self, host: Machine) -> dict[str, object]:
+        return {
+            "guest": self.guest.name,
+            "host": host.name,
+            "address": host.link,
+            "peer": self.other(host).name,
+            "peer_address": self.other(host).link,
+            "namespace": self.namespace(host),
+            "volume": self.volume_on(host),
+            "size": f"{self.size >> 10}KiB",
+            "time": COMMAND_TIMEOUT,
+        }
+
     def call(self, host: Machine, *arguments: str) -> tuple[int, str]:
-        code, text = host.call(arguments[0], *arguments, timeout=START_TIMEOUT)
-        self.log(f"  {host.name}: {arguments[0]}: {code}: {' '.join(text.split())}")
+        """Run a command, and return its exit code and output. The code is negative if a signal has ended it."""
+        words, interruption, self.interruption = list(arguments), self.interruption, None
+        if interruption and not interruption.signal and "--timeout" in words:
+            words[words.index("--timeout") + 1] = f"{1 + round(1000 * interruption.after)}ms"
+            self.counts["commands with a timeout below a second"] += 1
+        recorded = self._recorded_commands(host)
+        program = host.start(words[0], *words)
+        if interruption and interruption.signal:
+            wait(lambda: program.code is not None or self._recorded_commands(host) != recorded)
+            time.sleep(interruption.after)
+            program.signal(interruption.signal)
+        try:
+            code, text = host.finish(program, START_TIMEOUT)
+        except RigError as error:
+            raise ViolationError(f"hung command: {' '.join(words)}") from error
+        code = -signal.SIGINT if code == INTERRUPTED else code
+        self.counts["commands ended by a signal or a fence"] += code < 0
+        self.log(f"  {host.name}: {' '.join(words)}: {code}: {' '.join(text.split())}")
         return code, text
 
-    def start_guest(self, host: Machine, name: str, namespace: str, port: int) -> Program:
+    def _recorded_commands(self, host: Machine) -> list[bytes]:
+        with suppress(OSError):  # a daemon has removed a directory meanwhile
+            return [path.read_bytes() for path in host.state_dir.rglob("commands.jsonl")]
+        return []
+
+    def start_guest(self, host: Machine, name: str, namespace: str, port: int, *, disk: bool = True) -> Program:
         """Start a guest process with the guest's UUID, and wait until it runs or has been refused."""
         program = host.start(
             name,
             *("guest", "--name", self.guest.name, "--uuid", self.guest.uuid, "--namespace", namespace),
-            *("--memory", "2MiB", "--disk", f"{self.size >> 10}KiB", "--listen", f"0.0.0.0:{port}"),
+            *("--memory", "2MiB", "--listen", f"0.0.0.0:{port}"),
+            *("--disk", f"{self.size >> 10}KiB") * disk,
         )
         until(lambda: " runs: " in program.text() or program.code is not None, "the guest", START_TIMEOUT)
         self.log(f"  {host.name}: {name}: {program.code}: {' '.join(program.text().split())}")
         return program
 
-    def boot(self, host: Machine) -> Program:
+    def boot(self, host: Machine, *, disk: bool = True) -> Program:
         """Cold-start the guest, and check that the start gate has admitted neither a stale disk nor a second copy."""
         self.audit()
         others = self.running(self.other(host))
-        program = self.start_guest(host, self.guest.name, self.namespace(host), self.guest.port)
+        program = self.start_guest(host, self.guest.name, self.namespace(host), self.guest.port, disk=disk)
         if " runs: " not in program.text():
             self.counts["cold starts refused"] += program.code == OwnershipError.exit_code
             return program
         self.counts["cold starts admitted"] += 1
-        self.ledger.reinstated(host.name)
+        if disk:
+            self.ledger.reinstated(host.name)
         if not self.ambiguity:
             self.counts["cold starts admitted and checked for stale data"] += 1
-            if stale := self._current - self.keys(host):
+            if disk and (stale := self._current - self.keys(host)):
                 raise ViolationError(f"stale start: {host.name} has booted without {len(stale)} acknowledged keys")
             if any(process in others and not process.ask("info").get("paused", True) for process in self.running()):
                 raise ViolationError(f"double start: {host.name} has booted the guest, which runs on the other host")
@@ -369,7 +442,8 @@ class Site(Deployment, ABC):
             raise ViolationError(f"no warning: {command} --force has printed {text!r}")
         if code or "are missing" in text:  # it may roll back a partial resync from a volume that is now aside
             self.ledger.moved_aside((before - self.keys(host)) & frozenset().union(*self._moved.values()))
-        self.counts[f"`{command} --force` accepted"] += code == 0
+        if code == 0:
+            self.ledger.reinstated(host.name)
         self.counts["resyncs rolled back by `failover --force`"] += bool(before - self.keys(host))
         return ""
 
@@ -378,20 +452,18 @@ class Site(Deployment, ABC):
         code, text = self.call(host, "disk", "accept", self.guest.uuid, "--yes", "--namespace", self.namespace(host))
         if code <= 0 or not host.on:
             self.ambiguity = "disk accept"
-        self.counts["`disk accept` accepted"] += code == 0
         return text if code else ""
 
     def discard(self, host: Machine) -> str:
         """Run `discard`, and return its refusal; "": there was none. Its warning covers the volumes that it names."""
         self.audit()
         before = self.keys(host)
-        code, text = self.call(host, "discard", self.guest.uuid, "--namespace", self.namespace(host))
+        code, text = self.call(host, "discard", self.guest.uuid, "--yes", "--namespace", self.namespace(host))
         if code > 0 and host.on:
             return text
         self.ambiguity = "discard"
-        if self.volume(host).name in text:
+        if self.volume_on(host) in text:
             self.ledger.discarded(host.name, before | self.keys(host))
-        self.counts["`discard` accepted"] += code == 0
         return ""
 
     # ------------------------------------------------------------ the runbook
@@ -402,6 +474,9 @@ class Site(Deployment, ABC):
         self._unplugged = ""
         for host in self.machines:
             host.plug("link", up=True)
+        while self._read_only:
+            host = self._read_only.pop()
+            host.set_read_only(self.volume_on(host), read_only=False)
         for step in range(REPAIR_STEPS):
             for host in self.machines:
                 self._restore_credentials(host)
@@ -410,11 +485,16 @@ class Site(Deployment, ABC):
                     self.counts["repairs that needed a reboot"] += 1
                     host.cut_power()
                 self.power_on(host)
+            self.undo = [(host, line) for host, line in self.undo if not self._undo(host, line)]
             if not (problem := self._repair_step()):
                 return
             self.log(f"  {' '.join(problem.split())}")
             self.audit()
         raise ViolationError(f"not repairable: {problem}")
+
+    def _undo(self, host: Machine, line: str) -> bool:
+        """Run a line of `undo`. Returns False if the next step has to repeat it."""
+        return self.call(host, *self.words(host, line))[0] in (0, NoSuchDomainError.exit_code)
 
     def _restore_credentials(self, host: Machine) -> None:
         """Restore a lost key or membership from a backup."""
@@ -425,14 +505,41 @@ class Site(Deployment, ABC):
             for path, content in files.items():
                 restore(path, content, in_place=False)
 
+    @property
+    def may_override(self) -> bool:
+        return bool(self.ambiguity) or self.needs_consent
+
     def _require_ambiguity(self, refusal: str) -> None:
         """Check that a repair needs an override or a `discard` only after a risky operation."""
-        if not self.ambiguity:
+        if not self.may_override:
             raise ViolationError(f"needless intervention: {' '.join(refusal.split())}")
 
     def _by_keys(self) -> list[Machine]:
         """Return the hosts, the one with most acknowledged keys first."""
         return sorted(self.machines, key=lambda host: -len(self.keys(host) & self.ledger.acknowledged))
+
+    def _boot_best(self) -> str:
+        """Boot a guest that no agent manages, or follow the advice of the start gate. Returns what was wrong."""
+        best, other = self._by_keys()
+        refusals = []
+        for host in (other, best):  # the start gate must refuse the older copy
+            if (guest := self.boot(host)).code is None or self.running():
+                return "the guest has just booted"
+            refusals.append(guest.text())
+        self._require_ambiguity(" ".join(refusals))
+        if "`checkpointd disk accept" in refusals[-1]:
+            if not (refusal := self.accept(best)):
+                return "the volume has just been accepted"
+            refusals.append(refusal)
+        if advice := OVERRIDE.search(refusals[-1]):
+            refusal = self.force(best, advice[1])
+            if "`checkpointd discard" not in refusal and (advice := OVERRIDE.search(refusal)):
+                refusal = self.force(best, advice[1])
+            if "`checkpointd discard" in refusal:
+                self.discard(best)
+        elif "`checkpointd discard" in refusals[-1]:
+            self.discard(other)
+        return f"the guest does not boot: {refusals[-1]}"
 
     def _destroy_one(self, processes: list[GuestProcess]) -> str:
         self.destroy(min(processes, key=lambda each: (not each.ask("info").get("paused"), len(self.keys(each.host)))))
@@ -455,7 +562,8 @@ class Site(Deployment, ABC):
             return "the guest is protected, and does not reply"
         self.audit()
         self._current, self.unclean = self.ledger.acknowledged & self.keys(host), {host.name}
-        self.counts["repairs after routine operations only"] += not self.ambiguity and bool(keys)
+        self.counts["repairs after routine operations only"] += not self.may_override and bool(keys)
+        self.needs_consent = False
         if not any(each.boot_name in self._tampered for each in self.machines):
             self.ambiguity = ""
         for each in self.machines:

@@ -1,6 +1,7 @@
 """The storage operator: a seed chooses each operation among those that apply, and an audit follows it.
 
-The operator is careless. Overrides, discards and cold starts go to either host, whatever runs there.
+The operator is careless. Overrides, discards and cold starts go to either host, whatever runs there. This module
+has the faults, and commands.py the commands.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.util import failpoints
 from tests.support.chaos.operators import instrumentation
 from tests.support.chaos.operators.cluster_site import ClusterSite
+from tests.support.chaos.operators.commands import COMMANDS, Command, Risk
 from tests.support.chaos.operators.deployment import CLONE, NAMESPACE
+from tests.support.chaos.operators.forms import forms_in
 from tests.support.chaos.operators.machines import Machine, is_gone
 from tests.support.chaos.operators.pair_site import PairSite
 from tests.support.chaos.operators.site import (
@@ -37,6 +40,7 @@ from tests.support.chaos.operators.site import (
     SETTLE,
     START_TIMEOUT,
     WITH_REPLICA,
+    Interruption,
     ViolationError,
     files_in,
     restore,
@@ -50,28 +54,70 @@ if TYPE_CHECKING:
 
 CONFIGURATIONS = ("pair-remus", "pair-colo", "cluster-remus", "cluster-colo")
 ROUND = 42  # operations on one guest, whose store holds 4,096 keys
-ROUTINE = 12  # the first operations of a round include no risky one, so that no repair may need an override
+ROUTINE = 8  # the first operations of a round include no risky one, so that no repair may need an override
 REPAIR_AFTER = (2, 7)  # least and most operations between two repairs
 BACKUP_SHARE = 0.2  # of the operations, before which a host's state directory and volume are backed up
 GUEST_FILE_WEIGHT = 6  # how much more often a state file of the guest is chosen than a lock or one of the host
 RESYNC_FRAMES = 8  # the primary is stopped at one of its first so many frames; a resync and a first epoch have more
-SEQUENCE_SHARE = 0.6  # of the periods with risky operations, which follow one of SEQUENCES
-# Each lets the older copy run, which independent choices rarely do. A step is a pattern of operations, and their host:
-# the guest's owner at the start, or its peer. A step that does not apply is skipped.
+INTERRUPTED_SHARE = 0.25  # of the commands outside a sequence, which are killed or time out
+INTERRUPT_WITHIN = 0.5  # s; most commands make their change earlier, and then wait for its effect
+DUE_WEIGHT = 40  # of a command that this run has yet to draw
+ATTEMPTS = 3  # a command stays due until it has succeeded, or was drawn so often
+OVERRUN = 150  # operations beyond the requested number, after which a run ends even though a command is still due
+SEQUENCE_SHARE = 0.6  # of the periods between two repairs, which follow one of SEQUENCES
+# Each lets the older copy run, or leaves one copy with the newest writes, which independent choices rarely do. A step
+# is a pattern of operations, and their host: the guest's owner at the start, or its peer. A step that does not apply is
+# skipped. A sequence is used only in the configurations that have an operation for each step.
 OWNER, PEER = 0, 1
-_FORCE_PEER = (("`failover", PEER), ("cold-start", PEER))
-_RESTORE = "restore a volume|unused volume"
-SEQUENCES = (
-    (("down during a resync", OWNER), *_FORCE_PEER),
-    (("during a resync", OWNER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
-    (("under the guest", OWNER), ("kill the primary", OWNER), ("start the primary", OWNER), ("guest down$", OWNER)),
-    (("under the secondary", PEER), ("power|both VMs", OWNER), *_FORCE_PEER),
-    (("guest down$", OWNER), (_RESTORE, OWNER), ("delete a state file", OWNER)),
-    (("guest down$|kill the primary", OWNER), (_RESTORE, OWNER), ("state file", OWNER), ("state file", PEER)),
-    (("power|both VMs", OWNER), *_FORCE_PEER, ("guest down$", PEER), ("a state", PEER)),
-    (("kill the primary|both VMs", OWNER), ("power", OWNER), ("a state", PEER), ("boot a host", PEER), *_FORCE_PEER),
-    (("guest down$", OWNER), (_RESTORE, PEER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
-)
+_BOOT, _OFF, _RESTORE = "`guest --disk", "guest down$", "restore a volume|unused volume"
+_FORCE_PEER = (("`failover", PEER), (_BOOT, PEER))
+_RESTORE_STOPPED = (("`stop", OWNER), ("restore a volume", OWNER), ("boot a host", OWNER))
+SEQUENCES = {
+    "force-after-shutdown-in-resync": (("down during a resync", OWNER), *_FORCE_PEER),
+    "force-after-resync": (("during a resync", OWNER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
+    "replace-under-guest": (
+        ("under the guest", OWNER),
+        ("kill the primary", OWNER),
+        ("`primary`|`agent", OWNER),
+        (_OFF, OWNER),
+    ),
+    "replace-under-secondary": (("under the secondary", PEER), ("power|both VMs", OWNER), *_FORCE_PEER),
+    "restore-and-lose-state": ((_OFF, OWNER), (_RESTORE, OWNER), ("delete a state file", OWNER)),
+    "restore-and-change-states": (
+        (f"{_OFF}|kill the primary", OWNER),
+        (_RESTORE, OWNER),
+        ("state file", OWNER),
+        ("state file", PEER),
+    ),
+    "force-and-lose-state": (("power|both VMs", OWNER), *_FORCE_PEER, (_OFF, PEER), ("a state", PEER)),
+    "lose-state-and-force": (
+        *(("kill the primary|both VMs", OWNER), ("power", OWNER), ("a state", PEER), ("boot a host", PEER)),
+        *_FORCE_PEER,
+    ),
+    "restore-and-force": ((_OFF, OWNER), (_RESTORE, PEER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
+    "purge-after-restore": (*_RESTORE_STOPPED, ("`start", OWNER), ("--purge", OWNER)),
+    "purge-in-split-brain": (*_RESTORE_STOPPED, ("`disk accept", OWNER), ("`start", OWNER), ("--purge", OWNER)),
+    "failed-overwrite": (
+        *(("`drain HOST", PEER), ("`stop", OWNER), ("`undrain", PEER), ("--disk none", OWNER), ("`start", OWNER)),
+        *(("`switchover", OWNER), ("read-only", PEER), ("`configure.*--overwrite", PEER)),
+    ),
+    "add-disk-on-stale-host": (
+        *(("`switchover", OWNER), (_OFF, PEER), ("`guest`", PEER), ("`primary`", PEER), ("`switchover", PEER)),
+        *(("`primary`", OWNER), (_OFF, OWNER), (_BOOT, OWNER)),
+    ),
+    "save": (("kill the primary", OWNER), ("--pause", OWNER), ("`guest resume", OWNER), ("--destroy", OWNER)),
+    "leave-without-etcd": (("cut the link", OWNER), ("`cluster leave", OWNER)),
+    "remove-standby": (("`drain HOST", PEER), ("`cluster remove", OWNER), ("power", OWNER), *_FORCE_PEER),
+}
+
+
+def _steps(sequence: str, operations: Operations) -> list[tuple[Operations, int]]:
+    """Return the choices and the role for each step of a sequence; none if a step has no choice."""
+    steps = [
+        ({name: each for name, each in operations.items() if re.search(pattern, name)}, role)
+        for pattern, role in SEQUENCES[sequence]
+    ]
+    return steps if all(choices for choices, _ in steps) else []
 
 
 class StorageCampaign:
@@ -93,7 +139,6 @@ class StorageCampaign:
         kind, mode = configuration.split("-")
         self.site = site = (PairSite if kind == "pair" else ClusterSite)(directory, self._log, mode)
         self._routine: Operations = {
-            "cold-start the guest": (8, self._cold_start),
             "shut the guest down": (6, self._shut_down),
             "reboot the guest": (4, self._reboot),
             "kill the guest's process": (4, self._kill_guest),
@@ -107,10 +152,7 @@ class StorageCampaign:
         }
         # After one of these, checkpointd may be unable to determine which copy is current (Site.ambiguity).
         self._risky: Operations = {
-            "`failover --force`": (5, lambda host: self._force(host, "failover")),
-            "`standalone --force`": (3, lambda host: self._force(host, "standalone")),
-            "`disk accept`": (1, self._accept),
-            "`discard`": (1, self._discard),
+            "make a volume read-only": (2, site.make_read_only),
             "lose a state directory": (1, self._lose_state),
             "restore a state directory from a backup": (2, self._restore_state),
             "delete a state file": (7, self._delete_file),
@@ -124,29 +166,37 @@ class StorageCampaign:
         if mode == "colo":
             self._routine["lose both VMs"] = (20, self._lose_both_vms)
         if isinstance(site, PairSite):
-            self._routine["start the primary"] = (24, partial(self._protect, site))
             self._routine["grow a volume"] = (1, self._grow_volume)
             self._risky["start a clone, and protect it"] = (1, partial(self._clone, site))
-        elif isinstance(site, ClusterSite):
-            self._routine["cold-start the guest"] = (3, self._cold_start)
-            self._routine["`start`"] = (6, partial(self._start, site))
-            self._routine["`switchover`"] = (5, partial(self._switch_over, site))
+        for command in COMMANDS[kind]:
+            table = self._routine if command.risk in (Risk.NONE, Risk.CONSENT) else self._risky
+            table[command.name] = (command.weight, partial(self._run_command, command))
+        self._sequences = [name for name in SEQUENCES if _steps(name, self._routine | self._risky)]
+        # The two modes of a seed divide the commands and the sequences between them.
+        names = [*(command.name for command in COMMANDS[kind]), *self._sequences]
+        self._due = set(names[(seed + (mode == "colo")) % 2 :: 2])
+        self._may_interrupt = False
 
     def _log(self, text: str) -> None:
         self._output(f"{dt.datetime.now(dt.UTC).time().isoformat('milliseconds')} {text}")
 
-    def run(self, operations: int) -> dict[str, Any]:
-        """Perform so many operations, and return the result. A violation ends its round, and a new guest follows."""
+    def run(self, operations: int, sequence: str | None = None) -> dict[str, Any]:
+        """Perform so many operations, then the commands and sequences that are still due, and return the result.
+        `sequence`: perform only this one. A violation ends its round, and a new guest follows.
+        """
         violations: list[str] = []
-        while self._counts.total() < operations:
+        if sequence:
+            self._due.clear()
+        while not self._is_complete(operations):
             done = self._counts.total()
             try:
-                self._round(min(operations, done + ROUND))
+                self._round(operations, sequence)
             except ViolationError as error:
                 violations.append(f"{error} (operation {self._counts.total()})")
                 self._log(f"VIOLATION: {violations[-1]}")
                 if self._counts.total() == done or (self._plant and str(error).startswith("lost write")):
                     break
+        started, succeeded = self._count_forms()
         self.site.close()
         self._forks.close()
         violations += [f"traceback: {text}" for host in self.site.machines for text in host.tracebacks()]
@@ -155,36 +205,66 @@ class StorageCampaign:
             "seed": self._seed,
             "seconds": time.monotonic() - self._began,
             "operations": dict(self._counts),
+            "started": started,
+            "succeeded": succeeded,
+            "not drawn": sorted(self._due - self._counts.keys()),
             "outcomes": {**self.site.counts, "hosts fenced": self.site.fenced},
             "violations": violations,
         }
 
-    def _round(self, end: int) -> None:
+    def _is_complete(self, operations: int) -> bool:
+        return self._counts.total() >= operations + OVERRUN * bool(self._due)
+
+    def _count_forms(self) -> tuple[Counter[str], Counter[str]]:
+        """Return how many processes were started with each form, also by repairs, and how many of those have exited
+        with 0 or have reported readiness.
+        """
+        history = [each for host in self.site.machines for each in host.history]
+        succeeded = [(words, program) for words, program in history if program.code == 0 or program.is_ready()]
+        return (
+            Counter(form for words, _ in history for form in forms_in(words)),
+            Counter(form for words, _ in succeeded for form in forms_in(words)),
+        )
+
+    def _round(self, operations: int, sequence: str | None) -> None:
         self._log("a new guest")
         shutil.rmtree(self._backups, ignore_errors=True)
         self.site.reset()
-        risky_from = self._counts.total() + ROUTINE
-        while self._counts.total() < end:
+        first = self._counts.total()
+        while (done := self._counts.total()) < first + ROUND and not self._is_complete(operations):
             for host in self.site.machines:
                 self._back_up(host)
             self.site.write()
-            for operations, hosts in self._plan(risky=self._counts.total() >= risky_from):
-                if self._counts.total() < end:
-                    self._operate(operations, hosts)
+            is_routine = done < min(first + ROUTINE, operations) and not sequence
+            allowed = self._routine if is_routine else self._routine | self._risky
+            for choices, hosts in self._plan(
+                allowed, sequence or self._draw_sequence(allowed, hurry=done >= operations)
+            ):
+                self._operate(choices, hosts)
             self._log("repair")
             self.site.repair()
             self.site.counts["repairs back to `protected`"] += 1
 
-    def _plan(self, *, risky: bool) -> list[tuple[Operations, list[Machine]]]:
+    def _draw_sequence(self, operations: Operations, *, hurry: bool) -> str | None:
+        """Return the sequence for the next period, or None for independent choices. `hurry`: prefer what is due."""
+        possible = [name for name in self._sequences if _steps(name, operations)]
+        due = [name for name in possible if name in self._due]
+        # A routine sequence comes first in its round: later, risky operations suspend the check for a stale start.
+        if due and (hurry or operations is self._routine):
+            return self._random.choice(due)
+        if hurry or operations is self._routine or self._random.random() >= SEQUENCE_SHARE:
+            return None
+        return self._random.choice(due or possible)
+
+    def _plan(self, operations: Operations, sequence: str | None) -> list[tuple[Operations, list[Machine]]]:
         """Return the choices for each operation until the next repair."""
-        operations = self._routine | self._risky if risky else self._routine
         hosts = sorted(self.site.machines, key=lambda host: not self.site.running(host))
-        if not risky or self._random.random() >= SEQUENCE_SHARE:
+        self._may_interrupt = sequence is None
+        if sequence is None:
             return [(operations, hosts)] * self._random.randint(*REPAIR_AFTER)
-        return [
-            ({name: each for name, each in operations.items() if re.search(pattern, name)}, [hosts[role]])
-            for pattern, role in self._random.choice(SEQUENCES)
-        ]
+        self._log(f"sequence {sequence}")
+        self._due.discard(sequence)
+        return [(choices, [hosts[role]]) for choices, role in _steps(sequence, operations)]
 
     def _operate(self, operations: Operations, hosts: list[Machine]) -> None:
         """Perform one of these operations on one of these hosts, if any applies."""
@@ -192,9 +272,10 @@ class StorageCampaign:
         if self._random.random() < BACKUP_SHARE:
             self._back_up(self._random.choice(site.machines))
         site.write(timeout=0)  # in flight during the operation
+        weights = {name: DUE_WEIGHT if name in self._due else weight for name, (weight, _) in operations.items()}
         # A random order, in which each choice is first in proportion to its weight.
         for name, host in sorted(
-            product(operations, hosts), key=lambda each: self._random.expovariate(operations[each[0]][0])
+            product(operations, hosts), key=lambda each: self._random.expovariate(weights[each[0]])
         ):
             if operations[name][1](host):
                 break
@@ -217,12 +298,6 @@ class StorageCampaign:
             wait(lambda: site.running(peer))
 
     # ------------------------------------------------------------ the guest and its daemons
-
-    def _cold_start(self, host: Machine) -> bool:
-        if not host.on or self.site.running(host):
-            return False
-        self.site.boot(host)
-        return True
 
     def _shut_down(self, host: Machine, verb: str = "poweroff") -> bool:
         site = self.site
@@ -266,24 +341,6 @@ class StorageCampaign:
         for pid in (processes[0].pid, *primaries):
             host.signal(pid, signal.SIGKILL)
         self._maybe_await_failover(host)
-        return True
-
-    def _protect(self, site: PairSite, host: Machine) -> bool:
-        if not site.running(host) or site.primary(host):
-            return False
-        site.settle(site.start_primary(host))
-        return True
-
-    def _start(self, site: ClusterSite, host: Machine) -> bool:
-        if not host.on or site.running() or site.is_partitioned:
-            return False
-        site.ask_agents(host, "start")
-        return True
-
-    def _switch_over(self, site: ClusterSite, host: Machine) -> bool:
-        if not site.is_protected(host) or site.is_partitioned:
-            return False
-        site.ask_agents(host, "switchover")
         return True
 
     def _stop(self, daemon: str, host: Machine) -> bool:
@@ -344,24 +401,29 @@ class StorageCampaign:
         self._shut_down(host)
         return True
 
-    # ------------------------------------------------------------ overrides
+    # ------------------------------------------------------------ commands
 
-    def _force(self, host: Machine, command: str) -> bool:
-        if not host.on:
+    def _run_command(self, command: Command, host: Machine) -> bool:
+        site = self.site
+        if not (host.on and command.applies(site, host)):
             return False
-        self.site.force(host, command)
-        return True
-
-    def _accept(self, host: Machine) -> bool:
-        if not host.on:
-            return False
-        self.site.accept(host)
-        return True
-
-    def _discard(self, host: Machine) -> bool:
-        if not host.on:
-            return False
-        self.site.discard(host)
+        site.needs_consent |= command.risk is Risk.CONSENT
+        if command.risk is Risk.HOST:
+            site.tamper(host, command.name)
+        if command.undo:
+            site.undo.append((host, command.undo))
+        if self._may_interrupt and self._random.random() < INTERRUPTED_SHARE:
+            how = self._random.choice((signal.SIGKILL, signal.SIGINT, None))
+            site.interruption = Interruption(how, INTERRUPT_WITHIN * self._random.random() ** 3)  # mostly early
+        known = len(host.history)
+        try:
+            command.run(site, host, site.words(host, command.line))
+        finally:
+            site.interruption = None
+        started = {form for words, _ in host.history[known:] for form in forms_in(words)}
+        assert command.forms <= started, f"{command.name} has started only {sorted(started)}"
+        if not host.history[known][1].code or self._counts[command.name] + 1 >= ATTEMPTS:
+            self._due.discard(command.name)
         return True
 
     # ------------------------------------------------------------ state directories and volumes
@@ -450,7 +512,8 @@ class StorageCampaign:
         site = self.site
         if not site.volume(host).exists() or not (backup := self._backup_of(host)):
             return False
-        if self._user_of_volume(host) or site.running() or host.running("agent") or self._coin():
+        power_off = not site.is_stopped() if isinstance(site, ClusterSite) else self._coin()
+        if self._user_of_volume(host) or site.running() or power_off:
             host.cut_power()
         site.change_volume(host, (backup / "volume").read_bytes(), in_place=True)
         return True
