@@ -41,9 +41,9 @@ def size_of(namespace: Path, uuid: str) -> int:
 
 
 def make(namespace: Path, uuid: str, size: int) -> Path:
-    """Create the disk of a guest, all zero, unless it exists, and return its path."""
+    """Create the disk of a guest, all zero, unless it exists, and return its path. Raises HypervisorError."""
     path = path_of(namespace, uuid)
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    fd = _open(path, os.O_CREAT)
     try:
         if os.fstat(fd).st_size == 0:
             os.truncate(fd, size)
@@ -67,6 +67,16 @@ def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
         with path.open("r+b") as file:
             _lock(file.fileno(), path)
             file.truncate(size)
+
+
+def _open(path: Path, flags: int = 0) -> int:
+    try:
+        return os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
+    except OSError as error:
+        raise HypervisorError(
+            f"Cannot open the guest's disk {path} for writing: {error.strerror}. The guest cannot run on this host. "
+            "Check the file's permissions and its file system, then retry."
+        ) from error
 
 
 def _lock(fd: int, path: Path) -> None:
@@ -99,7 +109,7 @@ class EmbeddedVolume:
                 f"The guest's disk {path} has {there} bytes, not {size}. The guest was not started. Restore the "
                 "complete file, or use the size that the disk was created with."
             )
-        self._fds = [os.open(path, os.O_RDWR | os.O_CLOEXEC)]
+        self._fds = [_open(path)]
         try:
             _lock(self._fds[0], path)
             self._opened = open_volume.of_descriptor(self._fds[0], path)
