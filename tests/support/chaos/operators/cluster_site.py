@@ -73,7 +73,7 @@ class ClusterSite(Site):
         return self.call(host, "protect", self.guest.name, *self.primary_options, *options)
 
     def protect_over(self, host: Machine) -> None:
-        """Run `protect --overwrite`, which gives up the volume of the host that it names."""
+        """Run `protect --overwrite`, which discards the volume of the host that it names."""
         words = self.words(host, "protect {guest} --standby {host} --overwrite --timeout {time}")
         self.overwrite(host, (*words, *self.primary_options), host)
 
@@ -86,7 +86,7 @@ class ClusterSite(Site):
         return code, text
 
     def overwrite(self, host: Machine, words: Sequence[str], standby: Machine | None = None) -> None:
-        """Run a command with --overwrite. It gives up the volumes that it lists, or that of `standby`, and only to a
+        """Run a command with --overwrite. It discards the volumes that it lists, or that of `standby`, and only to a
         resync that has begun before its end.
         """
         self.audit()

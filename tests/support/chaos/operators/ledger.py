@@ -34,7 +34,7 @@ class Ledger:
         self._released |= keys
 
     def discarded(self, host: str, keys: AbstractSet[int], command: str = "discard") -> None:
-        """A command with the operator's consent has given up this host's volume, with these keys. The next resync may
+        """A command with the operator's consent has discarded this host's volume, with these keys. The next resync may
         overwrite it.
         """
         self._discarded[host, command] = keys
@@ -60,8 +60,8 @@ class Ledger:
     def _excused(self, volumes: Volumes) -> set[int]:
         """Return the keys that are rightly on no volume. A discard covers a key only if no other volume had it."""
         excused = set(self._released)
-        given_up = {host for host, _ in self._discarded}
-        others = [keys for host, keys in self._volumes.items() if host not in given_up]
+        discarded = {host for host, _ in self._discarded}
+        others = [keys for host, keys in self._volumes.items() if host not in discarded]
         for (host, _), keys in self._discarded.items():
             excused |= set(keys & self._volumes.get(host, set())).difference(*others)
         return excused.difference(*volumes.values())
