@@ -37,7 +37,7 @@ def parameters(engine: Engine) -> list[object]:
     service: Any = engine.service
     machine = service._machine
     return [
-        *(machine.policy, machine.scheduler.policy, machine._next._policy, machine._yield.policy),
+        *(machine.policy, machine.scheduler.policy, machine._next._policy, machine._yield._policy),
         machine._next.stall.limit_ns,
         machine._next._precopy._max_pages,
         service._control._session._heartbeat_ns,

@@ -228,6 +228,14 @@ def test_damaged_replica_is_invalidated_unless_only_copy() -> None:
     assert feed(secondary, ev.ReplicaDamaged(Problem(damage.code, "The next check has another text."))) == []
 
 
+@pytest.mark.parametrize("acked", [False, True])
+def test_abandoned_full_sync_is_dropped_unless_its_epoch_is_acked(acked: bool) -> None:
+    secondary, week_ns = machine(), 7 * 24 * 3600 * SECOND
+    feed(secondary, hello(), *[final(1)] * acked)
+    assert not of_kind(ev.DropReplica, feed(secondary, timeout()))
+    assert bool(of_kind(ev.DropReplica, feed(secondary, ev.Tick(week_ns, week_ns)))) is not acked
+
+
 def test_invalidate_with_keep_pages_keeps_pages() -> None:
     secondary = in_standby()
     out = feed(secondary, ev.InvalidateReceived(1, "its users waited", keep_pages=True))
