@@ -22,8 +22,8 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import SECOND
-from checkpointd.ha import requests
-from checkpointd.ha.ownership import Copy
+from checkpointd.ha import consent, requests, start_gate
+from checkpointd.ha.ownership import Copy, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause
 from checkpointd.util.domain_info import ArbiterKind
@@ -188,13 +188,18 @@ class DiscardPlan:
     guest: ownership_overrides.StoredGuest
     losses: list[str]
     secondary: DaemonEntry | None  # the daemon that must evict the guest first
+    shown: list[VolumeRecord]  # the data that `losses` describes, except a replica that the secondary still writes
 
     @property
     def may_be_only_copy(self) -> bool:
         return self.guest.record.copy is Copy.CURRENT and not self.guest.record.conflict
 
     def execute(self) -> bool:
-        """Return whether anything has changed."""
+        """Return whether anything has changed. Raises OwnershipError if a volume has changed since the plan."""
+        for volume in self.shown:  # first, because an eviction cannot be undone
+            if not consent.is_valid(volume):
+                raise OwnershipError(f"{volume.path} has just changed. Nothing was discarded. Check it, and retry.")
+            start_gate.require_unused(Path(volume.path))
         if self.secondary:
             reason = "an operator has discarded it"
             send_command(self.secondary, requests.Evict(guest=self.guest.record.uuid, reason=reason, replica=True))
@@ -216,10 +221,12 @@ def plan_discard(run_dir: Path, state_dir: Path, name: str, namespace: str | Non
             "Retry when `checkpointd status` shows its result."
         )
     losses = ownership_overrides.losses(guest)
+    shown = list(filter(consent.is_valid, ownership_overrides.consents(guest.record)))
     secondary, replica = daemons.find(run_dir, ReplicaStatus, guest.record.uuid) or (None, None)
     # The secondary may use another namespace than this record.
     if replica is None or replica.host_dir != str(guest.records.host_dir.absolute()):
-        return DiscardPlan(guest, losses, None)
+        return DiscardPlan(guest, losses, None, shown)
     if guest.record.has_replica and replica.committed_epoch is not None:
         losses.append(f"the replica of its memory, epoch {replica.committed_epoch}")
-    return DiscardPlan(guest, losses, secondary)
+    shown = [each for each in shown if each.path not in guest.record.replicas.values()]
+    return DiscardPlan(guest, losses, secondary, shown)

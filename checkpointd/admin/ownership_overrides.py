@@ -17,7 +17,7 @@ from checkpointd.daemon.history import utc
 from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
-from checkpointd.ha import permits, start_gate, start_rules
+from checkpointd.ha import consent, permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Ownership, VolumeContent, VolumeRecord
@@ -367,12 +367,27 @@ def losses(guest: StoredGuest) -> list[str]:
         VolumeContent.FINAL: "the replica, as of a clean shutdown of the guest",
         VolumeContent.DETACHED: "a disk that was removed from the guest, of which this may be the only current copy",
         VolumeContent.UNKNOWN: "data of unknown origin",
+        VolumeContent.DISCARDED: "data that has changed since it was discarded",
     }
-    return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if volume.content in what]
+    return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if not consent.is_valid(volume)]
+
+
+def consents(record: Ownership) -> list[VolumeRecord]:
+    """Return the consent to destroy what each volume of a record contains now."""
+    return [
+        each
+        if consent.is_valid(each)
+        else replace(
+            consent.to_destroy(Path(each.path), each.identity, each.disk),
+            disk_id=each.disk_id,
+            generation=each.generation,
+        )
+        for each in record.volumes
+    ]
 
 
 def discard(guest: StoredGuest) -> bool:
-    """Allow the secondary to overwrite this host's copy of a guest, and keep that copy from booting. No volume is
+    """Allow one sync to overwrite this host's present copy of a guest, and keep that copy from booting. No volume is
     written to before a primary connects. Returns whether the record has changed. Raises VolumeError if one is in use,
     OwnershipError and StateError.
     """
@@ -381,10 +396,14 @@ def discard(guest: StoredGuest) -> bool:
             start_gate.require_unused(Path(volume.path))
 
     def discarded(current: Ownership) -> Ownership:
-        if current.generations != guest.record.generations:  # the operator has seen the losses of these
+        listed = {each.identity for each in guest.record.volumes}  # the operator has seen the losses of only these
+        if current.generations != guest.record.generations or any(
+            each.identity not in listed for each in current.volumes
+        ):
             _require_same(current, guest.record)
         # An owner's record would count in `cluster rebuild`. Without one, the agent adopts the record in etcd.
-        return (current.left_cluster() if current.is_owner or current.has_claim else current).discarded()
+        new = (current.left_cluster() if current.is_owner or current.has_claim else current).discarded()
+        return new.with_volumes(consents(current))
 
     record = guest.records.update(guest.record.uuid, discarded)
     if record.peer is not None and record.peer.port:

@@ -16,7 +16,8 @@ split brain, after you have stopped the guest there and saved what you need from
 
 The command lists what will be lost, and on a terminal asks you to type the guest's name. Afterwards the guest does not
 start here, and the next `checkpointd primary` on the other host overwrites the volumes. Until then their content is
-unchanged, and `checkpointd standalone GUEST --force` makes them bootable again."""
+unchanged, and `checkpointd standalone GUEST --force` makes them bootable again. The consent is used once, and is
+void for a volume that is replaced or written to before then."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,5 +44,7 @@ def run(args: argparse.Namespace) -> int:
             )
     else:
         then = f"To protect it again, run `checkpointd primary {quoted}` on the other host."
+    if plan.guest.record.volumes:
+        args.result.line("The next sync or purge destroys the data, unless a volume changes before then.")
     args.result.line(f"Discarded {quoted} on this host. {then}")
     return 0

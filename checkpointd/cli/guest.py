@@ -251,7 +251,10 @@ def _replay(args: argparse.Namespace) -> int:
         populated = sum(byte.bit_count() for byte in memory.populated)
         args.result.line(f"step {memory.step}: {populated} of {memory.nr_pfns} pages populated")
         if args.out:
-            memory.write(args.out)
+            try:
+                memory.write(args.out)
+            except OSError as error:
+                raise UsageError(f"--out {args.out}: {error.strerror}. Specify a new file.") from error
         if not args.compare:
             return 0
         difference = _compare(memory, args.compare)

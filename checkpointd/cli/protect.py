@@ -26,7 +26,8 @@ PER_GUEST: Final = (
 DESCRIPTION = """\
 Protect a running guest with the cluster. The command chooses a standby, creates the guest's volumes there, and shows
 the progress of the first copy. From then on the agents fail the guest over, boot it and protect it again by themselves.
-Run this on any host. Interrupting the command does not stop the copy.
+Run this on any host. Interrupting the command does not stop the copy. --overwrite ends with the
+command, which therefore waits until the copy has begun, also with --no-wait.
 
   checkpointd protect web
   checkpointd protect db --standby gamma

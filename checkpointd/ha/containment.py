@@ -7,6 +7,9 @@ result is *contained* only with positive evidence for each of these:
     volumes   each volume here still has what its journal or change log describes, so the record applies to it
     content   the source has each sample of this host's last writes, or its guest has written to that region since
 
+A volume needs none of that if it is blank, or still has the data that an operator has discarded (consent.py). The
+functions that destroy a volume require the result as a LossProof, which only this module creates.
+
 The source supplies measurements, and no conclusion. Terms and epoch numbers never decide, because they repeat once a
 state directory is lost.
 """
@@ -18,6 +21,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
+from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking.write_evidence import (
     NO_EVIDENCE,
     ContentReport,
@@ -47,7 +51,7 @@ class Reason(Enum):
     NOT_COMPARED = Verdict.UNKNOWN, "has not been compared with the primary's volume yet"
     MODIFIED = Verdict.DIVERGED, "or its journal was replaced or modified outside checkpointd"
     UNVERIFIED = Verdict.UNKNOWN, "cannot be verified: its volume, journal or change log is missing or damaged"
-    SOURCE_UNREADABLE = Verdict.UNKNOWN, "cannot be compared, because the primary's volume is unreadable"
+    SOURCE_UNREADABLE = Verdict.UNKNOWN, "cannot be compared: the primary's volume is missing, changed or unreadable"
     # Last, because it alone is no objection to a boot, and must not hide one.
     OTHER_DISK = Verdict.UNKNOWN, "is of a disk that was removed from the guest, or replaced by another volume"
 
@@ -77,6 +81,14 @@ class VolumeProbe:
     evidence: VolumeEvidence = NO_EVIDENCE
 
 
+@dataclass(frozen=True, slots=True)
+class SourceCopy:
+    """What a source reports outside a session."""
+
+    lineage: Lineage
+    content: Mapping[str, ContentReport]  # of each disk whose volume is intact there
+
+
 def compare(
     record: Ownership, volumes: Sequence[VolumeProbe], source: Lineage, content: Mapping[str, ContentReport]
 ) -> Comparison:
@@ -97,6 +109,34 @@ def compare(
     return next((each for reason in Reason for each in found if each.reason is reason), Comparison())
 
 
+def prove(
+    record: Ownership, volumes: Sequence[VolumeProbe], source: Lineage, content: Mapping[str, ContentReport]
+) -> LossProof | Comparison:
+    """Return the proof that `volumes` may be destroyed, or the result of compare() if they are not contained."""
+    comparison = compare(record, volumes, source, content)
+    return comparison if comparison.reason else LossProof({each.path: each.identity for each in volumes})
+
+
+def prove_for_removal(record: Ownership, volumes: Sequence[VolumeProbe], source: SourceCopy) -> LossProof | Comparison:
+    """Like prove(). No session shows that the source still has each disk, so its report must."""
+    tracked = {each.path for each in record.volumes if each.content in TRACKED}
+    for volume in volumes:
+        if volume.path in tracked and not volume.blank and volume.disk not in source.content:
+            return Comparison(Reason.SOURCE_UNREADABLE, volume.path)
+    return prove(record, volumes, source.lineage, source.content)
+
+
+def temporary_name(uuid: str, disk: str) -> str:
+    """Return the name of a volume during its creation. No guest or session uses a volume under that name."""
+    return f"checkpointd-{uuid}-{disk}"
+
+
+def prove_temporary(uuid: str, volume: VolumeProbe) -> LossProof:
+    """Return the proof for a volume that has its temporary_name(). For any other, the proof covers nothing."""
+    is_temporary = volume.path.endswith(f"/{temporary_name(uuid, volume.disk)}")
+    return LossProof({volume.path: volume.identity} if is_temporary else {})
+
+
 def extents_of(volumes: Sequence[VolumeProbe]) -> Extents:
     """Return what the source has to read for compare()."""
     return {
@@ -111,7 +151,11 @@ def _compare_volume(
 ) -> Iterator[Reason]:
     known = record.volume(volume.path)
     same = known is not None and known.identity == volume.identity
-    if volume.blank or (known and same and known.content is VolumeContent.DISCARDED):
+    if volume.blank:
+        return
+    if known and same and known.content is VolumeContent.DISCARDED:
+        if volume.evidence.integrity is not Integrity.INTACT:  # the consent was for other data
+            yield Reason.MODIFIED
         return
     if known is None or known.content not in WITH_LINEAGE or known.disk != volume.disk:
         yield Reason.NO_RECORD

@@ -32,6 +32,7 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Final
 
+from checkpointd.devices.block.tracking.write_evidence import ContentId
 from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage
@@ -89,7 +90,7 @@ class VolumeContent(StrEnum):
     FINAL = "final-replica"  # a replica with every write up to the guest's clean shutdown
     DETACHED = "detached"  # a disk that was removed from the guest, as this host last had it
     UNKNOWN = "unknown"  # data of unknown ancestry: the secondary overwrites it only if it is blank
-    DISCARDED = "discarded"  # an operator has allowed the secondary to overwrite it
+    DISCARDED = "discarded"  # an operator has allowed its data to be destroyed, or it was just created
 
 
 REPLICAS: Final = (VolumeContent.REPLICA, VolumeContent.FINAL)
@@ -107,6 +108,7 @@ class VolumeRecord:
     disk: str = ""  # the guest's name for it, such as xvda; "": it was assigned and has not been used yet
     disk_id: str = ""  # shared by the copies of one disk; "": it has never been one
     generation: str = ""  # the last one in which the guest had it; "": a replica with only a part of that one
+    discarded: ContentId | None = None  # with DISCARDED: the data that may be destroyed (consent.py)
 
 
 class FailoverPhase(StrEnum):
@@ -679,7 +681,8 @@ class Ownership:
         self, old: tuple[VolumeContent, ...], new: VolumeContent, generation: str | None = None
     ) -> tuple[VolumeRecord, ...]:
         def relabelled(volume: VolumeRecord) -> VolumeRecord:
-            return replace(volume, content=new, generation=volume.generation if generation is None else generation)
+            last = volume.generation if generation is None else generation
+            return replace(volume, content=new, generation=last, discarded=None)
 
         return tuple(relabelled(volume) if volume.content in old else volume for volume in self.volumes)
 

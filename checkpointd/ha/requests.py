@@ -14,6 +14,9 @@ from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.drill import DrillProgress, DrillSettings
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import OptionsStatus
+from checkpointd.devices.block.tracking.write_evidence import Extents
+from checkpointd.ha.containment import SourceCopy
+from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
@@ -23,6 +26,7 @@ from checkpointd.util.problem import Problem
 
 METRICS_TIMEOUT: Final = 3.0  # s; a daemon that hangs must not fail the scrape of its host, which may take 5 s
 WAKE_TIMEOUT: Final = 0.5  # s; an agent that misses the wake-up polls etcd
+RENEW_TIMEOUT: Final = 1.0  # s; several attempts fit into consent.LEASE_TIMEOUT
 PREPARE_TIMEOUT: Final = 60.0  # s to check a guest and create its volumes
 TOOLSTACK_TIMEOUT: Final = 120.0  # s for a request that runs the toolstack or LVM
 COMMAND_TIMEOUT: Final = 3600.0  # s; commands have their own timeouts, and TCP keepalive detects a lost host
@@ -271,7 +275,6 @@ class PrepareStandby(Request[Problem | None]):
 
     spec: GuestSpec
     owner: Host
-    overwrite: bool = False
     timeout = PREPARE_TIMEOUT
 
 
@@ -310,13 +313,38 @@ class CheckAddedDisks(Request[AddedDisks]):
 
 
 @dataclass(frozen=True)
-class OccupiedVolumes(Request[list[str]]):
-    """Return the paths at which a new definition adds a disk, and the host has other data than a copy of that disk."""
+class OccupiedVolumes(Request[list[VolumeRecord]]):
+    """Return the consents that --overwrite would give on the host. Nothing changes."""
 
-    old: DomainInfo
-    new: DomainInfo
-    continued: dict[str, str]  # as in AddedDisks
+    info: DomainInfo
+    # The disks that `configure` adds, each with its AddedDisks.continued, if any. None: the command is `protect`.
+    added: Mapping[str, str | None] | None
     timeout = PREPARE_TIMEOUT
+
+
+@dataclass(frozen=True)
+class GrantConsent(Request[None]):
+    """Begin a lease of the consents that OccupiedVolumes has returned."""
+
+    uuid: str
+    volumes: tuple[VolumeRecord, ...]
+    timeout = PREPARE_TIMEOUT
+
+
+@dataclass(frozen=True)
+class RenewConsent(Request[bool]):
+    """Renew that lease. Return False if it has ended."""
+
+    uuid: str
+    volumes: tuple[VolumeRecord, ...]
+    timeout = RENEW_TIMEOUT
+
+
+@dataclass(frozen=True)
+class WithdrawConsent(Request[bool]):
+    """End that lease. Return False if it had ended."""
+
+    uuid: str
 
 
 @dataclass(frozen=True)
@@ -345,8 +373,26 @@ class ReadPairState(Request[PairState]):
 
 
 @dataclass(frozen=True)
-class PurgeVolumes(Request[list[str]]):
-    """Remove the volumes of the guest's replica, and return their paths."""
+class SampleReplica(Request[Extents]):
+    """Close the volumes of the guest's replica, and return where the owner has to read for PurgeVolumes."""
 
     uuid: str
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class ReadCopy(Request[SourceCopy]):
+    """Describe the host's copy of the guest, with its content at these extents."""
+
+    uuid: str
+    extents: Extents
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
+class PurgeVolumes(Request[list[str]]):
+    """Remove the volumes of the guest's replica, and return their paths. Fail unless `source` contains them."""
+
+    uuid: str
+    source: SourceCopy
     timeout = TOOLSTACK_TIMEOUT

@@ -80,7 +80,7 @@ class Change:
 
     info: DomainInfo
     host: HostId  # the owner that has checked it; no other host boots it
-    replaces: tuple[str, ...] = ()  # removed disks whose last data the operator has discarded for this change
+    replaces: tuple[str, ...] = ()  # removed disks whose last data the operator discards; needs a ConsentLease
 
 
 @serializable

@@ -32,6 +32,7 @@ from checkpointd.devices.block.journal_superblock import (
 )
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.overlay import DiskOverlay
+from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.files import (
@@ -383,6 +384,7 @@ class GuestDisks:
         info: DomainInfo,
         term: int,
         first_epoch: int,
+        proof: LossProof,
         *,
         untouched: bool = True,
         booted: bool = False,
@@ -390,7 +392,8 @@ class GuestDisks:
     ) -> None:
         """Open the volumes for a session, unless they are open. `untouched`: only the secondary has written to them
         since the last session. `booted`: see DiskStore. `approve` is called before any volume changes, with whether one
-        has a mismatch; it raises to refuse the session. Raises StateError or HypervisorError otherwise.
+        has a mismatch; it raises to refuse the session. Raises VolumeError unless `proof` covers the
+        volumes, and StateError or HypervisorError otherwise.
         """
         self._accepting = False
         if self._error:
@@ -405,7 +408,7 @@ class GuestDisks:
             self._disks, self._paths = info.disks, paths
         if reopen and info.disks:
             self._resize_journal()
-            store = self._store = self._open(info, paths, untouched=untouched, booted=booted)
+            store = self._store = self._open(info, paths, proof, untouched=untouched, booted=booted)
             try:
                 self._log_mismatch(info.name, store.mismatch)
                 approve(store.mismatch is not None)
@@ -414,6 +417,8 @@ class GuestDisks:
                 self.close()
                 raise
         else:
+            for opened in self.opened.values():
+                proof.require(opened.path, opened.source)
             approve(False)
         self._term, self._first, self._epoch = term, first_epoch, 0
         self._closed = self._seen = 0
@@ -743,14 +748,17 @@ class GuestDisks:
                 error.strerror,
             )
 
-    def _open(self, info: DomainInfo, paths: Mapping[str, Path], *, untouched: bool, booted: bool = False) -> DiskStore:
-        """Open journal and volumes. Raises StateError."""
+    def _open(
+        self, info: DomainInfo, paths: Mapping[str, Path], proof: LossProof, *, untouched: bool, booted: bool = False
+    ) -> DiskStore:
+        """Open journal and volumes. Raises StateError and VolumeError."""
         with ExitStack() as undo:
             volumes = {}
             for disk, size in info.disks.items():
                 volume = undo.enter_context(
                     closing(open_exclusively(paths[disk], f"the guest's disk {disk}", self.calls))
                 )
+                proof.require(paths[disk], volume.identify().source)
                 if volume.size < size and not volume.is_raw_file:
                     raise VolumeSizeError.of(volume.name, volume.size, disk, size)
                 volumes[disk] = volume

@@ -13,11 +13,18 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import journal_of
-from checkpointd.devices.block.open_volume import OpenVolume
+from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import MODIFIED, NO_EVIDENCE, ContentReport, Extents, Integrity
+from checkpointd.devices.block.tracking.write_evidence import (
+    INTACT,
+    MODIFIED,
+    NO_EVIDENCE,
+    ContentReport,
+    Extents,
+    Integrity,
+)
 from checkpointd.devices.block.volume import set_label
-from checkpointd.ha import containment, start_gate, start_rules
+from checkpointd.ha import consent, containment, start_gate, start_rules
 from checkpointd.ha.containment import Comparison, Reason, VolumeProbe
 from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
@@ -44,14 +51,15 @@ class OverwriteCheck:
         self._records = records
         self._hypervisor = hypervisor
         self._uuid = uuid
+        self._lease = consent.ConsentLease(records, uuid)
 
     def check(self, info: DomainInfo, source: Lineage, disks: GuestDisks | None) -> None:
         """Raise SplitBrainError or VolumeError if begin() would, whatever the content of the source's volumes is.
         Changes nothing. `disks`: of the guest's driver, if it has one.
         """
         self._records.check_versions(self._uuid)
-        record = self._records.load(self._uuid)
-        volumes = self._probe(record, self._hypervisor.volume_paths(info), disks)
+        record = self._lease.record()
+        volumes = self.probe(record, self._hypervisor.volume_paths(info), disks)
         unsampled = [replace(each, evidence=each.evidence._replace(samples=())) for each in volumes]
         self._require(record, unsampled, containment.compare(record, unsampled, source, {}))
         _require_unused(volumes, disks)
@@ -60,7 +68,7 @@ class OverwriteCheck:
         """Return the volumes of this host's copy, which a boot on the other host must contain."""
         try:
             self._records.check_versions(self._uuid)
-            record = self._records.load(self._uuid)
+            record = self._lease.record()
         except StateError:
             return [_UNNAMED]
         follows = record.copy is Copy.STALE and record.generations  # then other volumes are not part of the guest
@@ -69,9 +77,9 @@ class OverwriteCheck:
             return [_UNNAMED]
         paths = {each.disk or each.path: Path(each.path) for each in listed}
         try:
-            found = self._probe(record, paths, disks)
+            found = self.probe(record, paths, disks)
         except (VolumeError, OSError):
-            return [VolumeProbe(each.disk, each.path, each.identity) for each in listed]
+            return [VolumeProbe(each.disk, each.path, each.identity) for each in listed if not consent.is_valid(each)]
         # A volume that is inactive, or whose file system is not mounted, still has its data.
         return [replace(each, blank=each.blank and each.identity != "") for each in found]
 
@@ -89,30 +97,41 @@ class OverwriteCheck:
         def approve(exchanged: bool) -> None:
             # A volume may have been created or overwritten since it was probed.
             now = disks.opened
-            opened = [_as_opened(each, now[each.disk]) for each in volumes]
+            opened = [replace(each, identity=now[each.disk].identity) for each in volumes]
             if exchanged:
-                opened = [replace(each, evidence=MODIFIED) for each in opened]
-            self._records.update(self._uuid, lambda record: self._as_secondary(record, hello, address, opened, content))
+                opened = [
+                    replace(each, evidence=MODIFIED) if _content(before, each) in WITH_LINEAGE else each
+                    for each in opened
+                ]
+            self._records.update(
+                self._uuid, lambda record: self._as_secondary(record, hello, address, opened, content, consents)
+            )
+            if consents:
+                self._lease.end()
             self._detach(leaving)
             for volume in now.values():
                 set_label(volume.source, self._uuid)
 
         self._records.check_versions(self._uuid)
-        before = self._records.load(self._uuid)
+        paths = self._hypervisor.volume_paths(info)
+        consents = [each for each in self._lease.confirm() if Path(each.path) == paths.get(each.disk)]
+        before = self._records.load(self._uuid).with_volumes(consents)
         with disks.calls.timing("the guest's volumes"):
-            volumes = self._probe(before, self._hypervisor.volume_paths(info), disks)
-        comparison = containment.compare(before, volumes, source, content)
+            volumes = self.probe(before, paths, disks)
+        proof = containment.prove(before, volumes, source, content)
+        comparison = proof if isinstance(proof, Comparison) else Comparison()
         if comparison.reason is Reason.NOT_COMPARED:
             return containment.extents_of(volumes)
         try:
             self._require(before, volumes, comparison)
+            assert isinstance(proof, LossProof), "a copy that is not contained was refused"
             with disks.calls.timing("the guest's volumes"):
                 _require_unused(volumes, disks)
                 leaving = self._probe_leaving(before, info, disks)
                 contents = {self._kept_content(before, volume, source) for volume in volumes}
             untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
             booted = contents == {VolumeContent.GUEST}
-            disks.begin(info, hello.term, hello.first_epoch, untouched=untouched, booted=booted, approve=approve)
+            disks.begin(info, hello.term, hello.first_epoch, proof, untouched=untouched, booted=booted, approve=approve)
         except SplitBrainError:
             self._record_volumes(volumes)
             raise
@@ -132,7 +151,7 @@ class OverwriteCheck:
                 error,
             )
 
-    def _probe(self, record: Ownership, paths: Mapping[str, Path], disks: GuestDisks | None) -> list[VolumeProbe]:
+    def probe(self, record: Ownership, paths: Mapping[str, Path], disks: GuestDisks | None) -> list[VolumeProbe]:
         """Return the state of the volumes at `paths`, by disk, each with the evidence of its journal or change log."""
         host_dir, journal = self._records.host_dir, disks.journal if disks else None
         if journal is None and record.replicas:
@@ -145,6 +164,8 @@ class OverwriteCheck:
                 evidence = Baselines(host_dir, self._uuid).evidence(journal, volume.disk, path)
             elif content in WITH_LINEAGE:
                 evidence = ChangeLog(host_dir, self._uuid, volume.disk).inspect(path)
+            elif consent.is_valid(record.volume(volume.path)):
+                evidence = INTACT
             # A file that is not assigned to this guest is not even read. Of a block device only the ends would be.
             assigned = self._hypervisor.creates_volumes or record.volume(volume.path) is not None
             scan = assigned and not evidence.samples and not (content in WITH_LINEAGE and path.is_block_device())
@@ -157,7 +178,7 @@ class OverwriteCheck:
         found = []
         for disk in record.replicas.keys() - info.disks.keys():
             with suppress(VolumeError, OSError):  # its storage may be gone too
-                found += self._probe(record, {disk: Path(record.replicas[disk])}, disks)
+                found += self.probe(record, {disk: Path(record.replicas[disk])}, disks)
         return [each for each in found if each.evidence.integrity is Integrity.INTACT]
 
     def _detach(self, replicas: Sequence[VolumeProbe]) -> None:
@@ -200,6 +221,7 @@ class OverwriteCheck:
         address: str,
         volumes: Sequence[VolumeProbe],
         content: Mapping[str, ContentReport],
+        consents: Sequence[VolumeRecord],
     ) -> Ownership:
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
         if record.is_past(hello.arbiter, hello.term):
@@ -207,6 +229,7 @@ class OverwriteCheck:
         if record.copy is Copy.CURRENT and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record
         # Again under the record's lock: the guest may have booted here meanwhile.
+        record = record.with_volumes(filter(consent.is_valid, consents))
         self._require(record, volumes, containment.compare(record, volumes, source, content))
         replicas = (VolumeRecord(each.path, each.identity, VolumeContent.REPLICA, each.disk) for each in volumes)
         return replace(record.standing_by(address, source, replicas, colo=hello.colo), name=info.name)
@@ -242,16 +265,3 @@ def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
     known = record.volume(volume.path)
     same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
     return known.content if known and same else VolumeContent.UNKNOWN
-
-
-def _as_opened(checked: VolumeProbe, volume: OpenVolume) -> VolumeProbe:
-    """Return a probe with the identity of the open volume. Raises VolumeError unless that is the volume that was
-    checked, or a blank one where there was none.
-    """
-    same = checked.identity == volume.identity if checked.identity else start_gate.probe("", volume.source).blank
-    if not same:
-        raise VolumeError(
-            f"{checked.path} was replaced while the secondary opened it. Nothing is written. Check the volume, and "
-            "protect the guest again."
-        )
-    return replace(checked, identity=volume.identity)

@@ -30,6 +30,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.bench import sink
 from tests.bench.disk_secondary import Cost, Part, Session, payloads
 from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.fakes.proof import ANY_VOLUME
 
 TEXT = "the secondary's disk path: scattered writes and a first copy, compared with plain writes and CURVE alone"
 
@@ -104,7 +105,7 @@ class _Disk(Closing):
         with ExitStack() as undo:
             self._disks = GuestDisks(UUID, directory, area, Budget(2 * area), lambda _: self._paths, undo_limit=0)
             undo.callback(self._disks.close)
-            self._disks.begin(self._info, 1, self._epoch)
+            self._disks.begin(self._info, 1, self._epoch, ANY_VOLUME)
             self._disks.admit(self._epoch, [zeroed(0, 0, size)], final=True, no_replica=True)
             self._disks.commit(self._epoch)
             undo.pop_all()

@@ -14,12 +14,14 @@ from dataclasses import replace
 from typing import TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
+from checkpointd.admin.cluster.overwrite import Overwrite, describe
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import DomainState
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import requests
+from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import selector
@@ -30,6 +32,7 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     OwnershipError,
     ProtectionLostError,
+    RefusedError,
     UnsupportedGuestError,
     UsageError,
 )
@@ -56,12 +59,15 @@ class Operations(Procedure):
         """
         survey = self._await_standbys(standby)
         wanted = survey.host(standby) if standby else None
-        if known := survey.find(guest):
-            uuid = self._select(survey, guest)
-            old = survey.state.guests[uuid].spec.options
-            self._reconfigure(survey, uuid, wanted, options(old), overwrite=overwrite)
-        else:
-            uuid = self._add(survey, guest, wanted, options({}), overwrite=overwrite)
+        with Overwrite(self._client.rpc, self._output) as leases:
+            if known := survey.find(guest):
+                uuid = self._select(survey, guest)
+                old = survey.state.guests[uuid].spec.options
+                self._reconfigure(survey, uuid, wanted, options(old), leases if overwrite else None)
+            else:
+                uuid = self._add(survey, guest, wanted, options({}), leases if overwrite else None)
+            if leases.is_pending:
+                self._await_overwrite(uuid, leases)
         should_run = known is None or known.state is not GuestState.STOPPED
         if wait and should_run and (problem := self._await_protection(uuid)):
             raise ProtectionLostError(problem)
@@ -81,7 +87,9 @@ class Operations(Procedure):
             self._output.progress("Waiting until a host is ready to be the standby.")
             time.sleep(self.interval)
 
-    def _add(self, survey: Survey, name: str, wanted: Host | None, options: Options, *, overwrite: bool) -> str:
+    def _add(
+        self, survey: Survey, name: str, wanted: Host | None, options: Options, overwrite: Overwrite | None
+    ) -> str:
         owner, info = self._locate(survey, name)
         if known := survey.find(info.uuid):
             raise UsageError(f"This guest is in the cluster as {known.name}. {UNCHANGED} Use that name.")
@@ -95,8 +103,11 @@ class Operations(Procedure):
         self._require_mode(spec, owner)
         if wanted:
             self._require_available(survey, wanted, owner, spec.name)
+        occupied = self._occupied(wanted, info) if wanted and overwrite else []
         self._output.plan(f"protect {info.name}, which runs on {owner.name}")
-        standby = self._admit(survey, spec, owner, wanted, overwrite=overwrite)
+        if wanted and overwrite and occupied:
+            overwrite.allow(wanted, info.uuid, occupied)
+        standby = self._admit(survey, spec, owner, wanted)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
 
@@ -113,7 +124,7 @@ class Operations(Procedure):
         return info.uuid
 
     def _reconfigure(
-        self, survey: Survey, uuid: str, wanted: Host | None, options: Options, *, overwrite: bool
+        self, survey: Survey, uuid: str, wanted: Host | None, options: Options, overwrite: Overwrite | None
     ) -> None:
         guest = survey.state.guests[uuid]
         spec, chosen = replace(guest.spec, options=options), None
@@ -126,10 +137,18 @@ class Operations(Procedure):
         admits = needs_standby or (wanted is not None and wanted.id != guest.record.standby)
         if wanted and admits:
             self._require_available(survey, wanted, survey.owner(uuid), spec.name)
-        differs = spec != guest.spec or needs_standby or prefers_other or (admits and overwrite)
+        occupied = self._occupied(wanted, spec.info) if wanted and overwrite else []
+        if wanted and occupied and not (needs_standby or wanted.id == guest.record.standby):
+            raise UsageError(
+                f"--overwrite ends with this command, and no sync to {wanted.name} would begin now. {UNCHANGED} Repeat "
+                f"it while {spec.name} runs without a standby, or remove those volumes."
+            )
+        differs = spec != guest.spec or needs_standby or prefers_other or occupied
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
+        if wanted and overwrite and occupied:
+            overwrite.allow(wanted, uuid, occupied)
         if admits:
-            chosen = self._admit(survey, spec, survey.owner(uuid), wanted, overwrite=overwrite)
+            chosen = self._admit(survey, spec, survey.owner(uuid), wanted)
             spec = replace(spec, preferred_standby=chosen.id, next_standby=None)
         self._update(survey, uuid, spec, chosen)
         if wanted and guest.record.standby not in (None, wanted.id):
@@ -137,6 +156,26 @@ class Operations(Procedure):
         if spec.options != guest.spec.options:
             flags = " ".join(f"--{name}={value}" for name, value in sorted(spec.options.items()))
             self._output.line(f"Options of {spec.name}: {flags or 'none'}.")
+
+    def _occupied(self, host: Host, info: DomainInfo) -> list[VolumeRecord]:
+        """Report and return what --overwrite would destroy on a host."""
+        try:
+            found = self._client.rpc.call(host, requests.OccupiedVolumes(info, None))
+        except CheckpointdError as error:
+            raise RefusedError(f"{host.name} cannot be the standby of {info.name}. {UNCHANGED} {error}") from error
+        if found:
+            self._output.line(f"To be overwritten: {describe(host, found)}.")
+        return found
+
+    def _await_overwrite(self, uuid: str, overwrite: Overwrite) -> None:
+        """Wait until the sync has begun, or another standby protects the guest."""
+        for survey in self._surveys("The sync has not begun yet"):
+            guest = survey.guest(uuid)
+            if not overwrite.is_pending or guest.state is GuestState.PROTECTED:
+                return
+            if self.is_stuck(survey, uuid) or guest.state is GuestState.STOPPED:
+                raise ProtectionLostError(f"{guest.name} is {guest.state}. {guest.detail}")
+            self._output.progress("Waiting until the sync begins.")
 
     def _require_reloadable(self, spec: GuestSpec, owner: Host) -> None:
         """Raise what the guest's running primary would, which has its own configuration file and its standby."""
@@ -241,7 +280,7 @@ class Operations(Procedure):
         if spec.info.disks:
             others = [host for host in survey.state.hosts.values() if host.id != owner.id]
             if purge:
-                self._purge(uuid, others)
+                self._purge(uuid, owner, others)
             else:
                 command = f"checkpointd unprotect {shlex.quote(spec.name)} --purge"
                 self._output.line(f"Its replica volumes were kept. `{command}` removes them.")
@@ -259,17 +298,24 @@ class Operations(Procedure):
                 f"{UNCHANGED} To destroy it, first run `checkpointd discard {shlex.quote(name)}` there."
             )
 
-    def _purge(self, uuid: str, hosts: list[Host]) -> None:
-        results = self._client.rpc.call_all(hosts, requests.PurgeVolumes(uuid))
-        failures = []
+    def _purge(self, uuid: str, owner: Host, hosts: list[Host]) -> None:
+        """Have each host remove its replica, if the owner's copy contains it (cluster/local/purge.py)."""
+        rpc, failures = self._client.rpc, []
+        samples = rpc.call_all(hosts, requests.SampleReplica(uuid))
         for host in sorted(hosts, key=lambda host: host.name):
-            if isinstance(result := results[host.id], CheckpointdError):
-                failures.append(f"{host.name}: {result}")
-            elif result:
-                self._output.changed = True
-                self._output.line(f"Removed on {host.name}: {', '.join(result)}.")
+            if isinstance(extents := samples[host.id], CheckpointdError):
+                failures.append(f"{host.name}: {extents}")
+                continue
+            try:
+                source = rpc.call(owner, requests.ReadCopy(uuid, extents))
+                if removed := rpc.call(host, requests.PurgeVolumes(uuid, source)):
+                    self._output.changed = True
+                    self._output.line(f"Removed on {host.name}: {', '.join(removed)}.")
+            except CheckpointdError as error:
+                failures.append(f"{host.name}: {error}")
         if failures:
-            raise ClusterError("\n  ".join(["Volumes may remain on these hosts. Repeat the command later.", *failures]))
+            heading = "Volumes may remain on these hosts. Repeat the command once that is resolved."
+            raise ClusterError("\n  ".join([heading, *failures]))
 
     # ------------------------------------------------------------ switchover and drain
 
@@ -305,7 +351,7 @@ class Operations(Procedure):
                 f"{shlex.quote(spec.name)}` on {owner.name}."
             )
         self._output.plan(f"move {spec.name} from {owner.name} to {target.name}")
-        prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target, overwrite=False)
+        prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target)
         self._update(survey, uuid, lifecycle.move(spec, target.id), prepared)
         return spec.info, owner, target
 

@@ -6,7 +6,7 @@ Each makes one request per guest (cluster/machine/lifecycle.py), which the agent
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -14,13 +14,14 @@ from typing import Final
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.forced_stop import forced_stop
+from checkpointd.admin.cluster.overwrite import Overwrite, describe
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.reports import DomainState
-from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.waiting import Deadline
 from checkpointd.ha import requests
+from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import Change, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import HostId
 from checkpointd.primary.machine.problems import guest_ended
@@ -218,20 +219,36 @@ class Lifecycle(Procedure):
             raise ClusterError(f"{spec.name} is being stopped, changed or moved. {UNCHANGED} Retry afterwards.")
         added = self._client.rpc.call(owner, requests.CheckAddedDisks(spec.info, new.info))
         occupied = self._occupied_hosts(survey, spec.info, new.info, added, overwrite=overwrite)
+        if (occupied or added.replaced) and not runs:
+            raise UsageError(
+                f"--overwrite ends with this command, and a stopped guest is not synced. {UNCHANGED} Start it, and "
+                "repeat this command with --restart."
+            )
         self._output.plan(f"{'restart' if runs else 'store'} {spec.name} with these changes")
         if runs and not restart:
             raise UsageError(
                 f"The changes need a restart of {spec.name}. {UNCHANGED} Add --restart, or first run `checkpointd stop "
                 f"{shlex.quote(spec.name)}`."
             )
+        with Overwrite(self._client.rpc, self._output) as leases:
+            for host, consents in occupied.items():
+                leases.allow(survey.state.hosts[host], uuid, consents)
+            if added.replaced:
+                leases.allow(owner, uuid, ())
+            self._change(survey, Change(new.info, owner.id, tuple(added.replaced)), occupied)
+
+    def _change(self, survey: Survey, new: Change, occupied: Collection[HostId]) -> None:
+        """Request a definition that the owner has accepted, and wait for the restart of a guest that runs."""
+        uuid = new.info.uuid
+        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
         standby = self._prepare_standby(survey, replace(spec, info=new.info), occupied)
-        requested = lifecycle.configure(spec, Change(new.info, owner.id, tuple(added.replaced)), standby.id)
+        requested = lifecycle.configure(spec, new, standby.id)
         # After a move, the guest would restart without the change.
         self._update(survey, uuid, requested, standby, survey.state.guests[uuid].record)
         self._output.line(f"{owner.name} and {standby.name} have accepted them.")
         if removed := sorted(spec.info.disks.keys() - new.info.disks.keys()):
             self._output.line(f"The volumes of {', '.join(removed)} are kept. {owner.name} has the current data.")
-        if runs:
+        if lifecycle.is_to_run(spec):
             guests = {uuid: replace(survey.state.guests[uuid], spec=requested)}
             self._await_running(replace(survey, state=replace(survey.state, guests=guests)), [uuid])
         else:
@@ -239,25 +256,28 @@ class Lifecycle(Procedure):
 
     def _occupied_hosts(
         self, survey: Survey, old: DomainInfo, new: DomainInfo, added: requests.AddedDisks, *, overwrite: bool
-    ) -> list[Host]:
-        """Return the hosts whose data an added disk would replace. Raises VolumeError if there are any, or if the
+    ) -> dict[HostId, list[VolumeRecord]]:
+        """Return the data that an added disk would replace, by host. Raises VolumeError if there is any, or if the
         owner's volume is stale, unless `overwrite`. A host that is down keeps its data by the containment rule.
         """
         owner = survey.owner(old.uuid)
-        others = [host for host in survey.state.hosts.values() if host != owner and new.disks.keys() - old.disks.keys()]
-        up = [host for host in others if host.id in survey.reports]
-        results = self._client.rpc.call_all(up, requests.OccupiedVolumes(old, new, added.continued))
-        hosts = []
+        disks = {disk: added.continued.get(disk) for disk in new.disks.keys() - old.disks.keys()}
+        up = [host for host in survey.hosts_up if host != owner and disks]
+        results = self._client.rpc.call_all(up, requests.OccupiedVolumes(new, disks))
+        occupied = {}
         findings = [
             f"the removed disk '{disk}': {path} on {owner.name} is not known to have its last writes"
             for disk, path in added.replaced.items()
         ]
         for host in sorted(up, key=lambda each: each.name):
-            if not isinstance(result := results.get(host.id, "It is unreachable."), list):
-                findings.append(f"{host.name}: unknown. {result}")
-            elif result:
-                hosts.append(host)
-                findings.append(f"{host.name}: {', '.join(result)}")
+            if not isinstance(result := results[host.id], list):
+                raise VolumeError(
+                    f"{host.name} may have newer data for an added disk than {owner.name}, and cannot be checked. "
+                    f"{UNCHANGED} {result}"
+                )
+            if result:
+                occupied[host.id] = result
+                findings.append(describe(host, result))
         if findings and not overwrite:
             heading = (
                 f"Other hosts may have newer data for an added disk than {owner.name}. {UNCHANGED} To keep that data, "
@@ -266,21 +286,16 @@ class Lifecycle(Procedure):
             raise VolumeError("\n  ".join([heading, *findings]))
         if findings:
             self._output.line("\n  ".join(["To be overwritten:", *findings]))
-        return hosts
+        return occupied
 
-    def _prepare_standby(self, survey: Survey, spec: GuestSpec, occupied: Sequence[Host]) -> Host:
+    def _prepare_standby(self, survey: Survey, spec: GuestSpec, occupied: Collection[HostId]) -> Host:
         """Return the standby that has accepted the definition in `spec`, and has created the added volumes."""
         uuid = spec.info.uuid
         owner, last = survey.owner(uuid), survey.state.guests[uuid].record.standby or spec.next_standby
         available = survey.alternatives_to(owner.id)
         wanted = next((host for host in available if host.id == last), None)
-        wanted = wanted or next((host for host in available if host in occupied), None)
-        standby = self._admit(survey, spec, owner, wanted, overwrite=wanted in occupied)
-        others = [host for host in occupied if host != standby]
-        for host, refusal in self._client.rpc.call_all(others, requests.PrepareStandby(spec, owner, True)).items():
-            if refusal:
-                self._output.warn(f"{host_name(survey.state, host)} could not become the standby later. {refusal}")
-        return standby
+        wanted = wanted or next((host for host in available if host.id in occupied), None)
+        return self._admit(survey, spec, owner, wanted)
 
     # ------------------------------------------------------------ waiting
 

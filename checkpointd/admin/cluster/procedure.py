@@ -57,7 +57,7 @@ class Procedure:
 
     # ------------------------------------------------------------ protection
 
-    def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None, *, overwrite: bool) -> Host:
+    def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None) -> Host:
         """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
         view = View(
             host=owner.id, cluster=survey.state, quorum=True, local=survey.reports[owner.id], peers=survey.reports
@@ -65,9 +65,8 @@ class Procedure:
         refusals = []
         for host in [wanted] if wanted else Placement(view).candidates(spec.info.uuid):
             try:
-                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner, overwrite))
+                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner))
                 if problem is None:
-                    self._output.changed |= overwrite
                     return host
                 refusals.append(f"{host.name}: {problem}")
             except CheckpointdError as error:

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.local.probes import Probes
-from checkpointd.cluster.local.reconfiguration import check_added_disks, occupied_volumes, redefine
+from checkpointd.cluster.local.reconfiguration import check_added_disks, redefine
 from checkpointd.cluster.local.services import variables
+from checkpointd.cluster.local.volumes import required_consent
 from checkpointd.daemon import history, registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.ha import requests
+from checkpointd.ha.consent import LEASE_TIMEOUT, ConsentLease
 from checkpointd.ha.requests import Status
 from checkpointd.ha.schema import ClusterState
 from checkpointd.util import codec
@@ -43,15 +45,24 @@ class BlockingHandlers:
             requests.History: self.history,
             requests.RunCommand: self.run_command,
             requests.CachedState: self._state,
-            requests.PrepareStandby: lambda spec, owner, overwrite: local.prepare_standby(spec, owner, overwrite),
+            requests.PrepareStandby: lambda spec, owner: local.prepare_standby(spec, owner),
             requests.DescribeGuest: lambda name: local.describe_guest(name),
             requests.Redefine: lambda spec, edit: redefine(local.hypervisor, local.records, spec, edit),
             requests.CheckAddedDisks: partial(check_added_disks, local.hypervisor, local.records),
-            requests.OccupiedVolumes: partial(occupied_volumes, local.hypervisor, local.records),
+            requests.OccupiedVolumes: lambda info, added: required_consent(
+                local.hypervisor, local.records, info, added
+            ),
+            requests.GrantConsent: lambda uuid, volumes: ConsentLease(local.records, uuid).grant(
+                volumes, LEASE_TIMEOUT * self._options.timeout_factor
+            ),
+            requests.RenewConsent: lambda uuid, volumes: ConsentLease(local.records, uuid).renew(volumes),
+            requests.WithdrawConsent: lambda uuid: ConsentLease(local.records, uuid).end(),
             requests.CheckColo: lambda info: local.hypervisor.check_colo(info),
             requests.CheckOptions: lambda uuid, options: local.check_options(uuid, options),
             requests.ReadPairState: lambda uuid: pair_state(local.records.load(uuid)),
-            requests.PurgeVolumes: lambda uuid: local.purge_volumes(uuid),
+            requests.SampleReplica: lambda uuid: local.sample_replica(uuid),
+            requests.ReadCopy: lambda uuid, extents: local.read_copy(uuid, extents),
+            requests.PurgeVolumes: lambda uuid, source: local.purge_volumes(uuid, source),
         }
 
     def status(self) -> dict[str, list[Any]]:

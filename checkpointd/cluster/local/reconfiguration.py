@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
@@ -10,7 +10,8 @@ from pathlib import Path
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate, start_rules
-from checkpointd.ha.ownership import WITH_LINEAGE, Ownership, VolumeContent
+from checkpointd.ha.consent import ConsentLease
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.requests import AddedDisks
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
@@ -64,9 +65,11 @@ def check_added_disks(hypervisor: Hypervisor, records: OwnershipStore, old: Doma
 
 @contextmanager
 def replacing(records: OwnershipStore, uuid: str, disks: Sequence[str]) -> Iterator[None]:
-    """Let the boot in the `with` block use any volumes for these removed disks (Change.replaces). If it raises, the
-    disks have their lineage again. Raises StateError.
+    """Let the boot in the `with` block use any volumes for these removed disks (Change.replaces), unless the
+    command has ended. If the block raises, the disks have their lineage again. Raises StateError.
     """
+    if disks and not ConsentLease(records, uuid).is_held():
+        disks = ()
     before = records.load(uuid)
     with ExitStack() as undo:
         for disk in before.removed_disks.keys() & disks:
@@ -75,22 +78,3 @@ def replacing(records: OwnershipStore, uuid: str, disks: Sequence[str]) -> Itera
             ChangeLog(records.host_dir, uuid, disk).remove()
         yield
         undo.pop_all()
-
-
-def occupied_volumes(
-    hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo, continued: Mapping[str, str]
-) -> list[str]:
-    """Return the paths at which `new` adds a disk, and which the secondary would not overwrite without consent.
-    `continued`: as in AddedDisks. Raises VolumeError and StateError.
-    """
-    record, added, unknown = records.load(old.uuid), [], []
-    for volume in start_gate.probe_paths(hypervisor.volume_paths(new)):
-        known = record.volume(volume.path)
-        content = known.content if known and known.identity == volume.identity else VolumeContent.UNKNOWN
-        if known and content in WITH_LINEAGE and known.disk_id == continued.get(volume.disk):
-            continue
-        if volume.identity and volume.disk not in old.disks and content is not VolumeContent.DISCARDED:
-            added.append(volume.path)
-        elif volume.identity and content is VolumeContent.UNKNOWN:
-            unknown.append(volume.path)
-    return added and added + unknown  # --overwrite would take those too

@@ -43,7 +43,9 @@ from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
-from checkpointd.ha import permits, requests, start_gate
+from checkpointd.devices.block.tracking.write_evidence import Extents
+from checkpointd.ha import consent, permits, requests, start_gate
+from checkpointd.ha.containment import SourceCopy
 from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress
 from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
@@ -687,9 +689,9 @@ class LocalHost:
 
     # ------------------------------------------------------------ requests of other hosts and of commands
 
-    def prepare_standby(self, spec: GuestSpec, owner: Host, overwrite: bool = False) -> Problem | None:
+    def prepare_standby(self, spec: GuestSpec, owner: Host) -> Problem | None:
         """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
-        refusal, after which nothing has changed. `overwrite`: see volumes.provided().
+        refusal, after which nothing has changed.
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
         from checkpointd.secondary.guest.readiness import ReadinessCheck
@@ -710,9 +712,7 @@ class LocalHost:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
                 if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
                     checked = self._now()
-                    if problem := admission.prepare(
-                        info, self.hypervisor, self.records, readiness, overwrite=overwrite
-                    ):
+                    if problem := admission.prepare(info, self.hypervisor, self.records, readiness):
                         return problem
                 self._prepared[info.uuid] = checked, info, self._volumes(info)
         except CheckpointdError as error:
@@ -720,9 +720,10 @@ class LocalHost:
         return None
 
     def _volumes(self, info: DomainInfo) -> Hashable:
-        """Return a value that changes with the guest's volumes, and with their entries in its record."""
-        record = self.records.load(info.uuid)
-        return record.volumes, record.conflict, tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
+        """Return a value that changes with the guest's volumes, their entries in its record, and any consent."""
+        record = consent.ConsentLease(self.records, info.uuid).record()
+        found = tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
+        return record.volumes, record.conflict, found, tuple(map(consent.is_valid, record.volumes))
 
     def _check_uplinks(self, info: DomainInfo) -> Problem | None:
         """Return why the guest would be cut off from its clients here."""
@@ -772,9 +773,30 @@ class LocalHost:
         if entry := self._daemon(Service(uuid)):
             send_command(entry, requests.CheckReload(options), self._factor)
 
-    def purge_volumes(self, uuid: str) -> list[str]:
-        """Remove the volumes with a guest's replica, and return their paths. Raises OwnershipError while this host is
-        the guest's owner or has a replica of its memory, and VolumeError.
+    def sample_replica(self, uuid: str) -> Extents:
+        """See purge.extents(). Also raises what _release_replica() does."""
+        from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
+
+        self._release_replica(uuid)
+        return purge.extents(self.hypervisor, self.records, uuid)
+
+    def read_copy(self, uuid: str, extents: Extents) -> SourceCopy:
+        """See purge.read_copy()."""
+        from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
+
+        return purge.read_copy(self.hypervisor, self.records, uuid, extents)
+
+    def purge_volumes(self, uuid: str, source: SourceCopy) -> list[str]:
+        """See purge.purge(). Also raises what _release_replica() does."""
+        from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
+
+        self._release_replica(uuid)
+        with self._preparing:
+            return purge.purge(self.hypervisor, self.records, uuid, source)
+
+    def _release_replica(self, uuid: str) -> None:
+        """Make the secondary close a guest's volumes. Raises OwnershipError while this host is the guest's standby or
+        has a replica of its memory.
         """
         record = self.records.load(uuid)
         if record.arbiter is ArbiterKind.CLUSTER and record.is_standby:
@@ -784,8 +806,6 @@ class LocalHost:
             )
         if record.replicas and self._daemon(SECONDARY):
             self._command(requests.Evict(uuid, reason="The operator has purged the replica.", replica=False))
-        with self._preparing:
-            return volumes.purge(self.records, uuid)
 
 
 def _with_overrides(settings: Mapping[str, str], overrides: Mapping[str, str]) -> Mapping[str, str]:

@@ -1,4 +1,4 @@
-"""Provides and removes the volumes for a guest's replica on this host, and tests those of a guest without an engine.
+"""Provides the volumes for a guest's replica on this host, and tests those of a guest without an engine.
 
 A new volume is created under a temporary name that contains the guest's UUID, entered in the ownership record, and
 renamed last. So after a crash, a volume at the guest's path is either in the record, or was not created here.
@@ -7,16 +7,16 @@ renamed last. So after a crash, a volume at the guest's path is either in the re
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
 from checkpointd.daemon import paths
 from checkpointd.devices.block import allocation
-from checkpointd.devices.block.journal_superblock import journal_of
-from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import REPLICAS, Copy, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha import consent, containment, start_gate
+from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import ArbiterKind
@@ -24,75 +24,99 @@ from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 
 
 @contextmanager
-def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, *, overwrite: bool) -> Iterator[None]:
+def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) -> Iterator[None]:
     """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
     raises, the volumes and the record are as before. Raises VolumeError, OwnershipError and StateError.
 
-    `overwrite`: also take volumes with unknown data or of a removed disk. Another guest's volume is never taken, and
-    the secondary still checks the generations of this guest's own.
+    A volume with unknown data needs a ConsentLease, and enters the record only with its first session. The secondary
+    checks the generations of the guest's own volumes.
     """
+    consented = {each.path for each in consent.ConsentLease(records, info.uuid).confirm()}
+    for volume in _occupied(hypervisor, records, info, WITH_LINEAGE):
+        if volume.path not in consented:
+            ours = hypervisor.creates_volumes or start_gate.owners_of(records, volume.identity)
+            what = "contains data of unknown origin" if ours else f"exists, and was not created for {info.name}"
+            raise VolumeError(
+                f"{volume.path} {what}, so it is left untouched. To destroy its data, run `checkpointd protect "
+                f"{shlex.quote(info.name)} --standby HOST --overwrite`."
+            )
+        start_gate.require_unused(Path(volume.path))
     before = records.load(info.uuid)
     new: list[VolumeRecord] = []
-    missing = {}
-    for disk, path in hypervisor.volume_paths(info).items():
-        if not path.exists():
-            missing[disk] = path
-        elif taken := _take(records, before, info, disk, path, overwrite=overwrite, named=hypervisor.creates_volumes):
-            new.append(taken)
-    if (new or missing) and before.arbiter is ArbiterKind.CLUSTER and before.is_owner:
+    missing = {disk: path for disk, path in hypervisor.volume_paths(info).items() if not path.exists()}
+    if (consented or missing) and before.arbiter is ArbiterKind.CLUSTER and before.is_owner:
         raise OwnershipError(
             f"This host owns {info.name} by its own record, so no volume was changed. Its agent adopts a later record "
             "by itself. See `checkpointd status`."
         )
     with ExitStack() as undo:
-        renames = {}
+        renames = []
         for disk, path in missing.items():
             if hypervisor.creates_volumes:
                 paths.private(path.parent)
-            temporary = allocation.sibling(path, f"checkpointd-{info.uuid}-{disk}")
-            allocation.remove(temporary)  # left by an agent that was killed
+            temporary = allocation.sibling(path, containment.temporary_name(info.uuid, disk))
+            (left,) = start_gate.probe_paths({disk: temporary})  # by an agent that was killed
+            allocation.remove(temporary, containment.prove_temporary(info.uuid, left))
             allocation.create(temporary, info.disks[disk])
-            undo.callback(allocation.remove, temporary)
-            renames[temporary] = path
-            identity = start_gate.probe_paths({disk: temporary})[0].identity
-            new.append(VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk))
+            (created,) = start_gate.probe_paths({disk: temporary})
+            proof = containment.prove_temporary(info.uuid, created)
+            undo.callback(allocation.remove, temporary, proof)
+            renames.append((temporary, path, proof))
+            new.append(replace(consent.to_destroy(temporary, created.identity, disk), path=str(path)))
         if new:
             undo.callback(_restore, records, before, new)
             records.update(info.uuid, lambda old: replace(old.with_volumes(new).outdated(), name=info.name))
-        for temporary, path in renames.items():
-            allocation.rename(temporary, path)
-            undo.callback(allocation.remove, path)
+        for temporary, path, proof in renames:
+            allocation.rename(temporary, path, proof)
+            undo.callback(allocation.remove, path, proof)
         yield
         undo.pop_all()
 
 
-def _take(
-    records: OwnershipStore, record: Ownership, info: DomainInfo, disk: str, path: Path, *, overwrite: bool, named: bool
-) -> VolumeRecord | None:
-    """Return the new entry of an existing volume; None: it needs none. `named`: its name makes it this guest's."""
-    identity, known = start_gate.probe_paths({disk: path})[0].identity, record.volume(str(path))
-    assigned = known is not None and known.identity == identity
-    unused = (VolumeContent.UNKNOWN, VolumeContent.DETACHED) if overwrite else (VolumeContent.UNKNOWN,)
-    if known is not None and assigned and known.content not in unused:
-        return None
-    for other in start_gate.owners_of(records, identity):
-        if other.uuid != info.uuid:
-            raise VolumeError(
-                f"{path} belongs to the guest {other.display_name}, so it is left untouched. If that guest no longer "
-                f"needs it, run `checkpointd disk unassign {other.uuid} {shlex.quote(str(path))}` on that host."
-            )
-    if (assigned or named) and start_gate.probe(disk, path).blank:
-        return None
-    if not overwrite:
-        what = (
-            "contains data of unknown origin" if assigned or named else f"exists, and was not created for {info.name}"
-        )
-        raise VolumeError(
-            f"{path} {what}, so it is left untouched. To destroy its data, run `checkpointd protect "
-            f"{shlex.quote(info.name)} --standby HOST --overwrite`."
-        )
-    start_gate.require_unused(path)
-    return VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk)
+def _occupied(
+    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, own: Collection[VolumeContent]
+) -> list[VolumeProbe]:
+    """Return the volumes at a guest's paths that have other data than its `own`, or were not created for it. Raises
+    VolumeError if one is another guest's, and StateError.
+    """
+    record, found = records.load(info.uuid), []
+    for volume in start_gate.probe_paths(hypervisor.volume_paths(info)):
+        known = record.volume(volume.path)
+        assigned = known is not None and known.identity == volume.identity
+        if not volume.identity or (known and assigned and known.content in own) or consent.is_valid(known):
+            continue
+        for other in start_gate.owners_of(records, volume.identity):
+            if other.uuid != info.uuid:
+                raise VolumeError(
+                    f"{volume.path} belongs to the guest {other.display_name}, so it is left untouched. If that guest "
+                    f"no longer needs it, run `checkpointd disk unassign {other.uuid} {shlex.quote(volume.path)}` on "
+                    "that host."
+                )
+        if not ((assigned or hypervisor.creates_volumes) and start_gate.probe(volume.disk, Path(volume.path)).blank):
+            found.append(volume)
+    return found
+
+
+def required_consent(
+    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, added: Mapping[str, str | None] | None
+) -> list[VolumeRecord]:
+    """Return what --overwrite would destroy here. For `added` see requests.OccupiedVolumes. Changes nothing. Raises
+    VolumeError and StateError.
+    """
+    if added is None:
+        found = _occupied(hypervisor, records, info, TRACKED)
+    else:
+        record = records.load(info.uuid)
+        paths = {disk: path for disk, path in hypervisor.volume_paths(info).items() if disk in added}
+        # The containment rule decides on the copies of a disk that the owner continues.
+        copies = {
+            each.identity
+            for each in record.volumes
+            if each.content in WITH_LINEAGE and each.disk_id == added.get(each.disk)
+        }
+        present = (each for each in start_gate.probe_paths(paths) if each.identity and each.identity not in copies)
+        found = [each for each in present if not consent.is_valid(record.volume(each.path))]
+    return [consent.to_destroy(Path(each.path), each.identity, each.disk) for each in found]
 
 
 def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRecord]) -> None:
@@ -123,41 +147,6 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
             f"{disk} was never copied to {path}, so {info.name} is not booted. Restore that volume if you need its "
             f"data, and run `checkpointd disk accept {shlex.quote(info.name)}` on this host."
         )
-
-
-def purge(records: OwnershipStore, uuid: str) -> list[str]:
-    """Remove the volumes that hold a guest's replica or were provided for it, and return their paths. A volume that the
-    guest itself has last written is kept. Raises OwnershipError, VolumeError and StateError.
-    """
-    removed: list[str] = []
-
-    def purged(record: Ownership) -> Ownership:
-        replicas = [each for each in record.volumes if each.content in (*REPLICAS, VolumeContent.DISCARDED)]
-        if not replicas:
-            return record
-        if record.copy is not Copy.STALE or (record.arbiter is ArbiterKind.CLUSTER and record.is_owner):
-            raise OwnershipError(
-                f"This host may have the only copy of {record.display_name}, so its volumes were kept. See "
-                "`checkpointd disk list`."
-            )
-        # A replacement at the same path is not the replica.
-        present = start_gate.probe_paths({each.path: Path(each.path) for each in replicas})
-        same = [Path(each.path) for each, now in zip(replicas, present, strict=True) if each.identity == now.identity]
-        for path in same:
-            start_gate.require_unused(path)
-        for path in same:
-            allocation.remove(path)
-            removed.append(str(path))
-        kept = tuple(each for each in record.volumes if each not in replicas)
-        if not kept:
-            for file in journal_of(records.host_dir, uuid).parent.glob(f"{uuid}.*"):
-                file.unlink()
-        return replace(record, volumes=kept, generations=record.generations if kept else ())
-
-    if records.path(uuid).exists():
-        records.check_versions(uuid)
-        records.update(uuid, purged)  # under the record's lock, so that no session or boot begins meanwhile
-    return removed
 
 
 def have_failed(records: OwnershipStore, run_dir: Path, uuid: str) -> bool:

@@ -11,6 +11,7 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+from checkpointd.devices.block.proof import LossProof
 from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import VolumeError
 
@@ -54,8 +55,9 @@ def create(path: Path, size: int) -> None:
         ) from error
 
 
-def rename(old: Path, new: Path) -> None:
+def rename(old: Path, new: Path, proof: LossProof) -> None:
     """Rename a volume within its directory or volume group. Fails if `new` exists. Its identity does not change."""
+    proof.require(old)
     source, target = _logical_volume(old), _logical_volume(new)
     if source and target:
         _lvm("lvrename", source[0], source[1], target[1])
@@ -68,10 +70,11 @@ def rename(old: Path, new: Path) -> None:
         raise VolumeError(f"Cannot create {new}: {error.strerror}. Check its directory.") from error
 
 
-def remove(path: Path) -> None:
+def remove(path: Path, proof: LossProof) -> None:
     """Remove a volume and its data, if it exists. Fails if that would also remove its snapshots."""
     if not path.exists():
         return
+    proof.require(path)
     if lvm := _logical_volume(path):
         # The first attribute of an origin is `o`, or `O` during a merge. A thin snapshot outlives its origin.
         if _lvm("lvs", "--noheadings", "--options", "lv_attr", "/".join(lvm)).strip().startswith(("o", "O")):

@@ -139,8 +139,8 @@ class ReplayedGuest(Closing):
             self.disk[written[0]] = written[1]
 
     def write(self, path: Path) -> None:
-        """Write the memory to a file as a raw image, with zeros for pages that have no memory."""
-        with path.open("wb") as file:
+        """Write the memory to a new file as a raw image, with zeros for pages that have no memory. Raises OSError."""
+        with path.open("xb") as file:
             for pfn in range(self.nr_pfns):
                 page = self.page(pfn)
                 if page is not None and any(page):

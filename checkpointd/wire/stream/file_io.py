@@ -12,6 +12,8 @@ from typing import BinaryIO, cast
 
 from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import StreamError, UsageError
+from checkpointd.wire.stream.libxl import LIBXL_IDENT, XL_MAGIC
+from checkpointd.wire.stream.records import IMAGE_MARKER
 from checkpointd.wire.stream.writer import Sink
 
 _CHUNK = 1 << 20  # bytes of one read
@@ -21,6 +23,7 @@ _ZSTD_CHUNK = 1 << 10
 # The largest decompression window, which is the default limit of `zstd -d`.
 _ZSTD_WINDOW = 128 << 20
 _ZSTD_LEVEL = 3  # zstd's own default
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"  # RFC 8878, section 3.1.1
 
 
 def read_chunks(path: str) -> Iterator[bytes]:
@@ -76,7 +79,7 @@ def _decompressed(pieces: Iterator[bytes], path: str) -> Iterator[bytes]:
 @contextlib.contextmanager
 def replacing(path: str) -> Iterator[Sink]:
     """Yield a file for the new content of `path`, which replaces the old content only if the block ends without an
-    error.
+    error. Raises UsageError if that is neither empty nor a stream, because it may be a volume.
 
     The new content is on stable storage before it gets the name. A new file is readable by its owner only, because it
     may hold a guest's memory; an existing one keeps its mode. `-` is standard output, which cannot be rolled back.
@@ -132,4 +135,11 @@ def _mode_of(path: str) -> int:
     if not stat.S_ISREG(found.st_mode):
         # The rename would replace the device or pipe.
         raise UsageError(f"{path}: is not a regular file. Use - and redirect standard output")
+    if found.st_size and not _is_stream(path):
+        raise UsageError(f"{path}: exists and is not a migration stream, so it is kept. Remove it, or use another name")
     return stat.S_IMODE(found.st_mode)
+
+
+def _is_stream(path: str) -> bool:
+    with _open(path) as file:
+        return file.read(len(XL_MAGIC)).startswith((XL_MAGIC, LIBXL_IDENT, IMAGE_MARKER + b"XENF", _ZSTD_MAGIC))

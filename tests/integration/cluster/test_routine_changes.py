@@ -65,6 +65,20 @@ def test_configure_keeps_data_and_only_a_stale_readded_disk_needs_overwrite(host
     assert len(copies) == 1
 
 
+def test_purge_removes_contained_replica_and_overwrite_takes_foreign_volume(hosts: list[ClusterHost]) -> None:
+    alpha, beta = hosts
+    assert count_on(alpha) == 1
+    beta.run("unprotect", "web")
+    assert count_on(alpha) == 2
+    assert "Removed on beta" in beta.run("unprotect", "web", "--purge")
+    volume = beta.hypervisor.volume_paths(*alpha.hypervisor.domains())["disk"]
+    volume.write_bytes(b"foreign!" * (1 << 19))
+    assert "--overwrite" in beta.call("protect", "web").stdout
+    assert str(volume) in alpha.run("protect", "web", "--standby", "beta", "--overwrite", "--no-wait")
+    alpha.run("protect", "web")
+    assert b"foreign!" not in volume.read_bytes()
+
+
 def test_cluster_start_needs_the_owner_and_resyncs_incrementally(hosts: list[ClusterHost]) -> None:
     alpha, beta = hosts
     assert count_on(alpha) == 1

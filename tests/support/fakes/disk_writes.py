@@ -11,6 +11,7 @@ from checkpointd.devices.block.capture.out_of_sync import RegionRange
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
+from tests.support.fakes.proof import ANY_VOLUME
 
 IN_SYNC = (RegionRange(0, 0, 0),)  # the RESYNC of a session in which no region differs
 
@@ -34,7 +35,9 @@ def no_record() -> OverwriteCheck:
     return cast(
         "OverwriteCheck",
         SimpleNamespace(
-            begin=lambda hello, _address, disks, _content: disks.begin(hello.info, hello.term, hello.first_epoch),
+            begin=lambda hello, _address, disks, _content: disks.begin(
+                hello.info, hello.term, hello.first_epoch, ANY_VOLUME
+            ),
             end=lambda **_: None,
         ),
     )

@@ -216,7 +216,7 @@ def test_copy_to_version_2_reports_omitted_records(hvm: str, folder: Path, capsy
     assert "omitted 2 policy records" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("existing", [None, b"the old content"])
+@pytest.mark.parametrize("existing", [None, b"LibxlFmt and the old content"])
 @pytest.mark.parametrize("fault", ["cut", "finding"])
 def test_copy_of_invalid_input_keeps_the_target(
     existing: bytes | None, fault: str, folder: Path, capsys: pytest.CaptureFixture[str]
@@ -229,6 +229,12 @@ def test_copy_of_invalid_input_keeps_the_target(
     assert stream("copy", source, target) == 10
     assert (target.read_bytes() if target.exists() else None) == existing
     assert "was not changed" in capsys.readouterr().err
+
+
+def test_copy_onto_a_file_that_may_be_a_volume_is_refused(hvm: str, folder: Path) -> None:
+    content = bytes(1024) + b"a file system"
+    (target := folder / "web.img").write_bytes(content)
+    assert (stream("copy", hvm, target), target.read_bytes()) == (2, content)
 
 
 def test_copy_onto_itself_through_a_link_keeps_link_and_mode(hvm: str, folder: Path) -> None:

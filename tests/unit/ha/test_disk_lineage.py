@@ -25,6 +25,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.errors import HypervisorError
 from tests.support.records import failed_over
+from tests.support.rigs.consent import overwriting
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 HOSTS = "abc"
@@ -281,7 +282,7 @@ def test_disk_stays_removed_after_a_session_of_an_owner_that_has_lost_its_record
 def test_failed_boot_that_has_replaced_a_disk_restores_its_lineage(world: World, tmp_path: Path) -> None:
     records = OwnershipStore(tmp_path)
     before = records.update(WEB, lambda _: world.record)
-    with suppress(HypervisorError), replacing(records, WEB, ["xvdb"]):
+    with suppress(HypervisorError), overwriting(records, WEB, ()), replacing(records, WEB, ["xvdb"]):
         world.record, world.confirmed["xvdb"] = records.load(WEB), set()
         world.attach("xvdb", "/data")
         records.update(WEB, lambda _: world.record)

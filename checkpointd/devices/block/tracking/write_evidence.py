@@ -9,6 +9,7 @@ import stat
 import time
 import zlib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from enum import Enum, auto
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
@@ -16,6 +17,8 @@ from typing import Final, NamedTuple, TypeAlias
 from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
+CONTENT_SAMPLES: Final = 64  # spread over a volume for its ContentId; half a second of seeks on a hard disk
+CONTENT_HEAD: Final = 2 << 20  # bytes; has the superblock of the first file system, which each mount changes
 
 
 class ExtentSample(NamedTuple):
@@ -72,6 +75,13 @@ class Stamp(NamedTuple):
     counter: int  # a file's ctime in ns, or the sectors written to a block device since the boot
     mtime_ns: int = 0  # of a file
     size: int = 0  # of a file, in bytes
+
+
+class ContentId(NamedTuple):
+    """Names the data of a volume without reading all of it."""
+
+    stamp: Stamp
+    crc: int  # of samples, because the stamp of a block device does not outlast a reboot
 
 
 def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
@@ -144,6 +154,35 @@ def only_metadata_changed(volume: Path, then: Stamp) -> bool:
     if volume.is_block_device():
         return now.counter == 0
     return now.mtime_ns == then.mtime_ns or now.size > then.size
+
+
+def content_id(volume: Path) -> ContentId:
+    """Return the name of what a volume contains now. Raises OSError."""
+    with suppress(OSError):  # a failing volume can still be discarded
+        flush(volume)  # the stamp would count cached writes later
+    return ContentId(stamp(volume), _content_crc(volume))
+
+
+def has_content(volume: Path, then: ContentId) -> bool:
+    """Return whether a volume shows no write since content_id(). Raises OSError."""
+    now = content_id(volume)
+    if volume.is_block_device():
+        unwritten = now.stamp == then.stamp or now.stamp.counter == 0  # 0: it was activated again
+    else:
+        unwritten = (now.stamp.mtime_ns, now.stamp.size) == (then.stamp.mtime_ns, then.stamp.size)
+    return unwritten and now.crc == then.crc
+
+
+def _content_crc(volume: Path) -> int:
+    with volume.open("rb") as file:
+        blocks = file.seek(0, os.SEEK_END) // SAMPLE_BYTES
+    spread = ((blocks * n // CONTENT_SAMPLES * SAMPLE_BYTES, SAMPLE_BYTES) for n in range(CONTENT_SAMPLES))
+    crc = 0
+    for extent in ((0, CONTENT_HEAD), *spread):
+        with suppress(OSError):  # a resync may repair the sector
+            for each in sample(volume, [extent]):
+                crc = zlib.crc32(each.crc.to_bytes(4), crc)
+    return crc
 
 
 def booted_ns() -> int:

@@ -40,7 +40,8 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import requests
-from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.containment import SourceCopy
+from checkpointd.ha.ownership import Copy, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.schema import Change, ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause
 from checkpointd.primary.machine.problems import volume_path_changed
@@ -58,6 +59,7 @@ from tests.support.status import READY_PRIMARY, READY_REPLICA
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
 CHANGED = replace(WEB, config={"memory": "larger"})
 CONFIGURE = "configure web --memory 1GiB --restart"
+FOREIGN = VolumeRecord("/dev/vg/web", "LVM-1", VolumeContent.DISCARDED)
 NO_SPACE = Problem("out-of-space", "The volume group has 0 MiB free.", "Extend it.")
 
 
@@ -70,7 +72,9 @@ class FakeAgent:
         self.record = Ownership(WEB.uuid)
         self.refusal: Problem | None = None
         self.colo_problem: Problem | None = None
-        self.prepared: list[bool] = []  # `overwrite` of each request
+        self.prepared: list[bool] = []  # for each request, whether there was a lease
+        self.occupied: list[VolumeRecord] = []
+        self.lease: list[VolumeRecord] = []
         self.events: list[StateChange] = []
         self.purged = False
         self.has_volumes = True
@@ -92,6 +96,12 @@ class FakeAgent:
             requests.CheckColo: lambda info: self.colo_problem,
             requests.CheckOptions: self.check_options,
             requests.ReadPairState: lambda uuid: pair_state(self.record),
+            requests.OccupiedVolumes: lambda **_: self.occupied,
+            requests.GrantConsent: lambda uuid, volumes: self.lease.extend(volumes),
+            requests.RenewConsent: lambda uuid, volumes: bool(self.lease),
+            requests.WithdrawConsent: self.withdraw_consent,
+            requests.SampleReplica: lambda uuid: {},
+            requests.ReadCopy: lambda uuid, extents: SourceCopy(Lineage(()), {}),
             requests.PurgeVolumes: self.purge_volumes,
         }
         self.server = RpcServer(handlers, keys, on_fatal=pytest.fail)  # type: ignore[arg-type]
@@ -113,15 +123,19 @@ class FakeAgent:
     def redefine(self, spec: GuestSpec) -> Definition:
         return Definition(CHANGED, () if lifecycle.to_boot(spec) == CHANGED else ("memory",))
 
-    def prepare_standby(self, spec: object, owner: object, overwrite: bool) -> Problem | None:
-        self.prepared.append(overwrite)
+    def prepare_standby(self, spec: object, owner: object) -> Problem | None:
+        self.prepared.append(bool(self.lease))
         return self.refusal
 
     def check_options(self, uuid: str, options: dict[str, str]) -> None:
         if "heartbeat" in options:
             raise UsageError("--heartbeat is too long for the secondary.")
 
-    def purge_volumes(self, uuid: str) -> list[str]:
+    def withdraw_consent(self, uuid: str) -> bool:
+        lease, self.lease = self.lease, []
+        return bool(lease)
+
+    def purge_volumes(self, uuid: str, source: SourceCopy) -> list[str]:
         self.purged = True
         return ["/dev/vg/web"]
 
@@ -349,8 +363,24 @@ def test_protect_after_pair_continues_terms_once_pair_is_dissolved(cluster: Fake
     cluster.alpha.record = Ownership(WEB.uuid, term=4, copy=Copy.STALE)
     cluster.refuses("protect web", 19, "may not be the owner")
     cluster.alpha.record = Ownership(WEB.uuid, term=4)
-    assert cluster.run("protect web --no-wait --standby beta --overwrite")[0] == 0
-    assert (cluster.web.record.term, cluster.web.record.cause, cluster.beta.prepared) == (7, Cause.PROTECT, [True])
+    assert cluster.run("protect web --no-wait --standby beta")[0] == 0
+    assert (cluster.web.record.term, cluster.web.record.cause) == (7, Cause.PROTECT)
+
+
+@pytest.mark.parametrize("failure", ["refusal", "stuck", "timeout"])
+def test_protect_that_fails_withdraws_overwrite(cluster: FakeCluster, failure: str) -> None:
+    cluster.beta.occupied = cluster.gamma.occupied = [FOREIGN]
+    cluster.beta.refusal = NO_SPACE if failure == "refusal" else None
+    cluster.problem = problems.SYNC_QUEUED if failure == "timeout" else NO_SPACE
+    code, output = cluster.run("protect web --standby beta --overwrite --no-wait --timeout 1m")
+    assert code
+    assert "Not overwritten: /dev/vg/web on beta" in output
+    assert (cluster.beta.prepared, cluster.beta.lease, cluster.gamma.lease) == ([True], [], [])
+
+
+def test_protect_with_overwrite_for_a_later_standby_is_refused(protected: FakeCluster) -> None:
+    protected.gamma.occupied = [FOREIGN]
+    protected.refuses("protect web --standby gamma --overwrite", 2, "no sync to gamma would begin")
 
 
 def test_protect_again_merges_options_and_waits_for_the_primary(protected: FakeCluster) -> None:

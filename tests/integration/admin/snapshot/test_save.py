@@ -258,10 +258,10 @@ def test_save_replaces_existing_file_only_with_force(
 ) -> None:
     info = primary.guest()
     path = run_dir / "guest.save"
-    path.write_bytes(b"precious")
+    path.write_bytes(b"LibxlFmt of an earlier save")
     with pytest.raises(UsageError, match="--force"):
         save(info)
-    assert path.read_bytes() == b"precious"
+    assert path.read_bytes() == b"LibxlFmt of an earlier save"
     save(info, force=True)
     same_as_oracle(path, info, primary)
 

@@ -17,6 +17,7 @@ import pytest
 from checkpointd.cluster.local import admission
 from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_daemons
+from checkpointd.cluster.local.volumes import required_consent
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
 from checkpointd.daemon import registry
@@ -34,6 +35,7 @@ from deploy.demos.ports import free_port
 from tests.support.fakes.local_host import POLL
 from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
+from tests.support.rigs.consent import overwriting
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MARK = "LOCAL_HOST_TEST"  # in the environment of all processes of a test
@@ -208,7 +210,7 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     site.protect(owner, standby)
     assert owner.local.execute(a.UnblockOutput(UUID)) is not None, "the standby may fail over"
     with pytest.raises(OwnershipError, match="still the standby"):
-        standby.local.purge_volumes(UUID)
+        standby.local.sample_replica(UUID)
     engine, secondary = owner.pid("primary"), standby.pid("secondary")
     for pid in (secondary, engine):
         stop_process(pid)
@@ -227,9 +229,10 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     standby.do(a.Adopt(UUID, site.record, owner.host), a.DropReplica(UUID, site.record.term))
     standby.wait(lambda guest: guest.replica is None)
     (volume,) = standby.local.hypervisor.volume_paths(site.spec.info).values()
-    assert standby.local.purge_volumes(UUID) == [str(volume)]
+    source = owner.local.read_copy(UUID, standby.local.sample_replica(UUID))
+    assert standby.local.purge_volumes(UUID, source) == [str(volume)]
     assert not volume.exists()
-    assert owner.local.purge_volumes(UUID) == []
+    assert owner.local.purge_volumes(UUID, source) == []
 
 
 def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
@@ -393,7 +396,9 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
     volume.rename(volume.with_suffix(".aside"))
     volume.write_bytes(b"x" * (1 << 20))
     assert "--overwrite" in str(local.prepare_standby(site.spec, site.a.host))
-    assert local.prepare_standby(site.spec, site.a.host, True) is None
+    with overwriting(local.records, UUID, required_consent(local.hypervisor, local.records, info, None)):
+        assert local.prepare_standby(site.spec, site.a.host) is None
+    assert "--overwrite" in str(local.prepare_standby(site.spec, site.a.host))
 
 
 def test_describe_guest_finds_and_checks_it(site: Site) -> None:

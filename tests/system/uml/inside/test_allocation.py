@@ -9,6 +9,7 @@ import pytest
 
 from checkpointd.devices.block import allocation, geometry, volume
 from checkpointd.util.errors import VolumeError
+from tests.support.fakes.proof import ANY_VOLUME
 from tests.support.lvm import LVM_CONF, sh
 
 NEW = Path("/dev/my-vg/checkpointd-6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11-xvda")
@@ -29,15 +30,15 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_logical_volume_keeps_its_identity_when_renamed_and_replaces_none() -> None:
     allocation.create(NEW, 5 << 20)
     identity = volume.identity(NEW)
-    allocation.rename(NEW, LV)
+    allocation.rename(NEW, LV, ANY_VOLUME)
     assert (volume.identity(LV), geometry.measure(LV).size) == (identity, 8 << 20)
     allocation.create(NEW, 1 << 20)
     with pytest.raises(VolumeError, match="already exists"):
-        allocation.rename(NEW, LV)
+        allocation.rename(NEW, LV, ANY_VOLUME)
     with pytest.raises(VolumeError, match="insufficient free space"):
         allocation.create(NEW.with_name("large"), 1 << 30)
     for path in (NEW, LV, LV):
-        allocation.remove(path)
+        allocation.remove(path, ANY_VOLUME)
     assert sh("lvs --noheadings my-vg") == ""
 
 
@@ -45,7 +46,7 @@ def test_logical_volume_with_snapshot_is_not_removed() -> None:
     allocation.create(LV, 4 << 20)
     sh("lvcreate --snapshot --size 4M --name backup my-vg/web")
     with pytest.raises(VolumeError, match="has snapshots"):
-        allocation.remove(LV)
+        allocation.remove(LV, ANY_VOLUME)
     assert sh("lvs --noheadings --options lv_name my-vg").split() == ["backup", "web"]
     sh("lvremove --yes my-vg/backup")
-    allocation.remove(LV)
+    allocation.remove(LV, ANY_VOLUME)

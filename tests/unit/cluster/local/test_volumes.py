@@ -1,4 +1,4 @@
-"""Providing and purging the volumes of a replica, with raw files. tests/system/uml has the same for real LVM."""
+"""Providing the volumes of a replica, with raw files. tests/system/uml has the same for real LVM."""
 
 from __future__ import annotations
 
@@ -18,8 +18,9 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.errors import OwnershipError, VolumeError
+from checkpointd.util.errors import VolumeError
 from tests.support.fakes.scripts import script
+from tests.support.rigs.consent import overwriting
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"
@@ -44,7 +45,8 @@ class Standby:
     def provide(self, info: DomainInfo | None = None, *, overwrite: bool = False) -> None:
         """Provide the volumes, and check that the secondary would write to them."""
         info = info or self.info
-        with volumes.provided(self.hypervisor, self.records, info, overwrite=overwrite):
+        consents = volumes.required_consent(self.hypervisor, self.records, info, None) if overwrite else []
+        with overwriting(self.records, info.uuid, consents), volumes.provided(self.hypervisor, self.records, info):
             OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), None)
 
     def label(self, *contents: VolumeContent, copy: Copy = Copy.STALE) -> None:
@@ -61,15 +63,27 @@ def standby(tmp_path: Path) -> Standby:
     return Standby(tmp_path)
 
 
-def test_missing_volumes_are_allocated_and_may_be_overwritten(standby: Standby) -> None:
+def test_missing_volumes_are_allocated_and_may_be_overwritten(
+    standby: Standby, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create = allocation.create
+
+    def create_with_old_data(path: Path, size: int) -> None:  # as a new logical volume may contain
+        create(path, size)
+        with path.open("r+b") as file:
+            file.write(b"old")
+
+    monkeypatch.setattr(allocation, "create", create_with_old_data)
     standby.provide()
     assert sorted(standby.images.iterdir()) == [standby.a, standby.b]
     assert standby.a.stat().st_blocks * 512 >= standby.a.stat().st_size == SIZE
     assert standby.records.load(UUID).copy is Copy.STALE, "the guest must not boot from them"
-    standby.a.write_bytes(b"x" * SIZE)  # as a new logical volume may contain
     before = standby.snapshot()
     standby.provide()
     assert standby.snapshot() == before
+    standby.a.write_bytes(b"x" * SIZE)
+    with pytest.raises(VolumeError, match="unknown origin"):
+        standby.provide()
 
 
 @pytest.mark.parametrize("content", [b"x", b"\0"])
@@ -80,6 +94,8 @@ def test_foreign_volume_is_taken_only_with_overwrite(standby: Standby, content: 
         standby.provide()
     assert standby.snapshot() == before
     standby.provide(overwrite=True)
+    with pytest.raises(VolumeError, match="--overwrite"):
+        standby.provide()
 
 
 def test_replaced_volume_is_foreign(standby: Standby) -> None:
@@ -88,8 +104,6 @@ def test_replaced_volume_is_foreign(standby: Standby) -> None:
     (standby.images / "new").rename(standby.a)
     with pytest.raises(VolumeError, match="was not created for web"):
         standby.provide()
-    assert volumes.purge(standby.records, UUID) == [str(standby.b)]
-    assert standby.a.exists()
 
 
 def test_overwrite_takes_no_volume_that_is_in_use_or_another_guests(standby: Standby) -> None:
@@ -115,12 +129,8 @@ def test_insufficient_space_leaves_nothing(standby: Standby) -> None:
 
 
 def test_later_refusal_undoes_creation_and_assignment(standby: Standby) -> None:
-    standby.b.write_bytes(b"x" * SIZE)
     before = standby.snapshot()
-    with (
-        pytest.raises(LookupError),
-        volumes.provided(standby.hypervisor, standby.records, standby.info, overwrite=True),
-    ):
+    with pytest.raises(LookupError), volumes.provided(standby.hypervisor, standby.records, standby.info):
         raise LookupError
     assert standby.snapshot() == before
 
@@ -145,20 +155,6 @@ def test_killed_agent_leaves_nothing_that_needs_overwrite(standby: Standby, step
     assert os.waitpid(child, 0)[1] == 0
     standby.provide()
     assert sorted(standby.images.iterdir()) == [standby.a, standby.b]
-
-
-def test_purge_removes_only_replicas(standby: Standby) -> None:
-    assert volumes.purge(standby.records, UUID) == []
-    standby.provide()
-    standby.label(VolumeContent.REPLICA, VolumeContent.GUEST, copy=Copy.CURRENT)
-    with pytest.raises(OwnershipError, match="only copy"):
-        volumes.purge(standby.records, UUID)
-    standby.label(VolumeContent.REPLICA, VolumeContent.GUEST)
-    with standby.a.open("ab"), pytest.raises(VolumeError, match="is in use"):
-        volumes.purge(standby.records, UUID)
-    assert volumes.purge(standby.records, UUID) == [str(standby.a)]
-    assert list(standby.images.iterdir()) == [standby.b]
-    assert [each.path for each in standby.records.load(UUID).volumes] == [str(standby.b)]
 
 
 @pytest.mark.parametrize("path", ["/dev/my-vg/web-1", "/dev/mapper/my--vg-web--1"])

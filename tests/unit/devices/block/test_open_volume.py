@@ -74,6 +74,6 @@ def test_session_volume_replaced_after_the_check_is_refused(tmp_path: Path, *, e
     )
     check = OverwriteCheck(records, Mock(creates_volumes=True, volume_paths=lambda _: {"xvda": path}), WEB)
     disks = GuestDisks(WEB, tmp_path, SIZE, Budget(SIZE), lambda _: {"xvda": other.replace(path)}, undo_limit=0)
-    with closing(disks), pytest.raises(VolumeError, match="was replaced while the secondary opened it"):
+    with closing(disks), pytest.raises(VolumeError, match="is not the volume that was checked"):
         check.begin(hello, "192.0.2.1", disks, {})
     assert not records.load(WEB).replicas

@@ -17,6 +17,7 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
+from tests.support.fakes.proof import ANY_VOLUME
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
 SIZE = 1 << 20
@@ -78,7 +79,7 @@ def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None
     with closing(
         GuestDisks(WEB, tmp_path, SIZE, Budget(1 << 30), lambda _: {"xvda": host.image}, undo_limit=0)
     ) as disks:
-        disks.begin(info, 1, 2)
+        disks.begin(info, 1, 2, ANY_VOLUME)
         store = disks._store
         assert store is not None
         for epoch, data in enumerate((b"old.", b"new."), 2):

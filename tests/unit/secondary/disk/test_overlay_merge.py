@@ -26,6 +26,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.util.failpoints import InjectedFault
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
+from tests.support.fakes.proof import ANY_VOLUME
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes
@@ -47,7 +48,7 @@ class Host:
         with self.volume.open("wb") as file:
             file.truncate(SIZE)
         self.disks = self._process()
-        self.disks.begin(INFO, 1, 1)
+        self.disks.begin(INFO, 1, 1, ANY_VOLUME)
         self.disks.admit(1, [zeroed(0, 0, SIZE)], final=True, no_replica=True)
         self.disks.commit(1)
         self.disks.admit(2, [written(0, 0, ACKED, 2)], final=True, no_replica=False)
@@ -137,7 +138,7 @@ def test_merge_of_overlay_larger_than_journal_writes_everything(host: Host) -> N
     host.overlay.write("xvda", AT - AREA, len(data), data)
     host.disks.merge(host.overlay)
     host.restart()
-    host.disks.begin(INFO, 2, 10)
+    host.disks.begin(INFO, 2, 10, ANY_VOLUME)
     assert host.volume.read_bytes()[AT - AREA :][: len(data)] == data
     assert (host.reported() or host.plain()).dirty == bytes([0, 1, 1, 0])
 
@@ -157,7 +158,7 @@ def test_interrupted_merge_leaves_merged_regions_dirty(host: Host, point: str, t
     else:
         host.restart()
     if then == "restart":
-        host.disks.begin(INFO, 2, 10)
+        host.disks.begin(INFO, 2, 10, ANY_VOLUME)
     elif then == "recover":
         with recover(host.directory, UUID, {"xvda": host.volume}):
             pass
@@ -173,13 +174,13 @@ def test_merged_regions_stay_dirty_until_an_epoch_changes_the_volumes(host: Host
     plain = host.plain()
     host.disks.merge(host.overlay)
     host.disks.end()  # the claim has lost
-    host.disks.begin(INFO, 2, 10)
+    host.disks.begin(INFO, 2, 10, ANY_VOLUME)
     host.disks.admit(10, [], equal(), final=True, no_replica=True)
     host.disks.commit(10)
     second = host.new_overlay()
     second.write("xvda", 0, 512, OF_VM)
     host.disks.merge(second)
-    host.disks.begin(INFO, 3, 20)
+    host.disks.begin(INFO, 3, 20, ANY_VOLUME)
     assert difference(plain, host.reported(), REGIONS) == bytes([1, 0, 1, 0])
     host.disks.admit(20, [zeroed(0, 0, 512)], equal(), final=True, no_replica=True)
     host.disks.commit(20)
@@ -189,10 +190,10 @@ def test_merged_regions_stay_dirty_until_an_epoch_changes_the_volumes(host: Host
 def test_direct_resync_after_merge_logs_merged_regions(host: Host) -> None:
     plain = host.plain()
     host.disks.merge(host.overlay)
-    host.disks.begin(INFO, 2, 10)
+    host.disks.begin(INFO, 2, 10, ANY_VOLUME)
     host.disks.admit(10, [written(0, 0, bytes(2 * AREA))], final=False, no_replica=True)
     host.restart()
-    host.disks.begin(INFO, 2, 11)
+    host.disks.begin(INFO, 2, 11, ANY_VOLUME)
     assert difference(plain, host.reported(), REGIONS) == bytes([1, 0, 1, 0])
 
 
@@ -204,7 +205,7 @@ def test_merge_with_full_state_directory_succeeds_and_leaves_no_baseline(
         host.disks.merge(host.overlay)
     assert (host.sectors()[2], host.reported()) == (OF_VM, None)
     host.restart()
-    host.disks.begin(INFO, 2, 10)
+    host.disks.begin(INFO, 2, 10, ANY_VOLUME)
     assert host.reported() is None
 
 
@@ -226,7 +227,7 @@ def test_merge_of_empty_overlay_leaves_plain_epoch(host: Host) -> None:
 
 def test_merge_into_reopened_volumes_is_refused(host: Host) -> None:
     host.disks.close()
-    host.disks.begin(INFO, 1, 10)
+    host.disks.begin(INFO, 1, 10, ANY_VOLUME)
     host.disks.admit(10, [], resync=IN_SYNC, final=True, no_replica=False)
     host.disks.commit(10)
     with pytest.raises(DiskError, match="were closed"):
@@ -235,7 +236,7 @@ def test_merge_into_reopened_volumes_is_refused(host: Host) -> None:
 
 def test_guest_without_disks_has_no_overlay(tmp_path: Path) -> None:
     with closing(GuestDisks(UUID, tmp_path, AREA, Budget(0), lambda _: {}, undo_limit=0)) as disks:
-        disks.begin(replace(INFO, disks={}), 1, 1)
+        disks.begin(replace(INFO, disks={}), 1, 1, ANY_VOLUME)
         assert disks.overlay() is None
 
 
@@ -250,7 +251,7 @@ def test_recovery_before_next_checkpoint_is_durable_merges_logged_writes(host: H
         host.overlay.drop()
     host.restart()
     if then in ("session", "interrupted resync"):
-        host.disks.begin(INFO, 1, 10)
+        host.disks.begin(INFO, 1, 10, ANY_VOLUME)
         assert host.reported() == plain
         if then == "interrupted resync":
             host.disks.admit(10, [written(0, AT, b"r" * 2 * AREA)], final=False, no_replica=True)

@@ -25,6 +25,7 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
+from tests.support.fakes.proof import ANY_VOLUME
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes
@@ -61,7 +62,7 @@ class Host:
         self.disks.commit(number)
 
     def full_sync(self, number: int = 1) -> None:
-        self.disks.begin(INFO, 1, number)
+        self.disks.begin(INFO, 1, number, ANY_VOLUME)
         assert self.disks.synced is None
         self.disks.admit(number, ALL[:1], final=False, no_replica=True)
         self.disks.sync()
@@ -95,28 +96,28 @@ def test_full_sync_makes_volumes_consistent(host: Host) -> None:
 
 
 def test_full_sync_with_missing_region_is_refused(host: Host) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     with pytest.raises(DiskError, match="ended after"):
         host.disks.admit(1, [ALL[0], ALL[0]], final=True, no_replica=True)  # as many bytes as the disks have
     assert host.disks.synced is None
 
 
 def test_unchanged_region_requires_digest_reported_in_this_session(host: Host) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     assert host.disks.digests(KEY, 1, 0, 1) == (0, KEY.digest(b"?" * SIZE))
     with pytest.raises(DiskError, match="copy differs"):
         host.disks.admit(1, [], [UnchangedRegion(1, 0, KEY.digest(b"!" * SIZE))], final=False, no_replica=True)
     with pytest.raises(CheckpointdError, match="copy differs"):
-        host.disks.begin(INFO, 1, 2)
-    host.disks.begin(INFO, 1, 2)
+        host.disks.begin(INFO, 1, 2, ANY_VOLUME)
+    host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     unchanged = UnchangedRegion(1, 0, KEY.digest(b"?" * SIZE))
     with pytest.raises(DiskError, match="copy differs"):
         host.disks.admit(
             2, [], [unchanged], final=False, no_replica=True
         )  # a digest from the previous session does not count
     with pytest.raises(CheckpointdError, match="copy differs"):
-        host.disks.begin(INFO, 1, 3)
-    host.disks.begin(INFO, 1, 3)
+        host.disks.begin(INFO, 1, 3, ANY_VOLUME)
+    host.disks.begin(INFO, 1, 3, ANY_VOLUME)
     host.disks.digests(KEY, 1, 0, 1)
     host.disks.admit(3, ALL[:1], [unchanged], final=True, no_replica=True)
     assert host.disks.synced_epoch == 3
@@ -138,7 +139,7 @@ def test_digests_report_pending_and_unreadable_regions(host: Host, monkeypatch: 
 
 def test_resync_within_journal_keeps_old_epoch_until_complete(host: Host) -> None:
     host.full_sync()
-    host.disks.begin(INFO, 1, 2)
+    host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     host.disks.admit(2, [written(0, 0, b"x" * 512)], final=False, no_replica=False)
     host.disks.sync()
     assert host.disks.sync_for_failover(1) == (1, 1)
@@ -147,7 +148,7 @@ def test_resync_within_journal_keeps_old_epoch_until_complete(host: Host) -> Non
 
 def test_resync_larger_than_journal_requires_invalidated_replica(host: Host) -> None:
     host.full_sync()
-    host.disks.begin(INFO, 1, 2)
+    host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     kept, rest = written(0, 0, b"x" * 512), written(1, 0, b"y" * AREA)
     host.disks.admit(2, [kept], final=False, no_replica=False)
     with pytest.raises(TooLargeError):
@@ -173,7 +174,7 @@ def test_admit_full_journal_or_budget_succeeds_after_sync(host: Host) -> None:
 
 
 def test_resync_full_buffer_succeeds_after_sync(host: Host) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, ALL, final=False, no_replica=True)
     assert host.xvda() == b"?" * 512
     more = [written(0, 512, b"y" * 512)]
@@ -186,7 +187,7 @@ def test_resync_full_buffer_succeeds_after_sync(host: Host) -> None:
 
 
 def test_resync_write_error_ends_session_inconsistent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, ALL, final=False, no_replica=True)
     with monkeypatch.context() as broken:
         broken.setattr(DirectFile, "write", Mock(side_effect=OSError(5, "it is broken")))
@@ -194,13 +195,13 @@ def test_resync_write_error_ends_session_inconsistent(host: Host, monkeypatch: p
     with pytest.raises(DiskError, match="it is broken"):
         host.disks.admit(1, ALL, final=True, no_replica=True)
     with pytest.raises(DiskError, match="it is broken"):
-        host.disks.begin(INFO, 1, 2)
-    host.disks.begin(INFO, 1, 2)
+        host.disks.begin(INFO, 1, 2, ANY_VOLUME)
+    host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     assert host.disks.synced is None
 
 
 def test_resync_write_error_during_final_part_stays_inconsistent(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, ALL, final=False, no_replica=True)
 
     add_records = WriteSet.add_records
@@ -230,14 +231,14 @@ def test_admit_write_of_committed_epoch_is_refused(host: Host) -> None:
 def test_begin_unusable_volume_is_refused_with_cause(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
     def refused(info: DomainInfo = INFO) -> str:
         with pytest.raises(CheckpointdError) as raised:
-            host.disks.begin(info, 1, 1)
+            host.disks.begin(info, 1, 1, ANY_VOLUME)
         return str(raised.value)
 
     with monkeypatch.context() as devices:  # a raw file would be grown
         devices.setattr(stat, "S_ISREG", lambda _: False)
         assert f"has {SIZE} bytes" in refused(replace(INFO, disks={"xvda": SIZE + 512}))
     other = host.process()
-    other.begin(INFO, 1, 1)
+    other.begin(INFO, 1, 1, ANY_VOLUME)
     assert "it is in use" in refused()
     other.close()
     (host.directory / "xvdb").unlink()
@@ -249,7 +250,7 @@ def test_admit_after_failed_begin_is_refused(host: Host) -> None:
     host.disks.close()
     (host.directory / "xvdb").rename(host.directory / "elsewhere")
     with pytest.raises(CheckpointdError, match="missing on the secondary"):
-        host.disks.begin(INFO, 1, 2)
+        host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     with pytest.raises(DiskError):
         host.disks.admit(2, [], final=True, no_replica=False)
 
@@ -257,14 +258,18 @@ def test_admit_after_failed_begin_is_refused(host: Host) -> None:
 def test_begin_refused_by_approve_changes_no_volume_and_closes_them(host: Host) -> None:
     with pytest.raises(CheckpointdError, match="refused"):
         host.disks.begin(
-            replace(INFO, disks={"xvda": 2 * SIZE}), 1, 1, approve=Mock(side_effect=CheckpointdError("refused"))
+            replace(INFO, disks={"xvda": 2 * SIZE}),
+            1,
+            1,
+            ANY_VOLUME,
+            approve=Mock(side_effect=CheckpointdError("refused")),
         )
     assert not host.disks.are_open
     assert host.xvda(2 * SIZE) == b"?" * SIZE
 
 
 def test_begin_with_other_volumes_syncs_to_them(host: Host) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, ALL[:1], final=False, no_replica=True)
     before, host.directory = host.directory, host.directory / "new"
     host.directory.mkdir()
@@ -278,7 +283,7 @@ def test_begin_with_other_volumes_syncs_to_them(host: Host) -> None:
 def test_begin_no_space_for_journal_is_refused(host: Host) -> None:
     host.disks._area = 1 << 60
     with pytest.raises(CheckpointdError, match="smaller --disk-journal"):
-        host.disks.begin(INFO, 1, 1)
+        host.disks.begin(INFO, 1, 1, ANY_VOLUME)
 
 
 # ---------------------------------------------------------------- ends and failovers
@@ -290,24 +295,24 @@ def test_end_after_guest_shutdown_commits_last_writes(host: Host, reason: EndRea
     host.disks.admit(2, [written(0, 0, b"x" * 512, 2)], final=False, no_replica=False)
     assert host.disks.end(reason) == (reason is not EndReason.MOVED), "a guest that has moved may still write"
     assert host.xvda() == b"x" * 512
-    host.disks.begin(INFO, 1, 3)
+    host.disks.begin(INFO, 1, 3, ANY_VOLUME)
     assert host.disks.synced is not None
     assert host.disks.synced.number == 2, "only what differs is copied then"
 
 
 def test_end_after_complete_resync_leaves_volumes_consistent(host: Host) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, ALL, final=False, no_replica=True)
     host.disks.end(EndReason.REBOOT)
-    host.disks.begin(INFO, 1, 2)
+    host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     assert host.disks.synced is not None
 
 
 def test_end_after_incomplete_resync_leaves_volumes_inconsistent(host: Host) -> None:
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, ALL[:1], final=False, no_replica=True)
     assert not host.disks.end(EndReason.POWEROFF)
-    host.disks.begin(INFO, 1, 2)
+    host.disks.begin(INFO, 1, 2, ANY_VOLUME)
     assert host.disks.synced is None
 
 
@@ -330,7 +335,7 @@ def test_hand_over_yields_disks_at_epoch_of_memory(host: Host) -> None:
     assert host.xvda() == b"x" * 512
     assert host.disks.sync_for_failover(2) == (1, 2), "a retry has the same result"
     host.disks.hand_over()
-    host.disks.begin(INFO, 2, 4, untouched=False)
+    host.disks.begin(INFO, 2, 4, ANY_VOLUME, untouched=False)
     assert host.disks.synced is None, "the guest has had them since"
 
 
@@ -340,7 +345,7 @@ def test_volume_replaced_while_stopped_needs_full_sync(
     host: Host, disk: str, written_to: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The replacement is empty, and has the same name and size."""
-    host.disks.begin(INFO, 1, 1)
+    host.disks.begin(INFO, 1, 1, ANY_VOLUME)
     host.disks.admit(1, [*ALL, *(written(place, 4096, b"x" * 512) for place in (0, 1))], final=True, no_replica=True)
     host.disks.commit(1)
     if written_to:
@@ -351,7 +356,7 @@ def test_volume_replaced_while_stopped_needs_full_sync(
     host.disks = host.process()
     host.load_stored_state()
     assert getattr(host.disks.status(), "state", None) == "unknown"
-    host.disks.begin(INFO, 1, 3)
+    host.disks.begin(INFO, 1, 3, ANY_VOLUME)
     assert host.disks.synced_disks is not None
     assert host.disks.synced_disks.epoch == 0, "the primary may omit nothing"
     (message,) = caplog.messages
@@ -372,7 +377,7 @@ def test_volume_restored_from_backup_needs_full_sync(host: Host) -> None:
     host.disks.close()
     (host.directory / "xvda").write_bytes(backup)
     host.disks = host.process()
-    host.disks.begin(INFO, 1, 20)
+    host.disks.begin(INFO, 1, 20, ANY_VOLUME)
     assert host.disks.synced is None
 
 
@@ -387,7 +392,7 @@ def test_original_volume_put_back_is_consistent_again(host: Host) -> None:
     for content, epoch in ((bytes(SIZE), None), (right, 3)):
         (host.directory / "xvda").write_bytes(content)
         host.disks = host.process()
-        host.disks.begin(INFO, 1, 4)
+        host.disks.begin(INFO, 1, 4, ANY_VOLUME)
         assert (host.disks.synced.number if host.disks.synced else None) == epoch
         host.disks.close()
 
@@ -424,7 +429,7 @@ def reopen_with(host: Host, area: int, last: int) -> int:
     """Begin a session in a new process, check that it recovers epoch `last`, and return the journal's area."""
     host.disks.close()
     host.disks = host.process(area)
-    host.disks.begin(INFO, 1, 10)
+    host.disks.begin(INFO, 1, 10, ANY_VOLUME)
     assert (host.disks.synced, host.xvda()) == (EpochId(1, last), b"x" * 512)
     return (journal_of(host.directory, UUID).stat().st_size - AREAS) // 2
 

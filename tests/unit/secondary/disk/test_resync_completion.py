@@ -20,6 +20,7 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disks import FakeComparison, FakeDisks
+from tests.support.fakes.proof import ANY_VOLUME
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 KEY = DigestKey(bytes(32))
@@ -49,7 +50,7 @@ class Hosts:
     def connect(self) -> None:
         self.guest.detach()
         self.epoch += 1
-        self.disks.begin(INFO, 1, self.epoch)
+        self.disks.begin(INFO, 1, self.epoch, ANY_VOLUME)
         self.comparison = FakeComparison(self.guest, KEY)
         self.capture = DiskCapture(self.guest, 1, self.comparison, Mock())
         self.capture.start_session(self.disks.synced_disks)

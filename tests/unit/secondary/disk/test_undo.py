@@ -25,6 +25,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
+from tests.support.fakes.proof import ANY_VOLUME
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes
@@ -57,7 +58,7 @@ class Secondary:
 
     def begin(self, *, former_primary: bool = False) -> None:
         self.epoch += 1
-        self.disks.begin(INFO, 1, self.epoch, untouched=not former_primary, booted=former_primary)
+        self.disks.begin(INFO, 1, self.epoch, ANY_VOLUME, untouched=not former_primary, booted=former_primary)
 
     def send(self, offset: int, data: bytes, point: ResumePoint | None = None, *, final: bool = False) -> None:
         self.disks.admit(
@@ -300,16 +301,16 @@ def test_resync_that_fits_the_journal_goes_to_the_volumes_unless_a_failover_need
 def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: Secondary) -> None:
     """The guest's new write log does not recognize the resume point, and must not have to compare all regions."""
     disks, info = secondary.disks, replace(INFO, disks={"xvda": 4 * REGION_BYTES})
-    disks.begin(info, 1, 1)
+    disks.begin(info, 1, 1, ANY_VOLUME)
     disks.admit(1, [zeroed(0, 0, 4 * REGION_BYTES)], final=True, no_replica=True)
     disks.commit(1)
-    disks.begin(info, 1, 2)
+    disks.begin(info, 1, 2, ANY_VOLUME)
     assert disks.synced_disks is not None
     points = disks.synced_disks.baselines[0].points
     disks.admit(2, [written(0, REGION_BYTES, noise(1, 512), 2)], final=False, no_replica=True)  # still fits the journal
     disks.admit(2, [written(0, 3 * REGION_BYTES, noise(2), 2)], final=False, no_replica=True)
     disks.sync()
     secondary.restart()
-    secondary.disks.begin(info, 1, 3)
+    secondary.disks.begin(info, 1, 3, ANY_VOLUME)
     assert secondary.disks.synced_disks is not None
     assert secondary.disks.synced_disks.baselines == {0: (points, b"\0\1\0\1")}

@@ -23,6 +23,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import StateError
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.page_parts import KEY, TAIL, load, local_replica
+from tests.support.fakes.proof import ANY_VOLUME
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 NR_PFNS, SIZE, LIMIT = 32, 64 << 10, 1 << 20
@@ -37,7 +38,7 @@ class Standby:
         self.volume = directory / "xvda"
         self.volume.write_bytes(bytes(SIZE))
         self.disks = GuestDisks(UUID, directory, LIMIT, Budget(LIMIT), lambda _: {"xvda": self.volume}, undo_limit=0)
-        self.disks.begin(INFO, 1, 1)
+        self.disks.begin(INFO, 1, 1, ANY_VOLUME)
         self.disks.admit(1, [zeroed(0, 0, SIZE)], final=True, no_replica=True)
         self.replica = local_replica(UUID, NR_PFNS, Budget(LIMIT))
         self.epochs: list[tuple[dict[int, bytes], bytes]] = [({}, bytes(SIZE))]

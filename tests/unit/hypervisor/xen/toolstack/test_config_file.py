@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster.local import reconfiguration
-from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import VolumeContent, VolumeRecord
+from checkpointd.cluster.local.volumes import required_consent
+from checkpointd.ha import consent, start_gate
+from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import Capacity, UnsafeOptions
@@ -57,7 +58,7 @@ class Owner:
 
     def assign(self, uuid: str, content: VolumeContent) -> None:
         (found,) = start_gate.probe_paths({"xvdb": self.directory / "new"})
-        volume = VolumeRecord(found.path, found.identity, content, found.disk)
+        volume = replace(consent.to_destroy(Path(found.path), found.identity, found.disk), content=content)
         self.records.update(uuid, lambda record: replace(record, volumes=(volume,)))
 
 
@@ -132,8 +133,8 @@ def test_volume_of_added_disk_is_occupied_unless_it_is_discarded(owner: Owner, c
     owner.parsed["disks"].append(owner.disk("xvdb", "new"))
     if content:
         owner.assign(UUID, content)
-    found = reconfiguration.occupied_volumes(owner.hypervisor, owner.records, owner.info, owner.redefine().info, {})
-    assert (str(owner.directory / "new") in found) == (content is not VolumeContent.DISCARDED)
+    found = required_consent(owner.hypervisor, owner.records, owner.redefine().info, {"xvdb": None})
+    assert (str(owner.directory / "new") in [each.path for each in found]) == (content is not VolumeContent.DISCARDED)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,155 @@
+"""Consent to destroy a volume names its data, covers nothing else, is used once, and ends with its command."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin import ownership_commands, ownership_overrides
+from checkpointd.cluster.local.reconfiguration import replacing
+from checkpointd.devices.block import allocation
+from checkpointd.devices.block.proof import LossProof
+from checkpointd.devices.block.volume import identity
+from checkpointd.ha import consent, containment, start_gate
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.util.domain_info import ArbiterKind, DiskLineage, DomainInfo, HostIdentity
+from checkpointd.util.errors import OwnershipError, SplitBrainError, VolumeError
+from tests.support.rigs.consent import overwriting
+from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
+
+Consent = Callable[[OwnedHost], AbstractContextManager[None]]
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> OwnedHost:
+    made = OwnedHost(tmp_path)
+    made.image.write_bytes(b"d" * 4 * SIZE)  # larger than the samples
+    os.utime(made.image, (0, 0))  # so that a write within one tick of the kernel's clock is later
+    made.boot()
+    return made
+
+
+def begin_session(host: OwnedHost, generation: str = "unrelated", **others: Path) -> None:
+    paths = {"xvda": host.image, **others}
+    info = DomainInfo(WEB, 4, "web", 1, 1, "fake", HostIdentity("boot", 1, 1), disks=dict.fromkeys(paths, SIZE))
+    hello = Mock(info=info, generations=(generation,), term=1, first_epoch=1, arbiter=ArbiterKind.PAIR, colo=False)
+    hello.disks = DiskLineage()
+    check = OverwriteCheck(host.records, Mock(creates_volumes=True, volume_paths=lambda _: paths), WEB)
+    with closing(GuestDisks(WEB, host.state_dir, SIZE, Budget(SIZE), lambda _: paths, undo_limit=0)) as disks:
+        assert check.begin(hello, "192.0.2.1", disks, {}) is None
+
+
+@contextmanager
+def discard(host: OwnedHost) -> Iterator[None]:
+    ownership_overrides.discard(host.guest)
+    yield
+
+
+def overwrite(host: OwnedHost) -> AbstractContextManager[None]:
+    return overwriting(host.records, WEB, ownership_overrides.consents(host.record))
+
+
+def write_unsampled_sector(path: Path) -> None:
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"new", 4 * SIZE - 3)
+
+
+def write_and_reset_time(path: Path) -> None:
+    path.write_bytes(b"n" * 4 * SIZE)
+    os.utime(path, (0, 0))
+
+
+def replace_by_copy(path: Path) -> None:
+    os.replace(shutil.copy2(path, path.with_suffix(".copy")), path)
+
+
+@pytest.mark.parametrize("given", [discard, overwrite])
+def test_consent_admits_one_session(host: OwnedHost, given: Consent) -> None:
+    with pytest.raises(SplitBrainError):
+        begin_session(host)
+    with given(host):
+        host.image.chmod(0o640)  # not a change of content
+        begin_session(host)
+        with pytest.raises(SplitBrainError):
+            begin_session(host, "another")
+
+
+@pytest.mark.parametrize("given", [discard, overwrite])
+@pytest.mark.parametrize("change", [write_unsampled_sector, write_and_reset_time, replace_by_copy])
+def test_consent_is_void_after_a_change(host: OwnedHost, given: Consent, change: Callable[[Path], None]) -> None:
+    with given(host):
+        change(host.image)
+        with pytest.raises(SplitBrainError):
+            begin_session(host)
+    assert ownership_overrides.losses(host.guest)
+    with given(host):
+        begin_session(host)
+
+
+@pytest.mark.parametrize("given", [discard, overwrite])
+def test_consent_covers_no_other_volume_and_no_other_check(host: OwnedHost, given: Consent) -> None:
+    other = host.state_dir / "other"
+    other.write_bytes(b"o" * SIZE)
+    with given(host):
+        with host.image.open("ab"), pytest.raises(VolumeError, match="is in use"):
+            begin_session(host)
+        with pytest.raises(SplitBrainError, match="/other"):
+            begin_session(host, xvdb=other)
+
+
+def test_overwrite_of_killed_command_has_no_effect_and_cannot_be_renewed(host: OwnedHost) -> None:
+    before = host.record
+    with overwrite(host):
+        pass
+    with pytest.raises(SplitBrainError):
+        begin_session(host)
+    assert host.record == before
+    assert not consent.ConsentLease(host.records, WEB).renew(ownership_overrides.consents(before))
+
+
+def test_boot_replaces_removed_disk_only_while_the_command_runs(host: OwnedHost) -> None:
+    host.change(lambda record: replace(record, removed_disks={"xvdb": "newer"}))
+    with overwriting(host.records, WEB, ()):
+        pass
+    with replacing(host.records, WEB, ["xvdb"]):
+        assert host.record.removed_disks
+    with overwriting(host.records, WEB, ()), replacing(host.records, WEB, ["xvdb"]):
+        assert not host.record.removed_disks
+
+
+def test_discard_of_inactive_volume_is_void(host: OwnedHost) -> None:
+    aside = host.image.rename(host.state_dir / "aside")
+    ownership_overrides.discard(host.guest)
+    aside.rename(host.image)
+    with pytest.raises(SplitBrainError):
+        begin_session(host)
+
+
+def test_discard_after_write_during_the_prompt_is_refused(host: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ownership_overrides.StoredGuest, "running", lambda *_: None)
+    plan, before = ownership_commands.plan_discard(host.state_dir / "run", host.state_dir, WEB, None), host.record
+    write_unsampled_sector(host.image)
+    with pytest.raises(OwnershipError, match="has just changed"):
+        plan.execute()
+    assert host.record == before
+
+
+def test_proof_for_another_volume_destroys_nothing(host: OwnedHost) -> None:
+    replaced = LossProof({str(host.image): identity(host.image)})
+    replace_by_copy(host.image)
+    not_temporary = containment.prove_temporary(WEB, start_gate.probe("xvda", host.image))
+    for proof in (replaced, not_temporary, LossProof({str(host.image): ""})):
+        with pytest.raises(VolumeError, match="not the volume that was checked"):
+            allocation.remove(host.image, proof)
+        with pytest.raises(VolumeError, match="not the volume that was checked"):
+            allocation.rename(host.image, host.state_dir / "new", proof)
+    assert host.image.exists()

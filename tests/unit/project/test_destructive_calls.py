@@ -1,0 +1,278 @@
+"""No code can destroy a volume without a LossProof (docs/design/invariants.md).
+
+Each call that deletes, truncates, renames or opens a file for writing must follow `proof.require()` in a function that
+takes the proof, or be listed in REVIEWED. The syntax does not show which file a call affects, so a new call fails this
+test until its author has decided that.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support import ROOT
+
+PRODUCT = ROOT / "checkpointd"
+# Any reference counts, so that a callback or an alias is found too.
+DESTRUCTIVE = re.compile(
+    r"(.*\.)?(unlink|rename|rmtree|write_bytes|write_text|pwritev?|sendfile|copy_file_range|FileIO)"
+    r"|.*\.(f?truncate|fallocate|O_WRONLY|O_RDWR|O_TRUNC|MADV_REMOVE)"
+    r"|os\.(remove|renames|replace|system)|shutil\.(move|copy\w*)"
+    # The product's own functions that write to any path.
+    r"|.*\.(atomic\.(put|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
+)
+WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile"}
+PROGRAMS = "lvremove|lvreduce|lvresize|lvrename|lvconvert|vgremove|blkdiscard|wipefs|mkfs|shred|dd|truncate|fallocate"
+COMMAND = re.compile(rf"(?:/[\w/]*/)?({PROGRAMS}|qemu-img|rm|mv|cp)(?:[ .]|$)")
+
+# The destructive calls that need no proof, by reason and by module.
+REVIEWED = {
+    "It creates or extends a volume, or opens it for the guest, which the start gate has admitted.": {
+        "devices.block.allocation": "O_WRONLY unlink",
+        "devices.block.loop": "O_RDWR O_RDWR O_RDWR",
+        "hypervisor.embedded.volume": "O_RDWR O_RDWR O_RDWR O_RDWR open truncate truncate unlink",
+    },
+    "It completes or rolls back a volume from its own journal. No epoch is lost.": {
+        "admin.ownership_overrides": "recover",
+        "secondary.disk.recovery": "DiskStore OverlayFile UndoFile open_exclusively open_exclusively",
+    },
+    "It opens a volume in order to check the proof against the descriptor, and copies the journal to resize it.": {
+        "secondary.disk.replica": "DirectFile open_exclusively write_journal"
+    },
+    "It writes no bytes, or the word is not a command that it runs.": {
+        "devices.block.tracking.storage_probe": "O_WRONLY pwrite",
+        "hypervisor.xen.devices.attached": "qemu-img",
+        "hypervisor.xen.scratch.domain": "rm",
+    },
+    "Its callers are checked.": {
+        "secondary.disk.files": "DirectFile O_RDWR O_RDWR O_TRUNC ftruncate ftruncate open pwritev replace unlink",
+        "util.atomic": "O_TRUNC O_WRONLY ftruncate unlink",
+    },
+    "The operator names the path, and the file must be new or of the kind that is written.": {
+        "admin.bench.report": "write_text",
+        "admin.cluster.bundles": "put put put rename",
+        "admin.snapshot.save": "replacing",
+        "cli.diagnose": "O_WRONLY open open",
+        "cli.stream": "replacing",
+        "hypervisor.embedded.replay": "truncate truncate",
+        "wire.stream.file_io": "replace unlink",
+    },
+    "The file is memory, a kernel interface, or has a name that checkpointd has chosen. It is no volume.": {
+        "admin.bench.xl_remus": "open",
+        "admin.cluster.hosts": "put rmtree",
+        "cli.stdio": "FileIO FileIO FileIO O_RDWR O_WRONLY",
+        "cluster.local.resource_manager": "put put unlink unlink",
+        "cluster.local.services": "rename rename unlink unlink unlink write_bytes write_text",
+        "cluster.membership": "put remove rmtree",
+        "cluster.store": "open replace",
+        "daemon.agent_wake": "unlink unlink",
+        "daemon.control": "rename unlink unlink",
+        "daemon.crash_report": "open",
+        "daemon.history": "O_WRONLY rename",
+        "daemon.registry": "rename unlink write_bytes",
+        "daemon.stop_markers": "unlink",
+        "devices.block.capture.nbd_server": "O_RDWR replace write_bytes write_bytes" + 7 * " unlink",
+        "devices.block.dm": "O_RDWR O_RDWR",
+        "devices.block.tracking.change_log": "O_RDWR put remove unlink",
+        "devices.block.tracking.dm_era": "open",
+        "devices.net.buffer": "unlink unlink",
+        "devices.net.isolated_network": "write_text",
+        "devices.net.state": "replace write_bytes",
+        "devices.net.tc": "O_RDWR write_text",
+        "ha.consent": "put unlink",
+        "ha.fencing.program": "open",
+        "ha.fencing.shared_result": "open write_bytes",
+        "ha.handovers": "put unlink",
+        "ha.permits": "unlink write_text",
+        "ha.store": "O_RDWR O_RDWR O_RDWR ftruncate put pwrite unlink unlink",
+        "hypervisor.embedded.boot": "truncate",
+        "hypervisor.embedded.domain_dir": "O_RDWR rename rename rename write_bytes write_bytes" + 4 * " unlink",
+        "hypervisor.embedded.drill": "pwrite truncate",
+        "hypervisor.embedded.host": "O_WRONLY",
+        "hypervisor.embedded.hypervisor": "unlink",
+        "hypervisor.embedded.incoming": "open truncate",
+        "hypervisor.embedded.secondary_host": "truncate",
+        "hypervisor.embedded.secondary_vm": "truncate",
+        "hypervisor.embedded.toolstack": "unlink",
+        "hypervisor.local_memory": "MADV_REMOVE ftruncate",
+        "hypervisor.xen.devices.hotplug": "open write_text",
+        "hypervisor.xen.devices.vifs": "unlink",
+        "hypervisor.xen.drill.removal": "rmtree",
+        "hypervisor.xen.recovery.engine_state": (
+            "O_RDWR O_RDWR O_TRUNC ftruncate pwrite replace unlink unlink write_bytes"
+        ),
+        "hypervisor.xen.recovery.unplug": "unlink",
+        "hypervisor.xen.restore.orphans": "replace unlink write_bytes",
+        "hypervisor.xen.restore.receiver": "write_text",
+        "hypervisor.xen.shell.promotion": "unlink",
+        "hypervisor.xen.toolstack.last_domain": "replace unlink write_bytes",
+        "hypervisor.xen.toolstack.lifecycle": "unlink write_text",
+        "hypervisor.xen.toolstack.monitor": "open",
+        "primary.slot_table": "O_RDWR pwrite",
+        "secondary.disk.baselines": "put remove",
+        "secondary.disk.stamps": "put remove",
+        "secondary.drill.results": "put",
+        "secondary.replica.export": "replace replacing unlink unlink",
+        "util.high_water": "O_WRONLY",
+        "util.reserve": "open rename rename unlink",
+        "util.spawn": "open rename write_text",
+        "wire.keys": "O_WRONLY open replace unlink unlink",
+    },
+}
+
+# What creates a proof or a consent, or declares a volume to be blank, and the only modules that may use it.
+ORIGINS = {
+    "LossProof": {"ha.containment"},
+    "_identities": {"devices.block.proof"},
+    "prove": {"ha.containment", "secondary.guest.overwrite_check"},
+    "prove_for_removal": {"cluster.local.purge"},
+    "prove_temporary": {"cluster.local.volumes"},
+    "to_destroy": {"admin.ownership_overrides", "cluster.local.volumes"},
+    "content_id": {"devices.block.tracking.write_evidence", "ha.consent"},
+    "GrantConsent": {"admin.cluster.overwrite", "cluster.agent.handlers"},
+    "blank=": {"ha.start_gate", "secondary.guest.overwrite_check"},
+}
+
+
+def walk(node: ast.AST) -> Iterator[ast.AST]:
+    """Like ast.walk(), without annotations and isinstance(), which only name a type."""
+    yield node
+    skipped = [getattr(node, "annotation", None), getattr(node, "returns", None)]
+    if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "isinstance":
+        skipped.append(node.args[1])
+    for child in ast.iter_child_nodes(node):
+        if child not in skipped:
+            yield from walk(child)
+
+
+class Module:
+    def __init__(self, source: str) -> None:
+        self.nodes = list(walk(ast.parse(source)))
+        self._imports = {
+            alias.asname or alias.name: f"{node.module}.{alias.name}"
+            if isinstance(node, ast.ImportFrom)
+            else alias.name
+            for node in self.nodes
+            if isinstance(node, ast.Import | ast.ImportFrom)
+            for alias in node.names
+        }
+
+    def name_of(self, node: ast.AST) -> str:
+        """Return the dotted name of an expression, with imports resolved; "": it has none."""
+        match node:
+            case ast.Name(name):
+                return self._imports.get(name, name)
+            case ast.Attribute(value, name) | ast.Call(ast.Name("getattr"), [value, ast.Constant(str(name)), *_]):
+                return f"{self.name_of(value)}.{name}"
+            case ast.keyword(str(name)):
+                return f"{name}="
+        return ""
+
+    def operation(self, node: ast.AST) -> str | None:
+        """Return how a node may destroy data."""
+        name = self.name_of(node)
+        if name and DESTRUCTIVE.fullmatch(name) and not name.endswith(".allocation.rename"):  # that takes a proof
+            return name.rpartition(".")[2]
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and (command := COMMAND.match(node.value)):
+            return command[1]
+        if not isinstance(node, ast.Call):
+            return None
+        called = self.name_of(node.func)
+        last, keywords = called.rpartition(".")[2], {each.arg: each.value for each in node.keywords}
+        if last in WRITING_CLASSES:
+            return None if getattr(keywords.get("read_only"), "value", None) is True else last
+        if last == "replace" and called != "dataclasses.replace" and len(node.args) + len(keywords) == 1:
+            return last  # of a Path; that of a str has two arguments
+        if last == "open" and called != "os.open":
+            modes = [keywords.get("mode"), *node.args[1 if called == "open" else 0 : 2]]
+            texts = [each.value for each in modes if isinstance(each, ast.Constant) and isinstance(each.value, str)]
+            computed = called == "open" and any(modes) and not texts
+            if computed or any(re.fullmatch(r"[rbt]*[wa+][bt+]*(:\w+)?", text) for text in texts):
+                return last
+        return None
+
+    def unproven(self) -> Counter[str]:
+        """Count the destructive operations that do not follow the check of a proof."""
+        proven: set[ast.AST] = set()
+        for function in self.nodes:
+            if isinstance(function, ast.FunctionDef) and "proof" in (each.arg for each in function.args.args):
+                inner = [each for each in ast.walk(function) if isinstance(each, ast.expr)]
+                checks = [each.lineno for each in inner if self.name_of(each) == "proof.require"]
+                if checks and "proof: LossProof" in ast.unparse(function.args):
+                    proven.update(each for each in inner if each.lineno > min(checks))
+        return Counter(filter(None, (self.operation(each) for each in self.nodes if each not in proven)))
+
+
+def violations(name: str, source: str) -> list[str]:
+    module = Module(source)
+    found = module.unproven()
+    reviewed = Counter(word for modules in REVIEWED.values() for word in modules.get(name, "").split())
+    used = {module.name_of(each).rpartition(".")[2] for each in module.nodes}
+    return [
+        *(f"{name}: {each} needs a LossProof, or an entry in REVIEWED" for each in (found - reviewed).elements()),
+        *(f"{name}: remove {each} from REVIEWED" for each in (reviewed - found).elements()),
+        *(f"{name} may not use {each}" for each in used & ORIGINS.keys() if name not in ORIGINS[each]),
+    ]
+
+
+def sources() -> dict[str, str]:
+    files = (file for package in PRODUCT.iterdir() if package.is_dir() for file in package.rglob("*.py"))
+    return {".".join(file.relative_to(PRODUCT).with_suffix("").parts): file.read_text("utf-8") for file in files}
+
+
+def test_product_destroys_no_volume_without_a_proof() -> None:
+    modules = {name: "" for listed in REVIEWED.values() for name in listed} | sources()
+    assert [each for name, source in modules.items() for each in violations(name, source)] == []
+
+
+def test_installed_scripts_remove_only_links_to_units() -> None:
+    patterns = ("debian/checkpointd.p*", "systemd/*", "xen/*checkpointd*")
+    files = [file for pattern in patterns for file in (ROOT / "deploy").glob(pattern)]
+    lines = (line.strip() for file in files for line in file.read_text("utf-8").splitlines())
+    assert [line for line in lines if re.match(rf"[^#]*(\b({PROGRAMS}|rm|mv|cp) |-delete)", line)] == [
+        "rm -f /etc/systemd/system/multi-user.target.wants/checkpointd*.service"
+    ]
+
+
+@pytest.mark.parametrize(
+    "planted",
+    [
+        "path.unlink()",
+        "undo.callback(path.unlink)",
+        "getattr(path, 'unlink')()",
+        "from os import remove as drop; drop(path)",
+        "os.truncate(path, 0)",
+        "other.rename(path)",
+        "other.replace(path)",
+        "os.replace(other, path)",
+        "shutil.rmtree(path.parent)",
+        "shutil.copyfile(other, path)",
+        "path.write_bytes(b'')",
+        "open(path, 'wb')",
+        "open(path, mode)",
+        "path.open(mode='r+b')",
+        "os.open(path, os.O_RDWR)",
+        "libc.fallocate(fd, PUNCH_HOLE, 0, size)",
+        "_lvm('lvremove', name)",
+        "subprocess.run(f'/sbin/blkdiscard {path}', shell=True)",
+        "DirectFile(path)",
+        "from checkpointd.util.atomic import put; put(path.parent, path.name, b'')",
+        "def unchecked(path, proof: LossProof): path.unlink()",
+        "def late(path, proof: LossProof):\n path.unlink()\n proof.require(path)",
+        "LossProof({})",
+        "from checkpointd.devices.block.proof import LossProof as Alias; Alias({})",
+        "class Forged(LossProof): pass",
+        "proof._identities[path] = identity",
+        "containment.prove_temporary(uuid, volume)",
+        "consent.to_destroy(path, identity, disk)",
+        "replace(volume, blank=True)",
+    ],
+)
+def test_planted_call_is_found_also_in_a_reviewed_module(planted: str) -> None:
+    source = (PRODUCT / "devices/block/allocation.py").read_text("utf-8")
+    assert not violations("devices.block.allocation", source)
+    assert violations("devices.block.allocation", source + planted)
