@@ -32,6 +32,7 @@ from checkpointd.secondary.disk.store import DiskError, DiskFailedError
 from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, StateError, UsageError, VolumeError
+from checkpointd.util.later_effects import continuing
 from checkpointd.util.problem import Problem
 from checkpointd.util.state_file import NewerStateError
 
@@ -434,15 +435,16 @@ def accept(guest: StoredGuest) -> bool:
     """
 
     def accepted(current: Ownership) -> Ownership:
+        nonlocal guest
         _require_same(current, guest.record)
+        guest = replace(guest, record=current)
         new = current.accepted()
         is_unrelated = len(current.generations) == 1 and current.since
         repeats = is_unrelated and replace(new, generations=current.generations, since=current.since) == current
         return current if repeats else new
 
     record = guest.records.update(guest.record.uuid, accepted)
-    # Only now: with the earlier record, a new change log would let a restored volume continue the guest's history.
-    return _accept_contents(guest) or record != guest.record
+    return _complete_accept(guest, record, record.volumes) or record != guest.record
 
 
 def accept_disk(guest: StoredGuest, disk: str) -> None:
@@ -452,15 +454,33 @@ def accept_disk(guest: StoredGuest, disk: str) -> None:
     """
 
     def accepted(current: Ownership) -> Ownership:
+        nonlocal guest
         _require_same(current, guest.record)
+        guest = replace(guest, record=current)
         if refusal := start_rules.may_start(current, start_rules.StartAttempt(""), None):
             raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
         ChangeLog(guest.records.host_dir, current.uuid, disk).remove()
         return current.without_lineage_of(disk)
 
     record = guest.records.update(guest.record.uuid, accepted)
-    volumes = tuple(each for each in record.volumes if each.disk == disk)
-    _accept_contents(StoredGuest(guest.records, replace(record, volumes=volumes)))
+    _complete_accept(guest, record, [each for each in record.volumes if each.disk == disk])
+
+
+def _complete_accept(before: StoredGuest, stored: Ownership, volumes: Sequence[VolumeRecord]) -> bool:
+    """Return _accept_contents() of these volumes. If that fails, replace the record `stored` by the earlier one.
+
+    The record is stored first: with the earlier one, a new change log would let a restored volume continue the guest's
+    history.
+    """
+    guest = StoredGuest(before.records, replace(stored, volumes=tuple(volumes)))
+    try:
+        return _accept_contents(guest)
+    except BaseException:
+        if stored != before.record:
+            with continuing("The acceptance could not be withdrawn, and continues to apply."):
+                _remove_change_logs(guest)
+                guest.records.update(stored.uuid, lambda now: before.record if now == stored else now)
+        raise
 
 
 # -------------------------------------------------------------------- disk assign
