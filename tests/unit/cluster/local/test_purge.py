@@ -77,7 +77,7 @@ FAULTS: dict[str, Callable[[Hosts], object]] = {
     "owner's copy discarded": lambda it: ownership_overrides.discard(it.owner.guest),
     "owner's record lost": lambda it: it.owner.records.path(WEB).unlink(),
     "owner's change log lost": lambda it: ChangeLog(it.owner.state_dir, WEB, "xvda").remove(),
-    "owner lacks the disk": lambda it: it.owner.change(lambda old: replace(old, volumes=())),
+    "owner's disk removed": lambda it: it.owner.change(lambda old: replace(old, volumes=())),
     "guest has left the owner": lambda it: it.owner.change(Ownership.outdated),
     "replica is newer": lambda it: it.standby.change(lambda old: replace(old, generations=(*old.generations, "n"))),
     "replica is current": lambda it: it.standby.change(lambda old: replace(old, copy=Copy.CURRENT)),
