@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
+from typing import Any, assert_never
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host
@@ -65,11 +65,15 @@ class Etcd:
 
     def _apply(self, action: a.CompareAndSwap | a.UpdateSpec | a.Freeze) -> None:
         match action:
-            case a.CompareAndSwap(_, old, new) if self.matches(old) and not self.frozen:
-                self.history.append(new)
-                owner, standby = self.hosts[new.owner].name, self.hosts[new.standby].name if new.standby else "none"
-                self._loop.publish(f"etcd: term {new.term}, owner {owner}, standby {standby} ({new.cause})")
-            case a.UpdateSpec(_, old_spec, new_spec) if old_spec == self.spec:
-                self.spec = new_spec
+            case a.CompareAndSwap(_, old, new):
+                if self.matches(old) and not self.frozen:
+                    self.history.append(new)
+                    owner, standby = self.hosts[new.owner].name, self.hosts[new.standby].name if new.standby else "none"
+                    self._loop.publish(f"etcd: term {new.term}, owner {owner}, standby {standby} ({new.cause})")
+            case a.UpdateSpec(_, old_spec, new_spec):
+                if old_spec == self.spec:
+                    self.spec = new_spec
             case a.Freeze(_, reason):
                 self.frozen = reason
+            case _:
+                assert_never(action)
