@@ -94,7 +94,7 @@ class ClusterSite(Site):
         _, text = self.call(host, *words)
         listed = "".join(re.findall(r"To be overwritten:.*(?:\n  .*)*", text))
         for each in self.machines:
-            is_named = each is standby or self.volume_on(each) in listed
+            is_named = each is standby or re.search(rf"{self.volume_on(each)}(?! on \w+ is not known)", listed)
             if is_named and wait(partial(self._is_overwriting, each, before[each]), RESYNC_VISIBLE):
                 self.ambiguity = "--overwrite"
                 self.ledger.discarded(each.name, before[each], words[0])
@@ -174,7 +174,8 @@ class ClusterSite(Site):
         processes = self.running()
         keep = processes[0].host if processes else self._by_keys()[0]
         if "`checkpointd disk accept" in status and not processes:
-            status = self.accept(next(host for host in self.machines if f" on {host.name}: " in status))
+            owner = next((host for host in self.machines if f" on {host.name}: " in status), keep)
+            status = self.accept(owner, removed="--disk disk`" in status)
         if len(processes) > 1:
             self._destroy_one(processes)
         elif "runbook volume-path-changed" in status:

@@ -97,6 +97,11 @@ _EVERYWHERE = (
         "standalone {guest} --force", Risk.OVERRIDE, weight=3, run=lambda site, host, _: site.force(host, "standalone")
     ),
     Command("disk accept {guest} --yes", Risk.OVERRIDE, run=lambda site, host, _: site.accept(host)),
+    Command(
+        "disk accept {guest} --disk disk --yes",
+        Risk.OVERRIDE,
+        run=lambda site, host, _: site.accept(host, removed=True),
+    ),
     Command("discard {guest} --yes", Risk.OVERRIDE, run=lambda site, host, _: site.discard(host)),
     Command("disk assign {guest} {volume}", Risk.HOST),
     Command("disk unassign {guest} {volume}", Risk.HOST),

@@ -17,8 +17,9 @@ READ_ONLY = (
     *("status", "check", "history", "runbook", "diagnose", "bench", "guest list", "disk list"),
     *("keys show", "keys list", "stream show", "stream verify", "stream copy"),
 )
-READ_ONLY_SWITCHES = ("--help", "--json", "--no-metrics", "--dry-run")
-# An option with a value is a setting, unless it has such a name.
+# These select the output or a directory, and permit nothing.
+NEUTRAL = ("--help", "--json", "--no-metrics", "--dry-run", "--state-dir", "--run-dir", "--namespace")
+# An option with a value is a setting, unless it or its command has such a name.
 OVERRIDE = re.compile("force|overwrite|purge|discard|destroy|delete|replace|accept|unsafe")
 
 
@@ -36,7 +37,7 @@ def forms_of(parser: argparse.ArgumentParser, command: str = "") -> Iterator[str
             yield from (form for word in action.choices or () if (form := f"{command} {word}") not in READ_ONLY)
         else:
             flag = action.option_strings[-1]
-            if command and flag not in READ_ONLY_SWITCHES and (action.nargs in (0, "?") or OVERRIDE.search(flag)):
+            if command and flag not in NEUTRAL and (action.nargs in (0, "?") or OVERRIDE.search(command + flag)):
                 yield f"{command} {flag}"
 
 

@@ -447,9 +447,12 @@ class Site(Deployment, ABC):
         self.counts["resyncs rolled back by `failover --force`"] += bool(before - self.keys(host))
         return ""
 
-    def accept(self, host: Machine) -> str:
-        """Run `disk accept`, and return its refusal; "": there was none. It excuses no loss."""
-        code, text = self.call(host, "disk", "accept", self.guest.uuid, "--yes", "--namespace", self.namespace(host))
+    def accept(self, host: Machine, *, removed: bool = False) -> str:
+        """Run `disk accept`, and return its refusal; "": there was none. It excuses no loss. `removed`: accept the
+        volume in place of the removed disk.
+        """
+        options = ("--yes", "--namespace", self.namespace(host), *("--disk", "disk") * removed)
+        code, text = self.call(host, "disk", "accept", self.guest.uuid, *options)
         if code <= 0 or not host.on:
             self.ambiguity = "disk accept"
         return text if code else ""
@@ -528,7 +531,7 @@ class Site(Deployment, ABC):
             refusals.append(guest.text())
         self._require_ambiguity(" ".join(refusals))
         if "`checkpointd disk accept" in refusals[-1]:
-            if not (refusal := self.accept(best)):
+            if not (refusal := self.accept(best, removed="--disk disk`" in refusals[-1])):
                 return "the volume has just been accepted"
             refusals.append(refusal)
         if advice := OVERRIDE.search(refusals[-1]):

@@ -72,6 +72,10 @@ OWNER, PEER = 0, 1
 _BOOT, _OFF, _RESTORE = "`guest --disk", "guest down$", "restore a volume|unused volume"
 _FORCE_PEER = (("`failover", PEER), (_BOOT, PEER))
 _RESTORE_STOPPED = (("`stop", OWNER), ("restore a volume", OWNER), ("boot a host", OWNER))
+_MOVE_WITHOUT_DISK = (  # to a host whose volume is stale
+    *(("`drain HOST", PEER), ("`stop", OWNER), ("`undrain", PEER)),
+    *(("--disk none", OWNER), ("`start", OWNER), ("`switchover", OWNER)),
+)
 SEQUENCES = {
     "force-after-shutdown-in-resync": (("down during a resync", OWNER), *_FORCE_PEER),
     "force-after-resync": (("during a resync", OWNER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
@@ -96,14 +100,20 @@ SEQUENCES = {
     ),
     "restore-and-force": ((_OFF, OWNER), (_RESTORE, PEER), ("state file", PEER), ("boot a host", PEER), *_FORCE_PEER),
     "purge-after-restore": (*_RESTORE_STOPPED, ("`start", OWNER), ("--purge", OWNER)),
-    "purge-in-split-brain": (*_RESTORE_STOPPED, ("`disk accept", OWNER), ("`start", OWNER), ("--purge", OWNER)),
-    "failed-overwrite": (
-        *(("`drain HOST", PEER), ("`stop", OWNER), ("`undrain", PEER), ("--disk none", OWNER), ("`start", OWNER)),
-        *(("`switchover", OWNER), ("read-only", PEER), ("`configure.*--overwrite", PEER)),
+    "purge-in-split-brain": (
+        *_RESTORE_STOPPED,
+        ("`disk accept GUEST --yes", OWNER),
+        ("`start", OWNER),
+        ("--purge", OWNER),
     ),
+    "failed-overwrite": (*_MOVE_WITHOUT_DISK, *(("read-only", PEER), ("`configure.*--overwrite", PEER))),
     "add-disk-on-stale-host": (
         *(("`switchover", OWNER), (_OFF, PEER), ("`guest`", PEER), ("`primary`", PEER), ("`switchover", PEER)),
         *(("`primary`", OWNER), (_OFF, OWNER), (_BOOT, OWNER)),
+    ),
+    "accept-stale-disk": (
+        *_MOVE_WITHOUT_DISK,
+        *(("`disk accept.*--disk", PEER), ("--disk SIZE --restart`", PEER), ("--purge", PEER)),
     ),
     "save": (("kill the primary", OWNER), ("--pause", OWNER), ("`guest resume", OWNER), ("--destroy", OWNER)),
     "leave-without-etcd": (("cut the link", OWNER), ("`cluster leave", OWNER)),
@@ -181,7 +191,7 @@ class StorageCampaign:
         self._output(f"{dt.datetime.now(dt.UTC).time().isoformat('milliseconds')} {text}")
 
     def run(self, operations: int, sequence: str | None = None) -> dict[str, Any]:
-        """Perform so many operations, then the commands and sequences that are still due, and return the result.
+        """Perform so many operations, then the commands and sequences that were not drawn yet, and return the result.
         `sequence`: perform only this one. A violation ends its round, and a new guest follows.
         """
         violations: list[str] = []
@@ -213,7 +223,7 @@ class StorageCampaign:
         }
 
     def _is_complete(self, operations: int) -> bool:
-        return self._counts.total() >= operations + OVERRUN * bool(self._due)
+        return self._counts.total() >= operations + OVERRUN * bool(self._due - self._counts.keys())
 
     def _count_forms(self) -> tuple[Counter[str], Counter[str]]:
         """Return how many processes were started with each form, also by repairs, and how many of those have exited
@@ -465,7 +475,11 @@ class StorageCampaign:
         """Choose the state file to change: with the host off, or under its running daemons."""
         site = self.site
         of_guest = [each for each in names if site.guest.uuid in each.name and "lock" not in str(each)]
-        (name,) = self._random.choices(names, [GUEST_FILE_WEIGHT if each in of_guest else 1 for each in names])
+        reserve = [each for each in names if each.parent.name == "reserved-space"]  # dozens of equal files count as one
+        weights = [
+            GUEST_FILE_WEIGHT if each in of_guest else 1 / len(reserve) if each in reserve else 1 for each in names
+        ]
+        (name,) = self._random.choices(names, weights)
         if self._coin():
             host.cut_power()
         self._log(f"  {host.name} ({'on' if host.on else 'off'}): {name}")
