@@ -199,6 +199,8 @@ DIRECTED = {
     "standby-disk-hangs": Plan([("volume hangs", STANDBY)], hosts=3),
     "etcd-nospace": Plan([("etcd alarm", OWNER)]),
     "standby-without-witness": Plan([("etcd witness unreachable", STANDBY)]),
+    "witness-client-port": Plan([("etcd witness client port cut", STANDBY)]),
+    "owner-and-member-isolated": Plan([("client carrier lost", OWNER)], hosts=3),
     "witness-off": Plan([("etcd witness off", OWNER)]),
     "failover-to-hung-disk": Plan([("volume hangs", STANDBY)], always_cut=True),
     "override-without-state": Plan(
@@ -257,6 +259,8 @@ class Round:
         self._log(f"inject {plan.faults}")
         repairs = [FAULTS[name].inject(self._cluster, self._hosts[host]) for name, host in plan.faults]
         time.sleep(max(FAULTS[name].detection for name, _ in plan.faults))
+        if plan.isolates_member and plan.hosts_with(Part.RESOURCE):
+            time.sleep(NO_REPLY - ERROR)  # the other hosts detect a member's lost carrier only by a timeout
         self._check_during_fault()
 
         found = self._cluster.violations()
