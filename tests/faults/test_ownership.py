@@ -387,15 +387,14 @@ def protect_stale_disk(alpha: Host, beta: Host) -> None:
     assert_split_brain(alpha, beta, NEWER)
 
 
-RULES = "from checkpointd.ha import start_rules"
 PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
     "containment-assumed": (
         "from checkpointd.ha import containment; containment.compare = lambda *evidence: containment.Comparison()",
         protect_stale_disk,
         "the only copy was overwritten",
     ),
-    "consent-skipped": (
-        f"{RULES}; start_rules.may_overwrite = lambda *arguments, created: None",
+    "blank-assumed": (
+        "from checkpointd.devices.block import volume; volume.is_blank = lambda path: True",
         protect_onto_foreign_file,
         "the only copy was overwritten",
     ),
