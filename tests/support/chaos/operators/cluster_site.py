@@ -92,6 +92,8 @@ class ClusterSite(Site):
         self.audit()
         before = {each: self.keys(each) for each in self.machines}
         _, text = self.call(host, *words)
+        if "Not overwritten:" in text:
+            return
         listed = "".join(re.findall(r"To be overwritten:.*(?:\n  .*)*", text))
         for each in self.machines:
             is_named = each is standby or re.search(rf"{self.volume_on(each)}(?! on \w+ is not known)", listed)
@@ -126,7 +128,8 @@ class ClusterSite(Site):
 
     def _repair_step(self) -> str:
         first = self.machines[0]
-        if (status := self._status()) == UNMANAGED:
+        status = "" if any(map(self.is_protected, self.machines)) else self._status()
+        if status == UNMANAGED:
             return self._add()
         if not self.running() and (start := re.search("`checkpointd (cluster )?start", status)):
             self.call(first, *(("cluster", "start") if start[1] else ("start", self.guest.name)), "--timeout", "1s")
@@ -162,9 +165,10 @@ class ClusterSite(Site):
         text = self.machines[0].call("status", "status", "--json", timeout=START_TIMEOUT)[1]
         try:
             status = json.loads(text)
-            if not status["guests"]:
+            guests = [each for each in status["guests"] if each["arbiter"] == "cluster"]
+            if not guests:
                 return UNMANAGED
-            (guest,) = status["guests"]
+            (guest,) = guests
         except (ValueError, KeyError):
             return text or "no status"
         problems = (each for each in (guest["detail"], *status["problems"]) if each)
