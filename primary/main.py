@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, assert_never
 
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, stop_markers, systemd
@@ -117,7 +117,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
             ):
                 action = NextAction.AWAIT_REBOOT  # on_crash has restarted it
             match action:
-                case NextAction.EXIT:
+                case NextAction.EXIT | NextAction.LEAVE:
                     return status.exit_code
                 case NextAction.RESIZE:
                     info = _resize(hypervisor, options.run_dir, info)
@@ -127,6 +127,8 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     if (rebooted := _after_reboot(hypervisor, info, lambda: stop.requested)) is not None:
                         info = rebooted
                         log.info("The guest has rebooted. Protecting it as domain %d.", info.domid)
+                case _:
+                    assert_never(action)
             if stop.requested:
                 stop_markers.create(options.run_dir, info.uuid)
                 log.warning(

@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
-from typing import Any
+from typing import Any, assert_never
 
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.drill import DrillSettings
@@ -247,6 +247,8 @@ class CommandHandler:
                 self._driver(guest, StateError).quiescer.unquiesce(request.token)
             case requests.StartDrill():
                 self._drills.start(self._driver(guest, DrillAbortedError), request.client, request.settings)
+            case _:
+                assert_never(request)
         return None
 
     def _driver(self, guest: str, error: type[CheckpointdError]) -> GuestDriver:

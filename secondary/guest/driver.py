@@ -531,7 +531,8 @@ class GuestDriver:
             case ReplyReady():
                 self._on_reply_ready(event)
             case SwitchoverChecked(problem):
-                result = ev.SwitchoverRequested(problem or self._fitness.read().failure or self._agent_problem())
+                self._tick_fitness()
+                result = ev.SwitchoverRequested(problem or self._agent_problem())
             case FenceChecked() | HostChecked():
                 self._on_checked(event)
             case ReplicaChecked(damage):

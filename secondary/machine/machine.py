@@ -624,7 +624,7 @@ class SecondaryMachine(MachineState):
     def _on_switchover_requested(self, problem: Problem | None) -> None:
         if self.state is not SecondaryState.STANDBY or not self.accepts_epochs:
             problem = problem or self.reason or failover_problems.HANDOVER_WITHOUT_REPLICA
-        self._emit(ev.SendSwitchoverReply(problem))
+        self._emit(ev.SendSwitchoverReply(problem or self.fitness.failure))
 
     def _on_handover(self, event: ev.HandoverReceived) -> None:
         """Record that the old guest is paused, for which the arbiter orders the claim. After a yield it has run beyond

@@ -172,6 +172,7 @@ class Secondary(Process):
                 reply(self._vm.machine.report())
             case m.SwitchoverRequest():
                 if not self._vm.machine.delays_switchover(self.loop.now, preparing=self._vm.domain_wait > 0):
+                    self.handle(ev.FitnessChanged(self.host.standby_fitness, self._heartbeat.fitness))
                     self.handle(ev.SwitchoverRequested(self._agent_problem()))
 
     def _is_missing(self, epoch: int) -> bool:

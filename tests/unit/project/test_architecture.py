@@ -142,6 +142,21 @@ def test_roles_do_not_distinguish_a_pair_from_a_cluster() -> None:
     }
 
 
+def test_every_match_that_executes_instructions_has_a_default_case() -> None:
+    """It calls assert_never(), or passes the rest on. Without it, mypy accepts a missing case."""
+    defaults = {
+        f"{name}:{node.lineno}": ast.unparse(node.cases[-1])
+        for name, source in MODULES.items()
+        if "execute(self" in (text := source.read_text(encoding="utf-8"))
+        for function in ast.walk(ast.parse(text))
+        if isinstance(function, ast.FunctionDef) and function.name.endswith("execute")
+        for node in ast.walk(function)
+        if isinstance(node, ast.Match)
+    }
+    assert defaults
+    assert [place for place, case in defaults.items() if not re.match(r"case _:\n.*\(\w+\)$", case)] == []
+
+
 def test_no_class_inherits_from_a_state_machine() -> None:
     trees = [ast.parse(source.read_text(encoding="utf-8")) for source in MODULES.values()]
     classes = [node for tree in trees for node in tree.body if isinstance(node, ast.ClassDef)]

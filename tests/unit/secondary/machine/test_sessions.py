@@ -228,6 +228,14 @@ def test_damaged_replica_is_invalidated_unless_only_copy() -> None:
     assert feed(secondary, ev.ReplicaDamaged(Problem(damage.code, "The next check has another text."))) == []
 
 
+@pytest.mark.parametrize("resource", ["storage", "state_directory", "client_network"])
+def test_switchover_to_an_unfit_host_is_refused(resource: str) -> None:
+    secondary, fault = in_standby(), Problem("local-io-error", "It has failed.")
+    assert feed(secondary, ev.SwitchoverRequested(None)) == [ev.SendSwitchoverReply(None)]
+    feed(secondary, ev.FitnessChanged(replace(NO_EVIDENCE, **{resource: Evidence.of(fault)}), NO_EVIDENCE))
+    assert feed(secondary, ev.SwitchoverRequested(None)) == [ev.SendSwitchoverReply(fault)]
+
+
 @pytest.mark.parametrize("acked", [False, True])
 def test_abandoned_full_sync_is_dropped_unless_its_epoch_is_acked(acked: bool) -> None:
     secondary, week_ns = machine(), 7 * 24 * 3600 * SECOND
