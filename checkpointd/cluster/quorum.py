@@ -6,21 +6,28 @@ that is connected to all others. See docs/design/health.md, "Spare quorum".
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from itertools import combinations, permutations
 from typing import Final, NamedTuple
 
-from checkpointd.cluster.reports import MemberReport
+from checkpointd.cluster.reports import HostReport, MemberReport, Route
 from checkpointd.util.problem import Problem
 
 NO_SPARE_QUORUM: Final = "no-spare-quorum"
 
 
 class HostMembers(NamedTuple):
-    """A host's name, and its HostReport.etcd_members."""
+    """A host's name, and its HostReport.etcd_members and addresses."""
 
     name: str
     members: Mapping[str, MemberReport]
+    addresses: Sequence[str] = ()
+
+    @classmethod
+    def of(cls, name: str, report: HostReport | None) -> HostMembers:
+        """Return the evidence in a host's report. A host without a report has none."""
+        return cls(name, report.etcd_members, report.addresses) if report else cls(name, {})
 
 
 def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | None:
@@ -39,11 +46,38 @@ def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | 
         (owner, standby, "the guest would not fail over"),
         (standby, owner, "the guest's output would be blocked"),
     ):
-        if found := _after_loss(lost, survivor):
+        if found := _after_loss(lost, survivor) or _after_loss_of_routes(lost, survivor):
             cause, hint = found
             message = f"After the loss of {lost.name}, {survivor.name} would have no quorum in etcd, and {consequence}."
             return Problem(NO_SPARE_QUORUM, f"{message} {cause}", hint)
     return None
+
+
+def _after_loss_of_routes(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
+    """Like _after_loss(), but `survivor` also loses the connections for which `lost` is a proxy or a router."""
+    gone = set(lost.addresses).difference(survivor.addresses)  # one that both have is private to each
+
+    def are_lost(routes: Sequence[Route]) -> bool:
+        return bool(routes) and all(each.destination in gone or each.next_hop in gone for each in routes)
+
+    after = {
+        id_: replace(
+            member,
+            usable=member.usable and not are_lost(member.client_routes),
+            cut_off=member.cut_off or are_lost(member.peer_routes),
+        )
+        for id_, member in survivor.members.items()
+    }
+    relayed = [
+        each.name for id_, each in after.items() if each != survivor.members[id_] and not lost.members[id_].local
+    ]
+    if not relayed or not _after_loss(lost, survivor._replace(members=after)):
+        return None
+    return (
+        f"Members that {survivor.name} reaches only through {lost.name}: {', '.join(sorted(relayed))}.",
+        f"Add a direct route on {survivor.name}, or run `checkpointd cluster join --etcd URLS` there with the members' "
+        "own URLs.",
+    )
 
 
 def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
@@ -54,6 +88,13 @@ def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | N
     def names(ids: Iterable[str]) -> str:
         return ", ".join(sorted(members[each].name for each in ids))
 
+    def unreachable(ids: Iterable[str]) -> tuple[str, str]:
+        return (
+            f"Members that {survivor.name} does not reach, or whose URLs it was not given: {names(ids)}.",
+            f"Repair the network to their client ports, or run `checkpointd cluster join --etcd URLS` on "
+            f"{survivor.name} with the URLs of all members.",
+        )
+
     def connected(one: str, other: str) -> bool:
         if any(
             each[here].local and each[there].cut_off for each in reports for here, there in permutations((one, other))
@@ -62,8 +103,8 @@ def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | N
         return one == other or any(other in each[one].peers or one in each[other].peers for each in reports)
 
     remaining = {id_ for id_, member in members.items() if member.local is False}
-    if remaining == members.keys():
-        return None  # etcd stays as it is
+    if remaining == members.keys() and not any(each.cut_off for each in survivor.members.values()):  # etcd is unchanged
+        return None if any(each.usable for each in survivor.members.values()) else unreachable(members)
     if len(remaining) < majority:
         if unresolved := names(id_ for id_, member in members.items() if member.local is None):
             return f"Members whose addresses {lost.name} cannot resolve: {unresolved}.", "Repair its name resolution."
@@ -92,9 +133,5 @@ def _after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | N
     for leader in healthy:
         group = [each for each in healthy if connected(leader, each)]
         if len(group) >= majority and not any(survivor.members[each].usable for each in group):
-            return (
-                f"Members that {survivor.name} does not reach, or whose URLs it was not given: {names(group)}.",
-                f"Repair the network to their client ports, or run `checkpointd cluster join --etcd URLS` on "
-                f"{survivor.name} with the URLs of all members.",
-            )
+            return unreachable(group)
     return None

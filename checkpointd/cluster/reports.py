@@ -155,6 +155,15 @@ class GuestReport:
 
 
 @serializable
+@dataclass(frozen=True, slots=True)
+class Route:
+    """The IP addresses on which a connection from one host depends."""
+
+    destination: str
+    next_hop: str  # the first router; without one, the destination
+
+
+@serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberReport:
     """One voting member of etcd, as probed from one host."""
@@ -163,6 +172,8 @@ class MemberReport:
     local: bool | None = None  # it has an address of this host; None: none of its addresses can be resolved
     healthy: bool = False  # it has served a linearizable read
     usable: bool = False  # it has done so at one of the URLs through which this host writes
+    client_routes: tuple[Route, ...] = ()  # to those URLs, which may belong to a proxy
+    peer_routes: tuple[Route, ...] = ()  # to its peer URLs; only from a host that has another member
     peers: tuple[str, ...] = ()  # the IDs of the members that it is connected to; only from a host that has a member
     cut_off: bool = False  # the network fails between it and a member on this host, whatever `peers` shows
 
@@ -183,6 +194,7 @@ class HostReport:
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
     etcd_problem: Problem | None = None  # why its last write to etcd has failed
     etcd_members: Mapping[str, MemberReport] = field(default_factory=dict)  # by ID; empty without a recent probe
+    addresses: tuple[str, ...] = ()  # all IP addresses of this host at that probe
     state_problem: Problem | None = None  # why its secondary cannot write to the state directory
     secondary_problem: Problem | None = None  # `secondary_ready` has been false for longer than a restart takes
 

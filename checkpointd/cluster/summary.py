@@ -236,10 +236,7 @@ def spare_quorum_of(
     owner: HostId, standby: HostId, state: ClusterState, reports: Mapping[HostId, HostReport]
 ) -> Problem | None:
     """Return spare_quorum_problem() for two hosts. One that is not in `reports` has no evidence."""
-    hosts = (owner, standby)
-    return spare_quorum_problem(
-        *(HostMembers(host_name(state, each), reports[each].etcd_members if each in reports else {}) for each in hosts)
-    )
+    return spare_quorum_problem(*(HostMembers.of(host_name(state, id_), reports.get(id_)) for id_ in (owner, standby)))
 
 
 def owner_replaced(host: str, name: str) -> Problem:

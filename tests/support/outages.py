@@ -141,6 +141,18 @@ OUTAGES = {
     "cluster: a guest is unprotected after a failover": Outage(
         [cluster(), cluster(state="", extra=LEFT | ACTIVE)], NO_GUEST, None
     ),
+    "cluster: etcd has no spare quorum, which the daemons do not report": Outage(
+        [
+            {
+                "a": cluster("ab", "unprotected", extra=PRIMARY)["a"],
+                "b": cluster("ab", "unprotected", extra=STANDBY)["b"],
+            }
+        ],
+        GUEST_FAULT,
+        ("unprotected", "a", "b"),
+        [("GuestUnprotected", "web")],
+        within=90,
+    ),
     "cluster: one host disagrees": Outage(
         [{**cluster(), "b": cluster(state="unprotected")["b"]}],
         GUEST_FAULT,

@@ -137,6 +137,7 @@ class Agent(Closing):
         self._heartbeat = Heartbeat(store, clock, options.timeout_factor, machine_boot())
         self._etcd_problem: Problem | None = problems.ETCD_UNRESPONSIVE  # of the last write
         self._members: Mapping[str, MemberReport] = {}  # see HostReport.etcd_members
+        self._addresses: tuple[str, ...] = ()  # see HostReport.addresses
         self._etcd_expires_ns = self._observed_expires_ns = self._members_expire_ns = 0  # see EVIDENCE_VALID_NS
         self._secondary_expires_ns = clock() + self._validity_ns  # from when a secondary that is not ready is reported
         self._read_began = 0  # the tick of the last read
@@ -313,7 +314,8 @@ class Agent(Closing):
         return self._clock() // self._factor
 
     def _step(self, observed: HostReport) -> None:
-        state, local = self._cache.state, replace(observed, etcd_members=self._recent_members)
+        state = self._cache.state
+        local = replace(observed, etcd_members=self._recent_members, addresses=self._addresses)
         view = a.View(host=self._host.id, cluster=state, quorum=self._quorum, local=local, peers=self._reports)
         actions = self._reconciler.step(view, self._now(), {*self._running, *self._unobserved})
         for action in self._confirmed(actions):
@@ -390,6 +392,7 @@ class Agent(Closing):
             peers=tuple(sorted(self._reports)),
             etcd_problem=self._etcd_problem,
             etcd_members=self._recent_members,
+            addresses=self._addresses,
             secondary_problem=problems.SECONDARY_DOWN if self._clock() >= self._secondary_expires_ns else None,
         )
         if old and old.report == new:
@@ -453,11 +456,13 @@ class Agent(Closing):
 
     def _probe_members(self) -> float:
         """Probe etcd's members, in their poller's thread."""
-        self._post(self._on_members, self._probe.run(self._store.membership))
+        self._post(self._on_members, *self._probe.run(self._store.membership))
         return member_probe.INTERVAL
 
-    def _on_members(self, members: Mapping[str, MemberReport]) -> None:
-        self._members = members
+    def _on_members(self, members: Mapping[str, MemberReport], addresses: tuple[str, ...]) -> None:
+        if not members:  # as during an election; the last result counts until it expires
+            return
+        self._members, self._addresses = members, addresses
         self._members_expire_ns = self._clock() + round(member_probe.INTERVAL * 1e9) + self._validity_ns
 
     def _has_left(self) -> bool:
@@ -533,7 +538,7 @@ class Agent(Closing):
     def _on_read(self, began: int, state: ClusterState | None, problem: Problem | None) -> None:
         self._events.etcd_read(str(problem) if problem else None)
         self._listen((state or self._cache.state).hosts.get(self._host.id, self._host))
-        if not (problem or self._members):
+        if not problem and (self._etcd_problem or not self._recent_members):
             self._prober.wake()  # etcd is back
         self._etcd_problem, self._read_began = problem, began
         self._etcd_expires_ns = self._clock() + self._validity_ns
@@ -727,7 +732,7 @@ class Agent(Closing):
 def _health_of(report: HostReport) -> object:
     """Return the part of a report whose change wakes every host, because an idle one polls too rarely."""
     protecting = {uuid for uuid, guest in report.guests.items() if guest.is_protecting}
-    return report.secondary_ready, bool(report.problem), report.etcd_members, protecting
+    return report.secondary_ready, bool(report.problem), report.etcd_members, report.addresses, protecting
 
 
 def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:

@@ -5,20 +5,22 @@ cluster/quorum.py draws the conclusions.
 
 from __future__ import annotations
 
-import errno
 import logging
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 from urllib.parse import urlsplit
 
 from checkpointd.cluster import etcd
 from checkpointd.cluster.agent import peer_ports
 from checkpointd.cluster.etcd import Endpoint, EndpointError, Voter
 from checkpointd.cluster.membership import Membership
-from checkpointd.cluster.reports import MemberReport
+from checkpointd.cluster.reports import MemberReport, Route
 from checkpointd.cluster.store import IDENTITY
+from checkpointd.daemon.background import BackgroundCall
+from checkpointd.devices.net import topology
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import UsageError
 
@@ -26,6 +28,8 @@ log = logging.getLogger(__name__)
 
 INTERVAL: Final = 4.0  # s between two probes; each costs a member up to 10 ms of CPU time
 TIMEOUT: Final = 2.0  # s per request; longer than etcd.TIMEOUT, because no failover waits for it
+
+_T = TypeVar("_T")
 
 
 class MemberProbe(Closing):
@@ -41,56 +45,91 @@ class MemberProbe(Closing):
         for endpoint in list(self._endpoints.values()):  # run() may still be adding one
             endpoint.close()
 
-    def run(self, membership: Membership) -> dict[str, MemberReport]:
-        """Return HostReport.etcd_members. Blocks for one timeout per URL that does not reply. Raises nothing."""
+    def run(self, membership: Membership) -> tuple[dict[str, MemberReport], tuple[str, ...]]:
+        """Return HostReport.etcd_members and addresses. The former is empty if the probe has failed. Raises nothing."""
+        try:
+            addresses = topology.own_addresses()
+        except OSError as error:
+            log.debug("Cannot list this host's addresses: %s", error)
+            return {}, ()
+        return self._members(membership, addresses), tuple(sorted(addresses))
+
+    def _members(self, membership: Membership, addresses: set[str]) -> dict[str, MemberReport]:
         usable = self._read(membership, membership.endpoints)
-        voters = _voters(usable.values())
+        voters = _voters(self._endpoints[urls[0]] for urls in usable.values())
         others = (url for id_, voter in voters.items() if id_ not in usable for url in voter.client_urls)
         healthy = self._read(membership, (url for url in others if url not in membership.endpoints)) | usable
-        local = {id_: self._is_machine and _runs_here(voter, healthy.get(id_)) for id_, voter in voters.items()}
+        local = {id_: self._is_machine and _runs_here(voters[id_], healthy.get(id_, ()), addresses) for id_ in voters}
         # The connections matter only for the loss of a host with a member. So the other hosts do not query them, and
         # the load on etcd does not grow with the cluster.
-        peers = {} if set(local.values()) == {False} else _peers(healthy)
-        cut_off = self._cut_off(membership, voters, {id_ for id_ in voters if local[id_]})
+        peers = {} if set(local.values()) == {False} else _concurrently(partial(self._peers, healthy), healthy)
+        own_urls = [url for id_ in voters if local[id_] for url in voters[id_].peer_urls]
+        remote = {id_: voter.peer_urls for id_, voter in voters.items() if own_urls and not local[id_]}
+        cut_off = self._cut_off(membership, own_urls, remote) if remote else set()
         return {
             id_: MemberReport(
                 name=voter.name,
                 local=local[id_],
                 healthy=id_ in healthy,
                 usable=id_ in usable,
+                client_routes=_routes(usable.get(id_, ())),
+                peer_routes=_routes(remote.get(id_, ())),
                 peers=peers.get(id_, ()),
                 cut_off=id_ in cut_off,
             )
             for id_, voter in sorted(voters.items())
         }
 
-    def _cut_off(self, membership: Membership, voters: Mapping[str, Voter], own: set[str]) -> set[str]:
-        """Return the IDs of the members that the network separates from those on this host, which are `own`."""
-        if not own:
-            return set()
-        stalled = peer_ports.stalled_addresses(url for id_ in own for url in voters[id_].peer_urls)
+    def _cut_off(
+        self, membership: Membership, own_urls: Iterable[str], remote: Mapping[str, Sequence[str]]
+    ) -> set[str]:
+        """Return the IDs of the `remote` members that the network separates from this host's. All are peer URLs."""
+        stalled = peer_ports.stalled_addresses(own_urls)
+        reachable = _concurrently(
+            lambda url: peer_ports.is_reachable(url, stalled, membership.directory, self._timeout),
+            (url for urls in remote.values() for url in urls),
+        )
+        return {id_ for id_, urls in remote.items() if not any(map(reachable.get, urls))}
 
-        def is_reachable(url: str) -> bool:
-            return peer_ports.is_reachable(url, stalled, membership.directory, self._timeout)
-
-        return {id_ for id_ in voters.keys() - own if not any(map(is_reachable, voters[id_].peer_urls))}
-
-    def _read(self, membership: Membership, urls: Iterable[str]) -> dict[str, Endpoint]:
-        """Return the members that serve a linearizable read at one of `urls`, by ID. Unlike a request for its status,
-        that fails on a member whose disk hangs, or that lags behind the leader.
+    def _read(self, membership: Membership, urls: Iterable[str]) -> dict[str, list[str]]:
+        """Return those of `urls` that serve a linearizable read, by member ID. Unlike a request for its status, that
+        fails on a member whose disk hangs, or that lags behind the leader.
         """
-        found = {}
-        for url in urls:
-            try:
-                if url not in self._endpoints:
-                    self._endpoints[url] = Endpoint(etcd.parse_endpoints(url)[0], membership.directory, self._timeout)
-                reply = self._endpoints[url].transaction({"success": [etcd.get(IDENTITY)]})
-            except (EndpointError, UsageError) as error:
-                log.debug("The etcd member at %s serves no read: %s", url, error)
-            else:
-                if reply.cluster_id == membership.cluster_id:
-                    found[reply.member_id] = self._endpoints[url]
+
+        def read(url: str) -> etcd.Reply:
+            if url not in self._endpoints:
+                self._endpoints[url] = Endpoint(etcd.parse_endpoints(url)[0], membership.directory, self._timeout)
+            return self._endpoints[url].transaction({"success": [etcd.get(IDENTITY)]})
+
+        found: dict[str, list[str]] = {}
+        for url, reply in _concurrently(read, urls).items():
+            if reply.cluster_id == membership.cluster_id:
+                found.setdefault(reply.member_id, []).append(url)
         return found
+
+    def _peers(self, healthy: Mapping[str, Sequence[str]], id_: str) -> tuple[str, ...]:
+        """Return MemberReport.peers. Raises EndpointError."""
+        active, is_leader = self._endpoints[healthy[id_][0]].connections()
+        # etcd can list a peer as inactive after it has reconnected. A read proves the connection to the leader.
+        return tuple(sorted(active | (healthy.keys() - {id_}) if is_leader else active))
+
+
+def _concurrently(request: Callable[[str], _T], members: Iterable[str]) -> dict[str, _T]:
+    """Return the results of the requests that succeed. In sequence, their timeouts would outlast the last result."""
+    results: dict[str, _T] = {}
+
+    def run(member: str) -> None:
+        try:
+            results[member] = request(member)
+        except (EndpointError, UsageError) as error:
+            log.debug("A request to the etcd member %s has failed: %s", member, error)
+
+    calls = {member: BackgroundCall("member-probe") for member in members}
+    for member, call in calls.items():
+        call.start(partial(run, member))
+    for call in calls.values():
+        call.wait()
+    return results
 
 
 def _voters(healthy: Iterable[Endpoint]) -> dict[str, Voter]:
@@ -100,45 +139,37 @@ def _voters(healthy: Iterable[Endpoint]) -> dict[str, Voter]:
     return {}
 
 
-def _peers(healthy: Mapping[str, Endpoint]) -> dict[str, tuple[str, ...]]:
-    """Return MemberReport.peers, by ID."""
-    found = {}
-    for id_, endpoint in healthy.items():
-        try:
-            active, is_leader = endpoint.connections()
-        except EndpointError as error:
-            log.debug("The etcd member at %s serves no metrics: %s", endpoint.url, error)
-        else:
-            # etcd can list a peer as inactive after it has reconnected. A read proves the connection to the leader.
-            found[id_] = tuple(sorted(active | (healthy.keys() - {id_}) if is_leader else active))
-    return found
+def _runs_here(voter: Voter, replied_at: Iterable[str], own_addresses: set[str]) -> bool | None:
+    """Return MemberReport.local. `replied_at`: the URLs at which the member has served a read."""
 
+    def is_own(address: str) -> bool:
+        return address in own_addresses or etcd.is_loopback(address)
 
-def _runs_here(voter: Voter, endpoint: Endpoint | None) -> bool | None:
-    """Return MemberReport.local. `endpoint`: at which the member has replied."""
-    advertised = {urlsplit(url).hostname or "" for url in (*voter.peer_urls, *voter.client_urls)}
     # Every machine has these addresses, so it is no evidence that a member advertises one.
-    hosts = {host for host in advertised - {"0.0.0.0", "::"} if not etcd.is_loopback(host)}  # noqa: S104
-    if endpoint:
-        hosts.add(urlsplit(endpoint.url).hostname or "")
-    results = set(map(_is_own_address, hosts))
-    return None if results == {None} else True in results
+    hosts = _hosts((*voter.peer_urls, *voter.client_urls)) - {"0.0.0.0", "::"}  # noqa: S104
+    advertised, replied = _resolve(host for host in hosts if not etcd.is_loopback(host)), _resolve(_hosts(replied_at))
+    if not advertised:
+        return any(map(is_own, replied)) if replied else None
+    # A local reply of a member with a foreign address comes from a proxy, unless this host is behind NAT.
+    return any(map(is_own, advertised)) or (any(map(is_own, replied)) and peer_ports.has_listener(voter.peer_urls))
 
 
-def _is_own_address(host: str) -> bool | None:
-    """Return whether a name or an address belongs to an interface of this machine; None: that cannot be determined."""
-    try:
-        addresses = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)
-    except (OSError, UnicodeError):
-        return None
-    for family, kind, _, _, address in addresses:
-        try:
-            with socket.socket(family, kind) as probe:
-                probe.bind(address)
-                probe.connect(probe.getsockname())  # sends nothing; with ip_nonlocal_bind, only this call fails
-        except OSError as error:
-            if error.errno not in (errno.EADDRNOTAVAIL, errno.ENETUNREACH, errno.EINVAL, errno.EAFNOSUPPORT):
-                return None
-        else:
-            return True
-    return False
+def _routes(urls: Iterable[str]) -> tuple[Route, ...]:
+    found = []
+    for address in sorted(_resolve(_hosts(urls))):
+        with suppress(OSError):  # there is no route
+            found.append(Route(address, topology.next_hop(address)))
+    return tuple(found)
+
+
+def _hosts(urls: Iterable[str]) -> set[str]:
+    return {urlsplit(url).hostname or "" for url in urls}
+
+
+def _resolve(hosts: Iterable[str]) -> set[str]:
+    """Return all IP addresses of those names and addresses that can be resolved."""
+    found: set[str] = set()
+    for host in hosts:
+        with suppress(OSError, UnicodeError):
+            found.update(str(each[4][0]) for each in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM))
+    return found

@@ -9,7 +9,7 @@ from __future__ import annotations
 import socket
 import ssl
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -17,24 +17,35 @@ from urllib.parse import urlsplit
 
 from checkpointd.cluster.membership import CLIENT_CERTIFICATE, CLIENT_KEY
 
-_ESTABLISHED: Final = "01"  # TCP_ESTABLISHED, as in /proc/net/tcp
+_ESTABLISHED, _LISTEN = "01", "0A"  # TCP_ESTABLISHED and TCP_LISTEN, as in /proc/net/tcp
 _STALLED: Final = 3  # consecutive retransmission timeouts, which take at least 1.4 s; one lost packet causes one
 
 
 def stalled_addresses(own_urls: Iterable[str]) -> set[str]:
     """Return the addresses that are connected to one of these peer URLs of this host, and acknowledge no data. A
-    member sends a heartbeat on such a connection every 1.7 s. Source: proc_net_tcp.rst in Linux's documentation.
+    member sends a heartbeat on such a connection every 1.7 s.
     """
-    ports, found = {urlsplit(url).port for url in own_urls}, set()
+    return {address for address, timeouts in _sockets(own_urls, _ESTABLISHED) if timeouts >= _STALLED}
+
+
+def has_listener(urls: Iterable[str]) -> bool:
+    """Return whether a process on this host listens at the port of one of these URLs."""
+    return any(_sockets(urls, _LISTEN))
+
+
+def _sockets(urls: Iterable[str], wanted_state: str) -> Iterator[tuple[str, int]]:
+    """Yield the remote address and the retransmission timeouts of each socket with the local port of one of `urls`.
+    Source: proc_net_tcp.rst in Linux's documentation.
+    """
+    ports = {urlsplit(url).port for url in urls}
     for family, table in ((socket.AF_INET, "tcp"), (socket.AF_INET6, "tcp6")):
         with suppress(OSError):  # IPv6 may be disabled
             for line in Path("/proc/thread-self/net", table).read_text("ascii").splitlines()[1:]:
                 _, local, remote, state, _, _, timeouts, *_ = line.split()
-                if state == _ESTABLISHED and int(local[-4:], 16) in ports and int(timeouts, 16) >= _STALLED:
+                if state == wanted_state and int(local[-4:], 16) in ports:
                     words = struct.iter_unpack(">I", bytes.fromhex(remote.partition(":")[0]))
                     packed = b"".join(struct.pack("=I", *word) for word in words)
-                    found.add(socket.inet_ntop(family, packed).removeprefix("::ffff:"))
-    return found
+                    yield socket.inet_ntop(family, packed).removeprefix("::ffff:"), int(timeouts, 16)
 
 
 def is_reachable(peer_url: str, stalled: Collection[str], certificates: Path, timeout: float) -> bool:

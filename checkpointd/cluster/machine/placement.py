@@ -96,8 +96,7 @@ class Placement:
         return report.domain is DomainState.RUNNING and starting
 
     def _members(self, host: HostId) -> HostMembers:
-        report = self._host_report(host)
-        return HostMembers(host, report.etcd_members if report else {})
+        return HostMembers.of(host, self._host_report(host))
 
     def _host_report(self, host: HostId) -> HostReport | None:
         return self._view.local if host == self._view.host else self._view.peers.get(host)

@@ -9,8 +9,9 @@ import errno
 import re
 import socket
 import struct
+from collections.abc import Iterator
 from dataclasses import dataclass
-from ipaddress import IPv4Interface, IPv6Interface, ip_interface
+from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 from typing import Final
 
 from checkpointd.util.netlink import NLM_F_DUMP, Attributes, NetlinkSocket, attribute, read_attributes
@@ -24,7 +25,7 @@ _PORT_STATE = 1  # IFLA_BRPORT_STATE and IFLA_BOND_SLAVE_STATE
 _ACTIVE = {"bridge": b"\3", "bond": b"\0"}  # BR_STATE_FORWARDING and BOND_STATE_ACTIVE
 _IF_OPER_DORMANT = b"\5"  # as while 802.1X has not authenticated the port
 _IFA_ADDRESS, _IFA_LOCAL, _RT_SCOPE_LINK = 1, 2, 253
-_RTA_DST, _RTA_OIF = 1, 4
+_RTA_DST, _RTA_OIF, _RTA_GATEWAY = 1, 4, 5
 _IFF_UP, _IFF_LOOPBACK, _IFF_LOWER_UP = 0x1, 0x8, 0x10000
 _LINK = struct.Struct("=BxHiII")  # struct ifinfomsg: family, type, index, flags, change mask
 _ADDRESS = struct.Struct("=BBxBI")  # struct ifaddrmsg: family, prefix length, scope, index
@@ -62,19 +63,32 @@ def read_interfaces() -> dict[int, Interface]:
     """Return this host's interfaces by index, without the loopback interface. Raises OSError."""
     with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
         links = kernel.query(_RTM_GETLINK, NLM_F_DUMP, bytes(_LINK.size), _LINK.size)
-        assigned = kernel.query(_RTM_GETADDR, NLM_F_DUMP, bytes(_ADDRESS.size), _ADDRESS.size)
     addresses: dict[int, list[IPv4Interface | IPv6Interface]] = {}
-    for head, attributes in assigned:
-        family, prefix, scope, index = _ADDRESS.unpack(head)
-        if family in (socket.AF_INET, socket.AF_INET6) and scope < _RT_SCOPE_LINK:
-            address = socket.inet_ntop(family, attributes.get(_IFA_LOCAL) or attributes[_IFA_ADDRESS])
-            addresses.setdefault(index, []).append(ip_interface(f"{address}/{prefix}"))
+    for index, scope, address in _assigned():
+        if scope < _RT_SCOPE_LINK:
+            addresses.setdefault(index, []).append(address)
     interfaces = {}
     for head, attributes in links:
         _, _, index, flags, _ = _LINK.unpack(head)
         if not flags & _IFF_LOOPBACK:
             interfaces[index] = _parse(flags, attributes, addresses.get(index, []))
     return interfaces
+
+
+def own_addresses() -> set[str]:
+    """Return the IP addresses of all interfaces, including the loopback interface. Raises OSError."""
+    return {str(address.ip) for _, _, address in _assigned()}
+
+
+def _assigned() -> Iterator[tuple[int, int, IPv4Interface | IPv6Interface]]:
+    """Yield each address after its interface's index and its scope."""
+    with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
+        assigned = kernel.query(_RTM_GETADDR, NLM_F_DUMP, bytes(_ADDRESS.size), _ADDRESS.size)
+    for head, attributes in assigned:
+        family, prefix, scope, index = _ADDRESS.unpack(head)
+        if family in (socket.AF_INET, socket.AF_INET6):
+            address = socket.inet_ntop(family, attributes.get(_IFA_LOCAL) or attributes[_IFA_ADDRESS])
+            yield index, scope, ip_interface(f"{address}/{prefix}")
 
 
 def resolve(host: str) -> str:
@@ -85,12 +99,21 @@ def resolve(host: str) -> str:
 
 def route_to(address: str) -> int:
     """Return the index of the interface that leads to an IP address. Raises OSError, also if there is no route."""
+    return _number(_route(address), _RTA_OIF)
+
+
+def next_hop(address: str) -> str:
+    """Return the first router on the way to an IP address, or else that address. Raises OSError like route_to()."""
+    return str(ip_address(_route(address).get(_RTA_GATEWAY, address)))
+
+
+def _route(address: str) -> Attributes:
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     packed = socket.inet_pton(family, address)
     with NetlinkSocket(socket.NETLINK_ROUTE) as kernel:
         request = _ROUTE.pack(family, 8 * len(packed)) + attribute(_RTA_DST, packed)
         ((_, route),) = kernel.query(_RTM_GETROUTE, 0, request, _ROUTE.size)
-    return _number(route, _RTA_OIF)
+    return route
 
 
 class LinkEvents:

@@ -8,6 +8,7 @@ from itertools import combinations
 import pytest
 
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
+from checkpointd.cluster.reports import Route
 from checkpointd.util.problem import Problem
 from tests.support.fakes.etcd_members import ELSEWHERE
 from tests.support.simulation.etcd_members import Members
@@ -92,6 +93,34 @@ def test_failed_peer_port_counts_although_etcd_lists_the_peer_as_active() -> Non
     a, b = map(members_with("a b w", "").probe, "ab")
     b["w"] = replace(b["w"], cut_off=True)
     assert "not connected to each other: b, w." in str(spare_quorum_problem(HostMembers("a", a), HostMembers("b", b)))
+
+
+DIRECT, PROXY, ROUTED, OWN_PROXY = Route("w", "w"), Route("a", "router"), Route("w", "a"), Route("lo", "lo")
+
+
+@pytest.mark.parametrize(
+    ("names", "client", "peer", "survives"),
+    [
+        ("w", (PROXY,), (), False),
+        ("w x y", (ROUTED,), (), False),
+        ("a w x", (PROXY, ROUTED), (), False),
+        ("a b w", (DIRECT,), (ROUTED,), False),
+        ("b w x", (ROUTED,), (ROUTED,), False),
+        ("w", (OWN_PROXY,), (), True),
+        ("w", (PROXY, DIRECT), (), True),
+        ("a b w", (PROXY,), (DIRECT,), True),
+        ("b w x", (DIRECT,), (ROUTED,), True),
+    ],
+)
+def test_proxy_or_router_on_a_host_is_lost_with_it(
+    names: str, client: tuple[Route, ...], peer: tuple[Route, ...], survives: bool
+) -> None:
+    """`client`, `peer`: b's routes to the members on other machines than a."""
+    a, b = map(members_with(names, "").probe, "ab")
+    b |= {id_: replace(b[id_], client_routes=client, peer_routes=peer) for id_ in b.keys() - {"a", "b"}}
+    hosts = HostMembers("a", a, ["a", "lo"]), HostMembers("b", b, ["b", "lo"])
+    for problem in (spare_quorum_problem(*hosts), spare_quorum_problem(*reversed(hosts))):
+        assert problem is None if survives else "b reaches only through a: w" in str(problem)
 
 
 def test_missing_evidence_is_no_spare_quorum() -> None:

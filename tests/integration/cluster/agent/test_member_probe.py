@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import socket
+import threading
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -13,7 +14,7 @@ import pytest
 
 from checkpointd.admin.cluster import certificates
 from checkpointd.cluster.agent import member_probe, peer_ports
-from checkpointd.cluster.etcd import Endpoint, Voter
+from checkpointd.cluster.etcd import Endpoint, EndpointError, Voter
 from checkpointd.cluster.membership import Membership, directory_of
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.store import read_snapshot
@@ -72,7 +73,7 @@ class Site:
             self.machines[host].entered(),
             member_probe.MemberProbe(REPLICATION_ADDRESS, member_probe.TIMEOUT) as probe,
         ):
-            return HostMembers(name, probe.run(membership))
+            return HostMembers(name, *probe.run(membership))
 
     def wait_problem(self, text: str | None, alpha: Sequence[int] = range(3), beta: Sequence[int] = range(3)) -> None:
         """Wait for a problem with this text, or for none. `alpha`, `beta`: the members whose URLs each was given."""
@@ -143,11 +144,38 @@ def test_spare_quorum_follows_the_given_urls_and_the_voting_members(site: Site) 
     site.wait_problem("have no leader: https://192.0.2.2:2390.")
 
 
+@pytest.mark.slow
+def test_route_to_the_witness_through_the_other_host_is_no_spare_quorum(site: Site) -> None:
+    for machine in site.machines:
+        machine.run("sh", "-c", "echo 0 | tee /proc/sys/net/ipv4/conf/*/send_redirects")
+    site.machines[ALPHA].run("sh", "-c", "echo 1 >/proc/sys/net/ipv4/ip_forward")
+    site.wait_problem(None)
+    site.machines[BETA].ip(f"route add {ADDRESSES[WITNESS]} via {ADDRESSES[ALPHA]}")
+    site.wait_problem("beta reaches only through alpha: m2.")
+
+
+def test_members_that_do_not_reply_cost_one_timeout_together(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a minority that is down would make the evidence expire between two probes."""
+    urls = tuple(f"https://{address}:2379" for address in ADDRESSES)
+    all_pending = threading.Barrier(len(urls))
+
+    def transaction(*_: object) -> None:
+        all_pending.wait(TIMEOUT)
+        raise EndpointError("etcd-unreachable", "no reply")
+
+    monkeypatch.setattr(Endpoint, "transaction", transaction)
+    with member_probe.MemberProbe(REPLICATION_ADDRESS, TIMEOUT) as probe:
+        probe.run(Membership(state_dir=tmp_path, host="a", name="a", endpoints=urls, cluster_id="1"))
+    assert not all_pending.broken
+
+
 @pytest.mark.parametrize(
     ("advertised", "replied_at", "expected"),
     [
         ("here", None, True),
         ("elsewhere", "elsewhere", False),
+        ("elsewhere", "here", False),  # through a proxy on this host
+        ("here", "elsewhere", True),
         ("unresolvable", None, None),
         ("unresolvable", "elsewhere", False),
         ("localhost", "here", True),
@@ -163,5 +191,10 @@ def test_member_is_located_by_its_addresses(
         return original(names.get(host, host), port, flags=socket.AI_NUMERICHOST, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
-    endpoint = Endpoint(f"https://{replied_at}:2379", None, TIMEOUT) if replied_at else None
-    assert member_probe._runs_here(Voter("m", [f"https://{advertised}:2380"], ()), endpoint) is expected
+    urls = [f"https://{replied_at}:2379"] if replied_at else []
+    with socket.socket() as peer_port:
+        peer_port.bind(("127.0.0.1", 0))
+        voter = Voter("m", [f"https://{advertised}:{peer_port.getsockname()[1]}"], ())
+        assert member_probe._runs_here(voter, urls, set()) is expected
+        peer_port.listen()  # as a member behind NAT does
+        assert member_probe._runs_here(voter, urls, set()) is (replied_at == "here" or expected)

@@ -59,7 +59,7 @@ class Owner:
         self.third_host = Mock()
         self.agent._peers = {B.id: Mock(failed_links=()), C.id: self.third_host}
         self.agent._reports = {B.id: HostReport(guests={UUID: STANDBY}, etcd_members=ELSEWHERE)}
-        self.agent._on_members(ELSEWHERE)
+        self.agent._on_members(ELSEWHERE, ())
         assert self.poll() == "protected"
         self.third_host.reset_mock()
 
@@ -95,12 +95,20 @@ def test_hung_action_leaves_its_guest_unprotected_until_it_ends(owner: Owner) ->
 def test_hung_probe_of_the_members_ends_the_protection(owner: Owner) -> None:
     owner.now += 2 * driver.EVIDENCE_VALID_NS
     assert owner.poll() == "unprotected"
-    owner.agent._on_members(ELSEWHERE)
+    owner.agent._on_members(ELSEWHERE, ())
     assert owner.poll() == "protected"
 
 
+def test_failed_probe_of_the_members_keeps_the_last_result_until_it_expires(owner: Owner) -> None:
+    """As during an election, or while a single member is slow."""
+    for expected in ("protected", "unprotected"):
+        owner.now += driver.EVIDENCE_VALID_NS
+        owner.agent._on_members({}, ())
+        assert owner.poll() == expected
+
+
 def test_lost_spare_quorum_wakes_all_hosts_and_is_no_obstacle_for_the_secondary(owner: Owner) -> None:
-    owner.agent._on_members(LOCAL)
+    owner.agent._on_members(LOCAL, ())
     assert owner.poll() == "unprotected"
     owner.third_host.notify.assert_called_once()
     assert (owner.agent._agent_poll().obstacle, owner.agent._agent_poll().guests) == (None, {})
