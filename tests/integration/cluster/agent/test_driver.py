@@ -50,6 +50,7 @@ class RecordingHost(FakeLocalHost):
 
     def __init__(self, host: Host, lost: set[str]) -> None:
         self.hypervisor = SimpleNamespace(edited_files=lambda guests: {})
+        self.records = None  # only for requests about disks, which these tests do not send
         super().__init__(host.id, lost.copy)
         self.actions: list[a.Action] = []
         self.hung = ""
