@@ -16,11 +16,11 @@ from pathlib import Path
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.devices.block.tracking.write_evidence import Integrity, content_id
 from checkpointd.ha import consent, permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.ownership import TRACKED, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import TRACKED, AcceptedVolume, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.store import DamagedRecordError, OwnershipStore
 from checkpointd.ha.term import Cause
@@ -32,7 +32,6 @@ from checkpointd.secondary.disk.store import DiskError, DiskFailedError
 from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, StateError, UsageError, VolumeError
-from checkpointd.util.later_effects import continuing
 from checkpointd.util.problem import Problem
 from checkpointd.util.state_file import NewerStateError
 
@@ -231,8 +230,7 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
         def overridden(current: Ownership) -> Ownership:
             _require_same(current, record)
             if accepts:
-                _accept_contents(guest)
-                current = current.accepted()
+                current = _with_accepted(guest, current.accepted(), volumes_to_accept(guest, {}))
             elif not running and objection and objection.code == RefusalCode.VOLUME_CHANGED:
                 _remove_change_logs(guest)  # the peer has disproved them, and is not queried again
             return current.standalone(current.override_record().term, inherit=not mismatch)
@@ -329,24 +327,6 @@ def _remove_change_logs(guest: StoredGuest) -> None:
             ChangeLog(guest.records.host_dir, guest.record.uuid, volume.disk).remove()
 
 
-def _accept_contents(guest: StoredGuest) -> bool:
-    """Make the change logs describe what the volumes contain now. Return whether any did not. Raises VolumeError."""
-    probes = [each for each in start_gate.probe_stopped(guest.records, guest.record) if each.disk]
-    for probe in probes:
-        log = ChangeLog(guest.records.host_dir, guest.record.uuid, probe.disk)
-        try:
-            if probe.identity:
-                log.accept(Path(probe.path))
-            else:  # the guest's configuration may have another path by now
-                log.remove()
-        except OSError as error:
-            raise VolumeError(
-                f"Cannot record the content of {probe.path}: {error.strerror}. Check that volume and the state "
-                "directory, and repeat this command."
-            ) from error
-    return any(each.identity and each.evidence.integrity is not Integrity.INTACT for each in probes)
-
-
 def _require_same(current: Ownership, before: Ownership) -> None:
     if (current.term, current.generations, current.volumes) != (before.term, before.generations, before.volumes):
         raise OwnershipError(
@@ -428,59 +408,68 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
         raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
 
 
-def accept(guest: StoredGuest) -> bool:
-    """Let a guest boot from its volumes as they are now, after require_acceptable(). No volume is written to, and every
+def volumes_to_accept(guest: StoredGuest, named: Mapping[str, Path], removed: str = "") -> dict[str, AcceptedVolume]:
+    """Return the guest's volumes with their present content, by disk. `named`: paths that replace the recorded ones.
+    `removed`: only the volume that takes the place of this removed disk. Raises UsageError and VolumeError.
+    """
+    record = guest.record
+    recorded = {disk: Path(path) for disk, path in record.paths.items()}
+    if removed:
+        paths = named or {disk: path for disk, path in recorded.items() if disk == removed}
+        excluded = {*record.removed_disks, *(each.disk for each in record.volumes if each.disk)} - {removed}
+    else:
+        excluded = {*record.removed_disks, *(disk for disk, each in record.accepted_volumes.items() if each.replaces)}
+        paths = {disk: path for disk, path in recorded.items() if disk not in excluded} | dict(named)
+    volumes = {}
+    for probe in start_gate.probe_paths(paths):
+        if others := excluded.intersection(start_rules.disks_of(record, probe)):
+            raise UsageError(
+                f"{probe.path} as {probe.disk} would replace the disk '{min(others)}', which this command does not "
+                "cover. Nothing was changed. Accept a removed disk with --disk, and the other disks without it."
+            )
+        try:
+            content = content_id(Path(probe.path)) if probe.identity else None
+        except OSError as error:
+            raise VolumeError(
+                f"Cannot read {probe.path}: {error.strerror}. Nothing was changed. Check its device and permissions."
+            ) from error
+        volumes[probe.disk] = AcceptedVolume(probe.path, probe.identity, content, removed)
+    return volumes
+
+
+def accept(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bool:
+    """Let a guest boot from its volumes_to_accept(), after require_acceptable(). No volume is written to, and every
     other copy is kept until it is discarded. Returns False if they were accepted before, and the guest has not booted
     since. Raises OwnershipError and StateError.
     """
 
     def accepted(current: Ownership) -> Ownership:
-        nonlocal guest
         _require_same(current, guest.record)
-        guest = replace(guest, record=current)
-        new = current.accepted()
-        is_unrelated = len(current.generations) == 1 and current.since
-        repeats = is_unrelated and replace(new, generations=current.generations, since=current.since) == current
-        return current if repeats else new
+        repeats = current.with_accepted(volumes) == current
+        return current if repeats else _with_accepted(guest, current.accepted(), volumes)
 
-    record = guest.records.update(guest.record.uuid, accepted)
-    return _complete_accept(guest, record, record.volumes) or record != guest.record
+    return guest.records.update(guest.record.uuid, accepted) != guest.record
 
 
-def accept_disk(guest: StoredGuest, disk: str) -> None:
-    """Let the owner add any volume in place of one of `removed_disks`, also while the guest runs. No other disk is
-    affected, and every copy of that disk is kept until it is discarded. Raises OwnershipError, StateError and
-    VolumeError.
+def accept_disk(guest: StoredGuest, volumes: Mapping[str, AcceptedVolume]) -> bool:
+    """Like accept(), for the volumes_to_accept() in place of a removed disk. The guest may be running, and no other
+    disk is affected.
     """
 
     def accepted(current: Ownership) -> Ownership:
-        nonlocal guest
         _require_same(current, guest.record)
-        guest = replace(guest, record=current)
         if refusal := start_rules.may_start(current, start_rules.StartAttempt(""), None):
             raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
-        ChangeLog(guest.records.host_dir, current.uuid, disk).remove()
-        return current.without_lineage_of(disk)
+        return _with_accepted(guest, current, volumes)
 
-    record = guest.records.update(guest.record.uuid, accepted)
-    _complete_accept(guest, record, [each for each in record.volumes if each.disk == disk])
+    return guest.records.update(guest.record.uuid, accepted) != guest.record
 
 
-def _complete_accept(before: StoredGuest, stored: Ownership, volumes: Sequence[VolumeRecord]) -> bool:
-    """Return _accept_contents() of these volumes. If that fails, replace the record `stored` by the earlier one.
-
-    The record is stored first: with the earlier one, a new change log would let a restored volume continue the guest's
-    history.
-    """
-    guest = StoredGuest(before.records, replace(stored, volumes=tuple(volumes)))
-    try:
-        return _accept_contents(guest)
-    except BaseException:
-        if stored != before.record:
-            with continuing("The acceptance could not be withdrawn, and continues to apply."):
-                _remove_change_logs(guest)
-                guest.records.update(stored.uuid, lambda now: before.record if now == stored else now)
-        raise
+def _with_accepted(guest: StoredGuest, record: Ownership, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
+    """Return the record to store. First remove the change logs, whose sync points describe other data."""
+    for disk in volumes:
+        ChangeLog(guest.records.host_dir, record.uuid, disk).remove()
+    return record.with_accepted(volumes)
 
 
 # -------------------------------------------------------------------- disk assign

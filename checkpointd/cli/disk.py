@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+from collections.abc import Mapping
 from pathlib import Path
 from uuid import UUID
 
@@ -10,6 +11,7 @@ from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, Role, declare
 from checkpointd.cli.result import Result
 from checkpointd.ha import start_rules
+from checkpointd.ha.ownership import AcceptedVolume
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import codec
 from checkpointd.util.errors import StateError, UsageError
@@ -25,7 +27,7 @@ Manage the volumes that hold the disks of guests on this host.
       On the guest's host, while it is off: let it boot from its volumes as they are, after you have restored, mounted
       or checked one. The other host's copy is kept, and the guest stays unprotected, until `checkpointd discard` there.
   checkpointd disk accept GUEST --disk NAME
-      On the guest's host: let it use any volume in place of a disk that was removed, without that disk's last writes.
+      On the guest's host: let it use another volume in place of a removed disk, without that disk's last writes.
   checkpointd disk resize GUEST
       On the guest's host, or any host of a cluster: grow the running guest's disks to the size of their volumes, and
       protect it again.
@@ -56,6 +58,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     accept = actions.add_parser("accept", help=text, description=text)
     arguments.add_override(accept)
     accept.add_argument("--disk", metavar="NAME", help="only accept a volume in place of this removed disk")
+    accept.add_argument(
+        "--volume",
+        action="append",
+        type=_disk_and_path,
+        default=[],
+        metavar="NAME=PATH",
+        help="a disk whose volume has another path than in `disk list`; can be repeated",
+    )
     arguments.add_yes(accept)
     declare(accept, Kind.CHANGE, on=Role.OWNER)
     resize = action("resize", "grow a running guest's disks to the size of their volumes")
@@ -70,6 +80,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         added = action(name, f"for Xen's hotplug scripts: {text}")
         added.add_argument("backend", help="the device's node in xenstore, such as backend/vbd/4/51712")
         declare(added, Kind.SERVICE)
+
+
+def _disk_and_path(text: str) -> tuple[str, Path]:
+    disk, _, path = text.partition("=")
+    if not (disk.isalnum() and path):
+        raise argparse.ArgumentTypeError("expected NAME=PATH, such as xvda=/dev/vg/web")
+    return disk, Path(path).absolute()
 
 
 def run(args: argparse.Namespace) -> int:
@@ -123,15 +140,10 @@ def _accept(args: argparse.Namespace) -> None:
 
     guest = ownership_overrides.find(args.state_dir, args.guest, args.namespace, lambda guest: not guest.is_replica)
     ownership_overrides.require_acceptable(guest, args.run_dir)
-    args.result.line(
-        f"{guest.quoted} will boot from its volumes as they are. It loses every write that is not on them, also "
-        "acknowledged ones:"
-    )
-    for volume in guest.record.volumes:
-        if volume.disk not in guest.record.removed_disks:
-            args.result.line(f"  {volume.path}")
-    arguments.confirm(args, guest.record.display_name, "Nothing was changed")
-    args.result.changed = ownership_overrides.accept(guest)
+    volumes = ownership_overrides.volumes_to_accept(guest, dict(args.volume))
+    loss = f"{guest.quoted} will boot from its volumes as they are. It loses every write that is not on them"
+    _confirm(args, guest.record.display_name, loss, volumes)
+    args.result.changed = ownership_overrides.accept(guest, volumes)
     wake_agent(args.run_dir)
     peer = guest.record.peer.host if guest.record.peer else "any other host"
     args.result.line(
@@ -148,17 +160,23 @@ def _accept_disk(args: argparse.Namespace) -> None:
         raise UsageError(
             f"{guest.quoted} has no removed disk '{args.disk}'. Nothing was changed. See `checkpointd disk list`."
         )
-    args.result.line(
-        f"The next volume that is added to {guest.quoted} as '{args.disk}' will count as a new disk. The guest loses "
-        "every write to the removed disk that is not on that volume, also acknowledged ones."
-    )
-    arguments.confirm(args, guest.record.display_name, "Nothing was changed")
-    ownership_overrides.accept_disk(guest, args.disk)
-    args.result.changed = True
+    volumes = ownership_overrides.volumes_to_accept(guest, dict(args.volume), args.disk)
+    loss = f"This volume will count as a new disk. {guest.quoted} loses every write to '{args.disk}' that is not on it"
+    _confirm(args, guest.record.display_name, loss, volumes)
+    args.result.changed = ownership_overrides.accept_disk(guest, volumes)
     args.result.line(
         "Accepted. Add the disk now. A copy of the removed disk on another host is overwritten only after "
         f"`checkpointd discard {guest.quoted}` there."
     )
+
+
+def _confirm(args: argparse.Namespace, name: str, loss: str, volumes: Mapping[str, AcceptedVolume]) -> None:
+    if not volumes:
+        raise UsageError(f"No such volume of {name} is recorded on this host. Nothing was changed. Add --volume.")
+    args.result.line(f"{loss}, also acknowledged ones:")
+    for volume in volumes.values():
+        args.result.line(f"  {volume.path}{'' if volume.identity else ' (absent)'}")
+    arguments.confirm(args, name, "Nothing was changed")
 
 
 def _assign(args: argparse.Namespace) -> None:

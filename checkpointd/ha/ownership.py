@@ -111,6 +111,16 @@ class VolumeRecord:
     discarded: ContentId | None = None  # with DISCARDED: the data that may be destroyed (consent.py)
 
 
+@dataclass(frozen=True, slots=True)
+class AcceptedVolume:
+    """An operator's consent to boot from a volume that may lack the guest's last writes."""
+
+    path: str
+    identity: str  # as in VolumeRecord; "": it is absent, and the boot may create a blank one
+    content: ContentId | None  # None: it is absent
+    replaces: str = ""  # the removed disk whose place it takes; "": the entire copy was accepted
+
+
 class FailoverPhase(StrEnum):
     """The steps of a failover, in order. A stored phase has begun, and may not have completed."""
 
@@ -198,6 +208,7 @@ class Ownership:
     domain: str = ""  # identity_of() the domain that writes the last generation; "": not known
     volumes: tuple[VolumeRecord, ...] = ()
     removed_disks: Mapping[str, str] = field(default_factory=dict)  # as DiskLineage.removed
+    accepted_volumes: Mapping[str, AcceptedVolume] = field(default_factory=dict)  # by disk, until a boot or a session
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
     name: str = ""
@@ -221,6 +232,12 @@ class Ownership:
         return {volume.disk: volume.path for volume in self.volumes if volume.content in REPLICAS}
 
     @property
+    def paths(self) -> dict[str, str]:
+        """The path of each disk's volume, also of a removed disk. An accepted volume replaces the recorded one."""
+        recorded = {each.disk: each.path for each in self.volumes if each.disk}
+        return recorded | {disk: each.path for disk, each in self.accepted_volumes.items()}
+
+    @property
     def lineage(self) -> Lineage:
         """The copy on this host, as another host needs it for containment.compare()."""
         attached = {each.disk: each.disk_id for each in self.volumes if each.content in TRACKED and each.disk_id}
@@ -228,11 +245,18 @@ class Ownership:
 
     def newest_volume(self, disk: str) -> VolumeRecord | None:
         """Return the volume that has what the record's generations have written to a disk; None: none here has."""
+        if disk in self.accepted_volumes:
+            return None
         for volume in self.volumes:
             kept = volume.content is VolumeContent.DETACHED and volume.generation == self.removed_disks.get(disk)
             if volume.disk == disk and (volume.content in TRACKED or kept):
                 return volume
         return None
+
+    @property
+    def is_accepted(self) -> bool:
+        """Whether the guest is to boot from an accepted() copy."""
+        return any(not each.replaces for each in self.accepted_volumes.values())
 
     @property
     def term_record(self) -> TermRecord:
@@ -305,13 +329,16 @@ class Ownership:
         """
         same = domain == self.domain and self.copy is Copy.CURRENT and inherit
         record = self if same else self._next_generation(inherit=inherit)
-        attached, removed = [], dict(self.removed_disks)
+        attached, removed, accepted = [], dict(self.removed_disks), dict(self.accepted_volumes)
         for volume in volumes:
             newest = self.newest_volume(volume.disk) if inherit else None
             disk_id = newest.disk_id if newest and newest.identity == volume.identity else secrets.token_hex(8)
             attached.append(replace(volume, disk_id=disk_id, generation=record.generations[-1]))
             removed.pop(volume.disk, None)
-        return replace(record, domain=domain, removed_disks=removed).with_volumes(attached)
+            accepted.pop(volume.disk, None)
+        if self.is_accepted and self.arbiter is ArbiterKind.PAIR:
+            record = replace(record, peer=None)  # it would object to each later boot, and still refuses an overwrite
+        return replace(record, domain=domain, removed_disks=removed, accepted_volumes=accepted).with_volumes(attached)
 
     def protected_by(self, peer: PeerAddress, disks: Iterable[str]) -> Ownership:
         """Return the record from the moment at which `peer` may have a replica of the guest and of these disks. A
@@ -327,7 +354,9 @@ class Ownership:
             else:
                 volumes.append(replace(volume, content=VolumeContent.UNKNOWN))
         record = replace(self._with_roles(self.host, peer.host), term=max(self.term, 1), volumes=tuple(volumes))
-        return replace(record._with_removed(removed), replicated=True, has_replica=False, peer=peer)
+        return replace(
+            record._with_removed(removed), replicated=True, has_replica=False, peer=peer, accepted_volumes={}
+        )
 
     def standalone(self, term: int, *, inherit: bool) -> Ownership:
         """Return the record of a guest that continues or boots here without the consent of its peer or of etcd. For
@@ -388,6 +417,7 @@ class Ownership:
             peer=PeerAddress(peer),
             conflict=None,
             unbuffered=False,
+            accepted_volumes={},
         )
 
     def without_replica(self, *, final: bool = False) -> Ownership:
@@ -611,13 +641,14 @@ class Ownership:
         return replace(record, copy=Copy.STALE, has_replica=False, replicated=False, volumes=volumes, conflict=None)
 
     def accepted(self) -> Ownership:
-        """Return the record of a stopped guest that may boot from its volumes, whatever they contain. That does
-        not extend to removed disks.
-        """
+        """Return the record of a stopped guest whose disks, except removed ones, begin an unrelated history."""
         volumes = self._relabel((*TRACKED, VolumeContent.DISCARDED), VolumeContent.UNKNOWN)
-        record = replace(self.with_unrelated_history(), domain="", volumes=volumes)
-        # In a pair, the peer would object to the boot. It still refuses to be overwritten.
-        return record if self.arbiter is ArbiterKind.CLUSTER else replace(record, replicated=False, peer=None)
+        replicated = self.replicated and self.arbiter is ArbiterKind.CLUSTER
+        return replace(self.with_unrelated_history(), domain="", volumes=volumes, replicated=replicated)
+
+    def with_accepted(self, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
+        """Return the record in which these disks boot only from these volumes. Each then gets a new disk ID."""
+        return replace(self, accepted_volumes={**self.accepted_volumes, **volumes})
 
     def without_lineage_of(self, disk: str) -> Ownership:
         """Return the record in which a removed disk counts as new, so that any volume may be added in its
@@ -628,7 +659,8 @@ class Ownership:
             for each in self.volumes
         )
         removed = {name: generation for name, generation in self.removed_disks.items() if name != disk}
-        return replace(self, volumes=volumes, removed_disks=removed)
+        accepted = {name: volume for name, volume in self.accepted_volumes.items() if name != disk}
+        return replace(self, volumes=volumes, removed_disks=removed, accepted_volumes=accepted)
 
     def with_lineage_of(self, disk: str, before: Ownership) -> Ownership:
         """Undo without_lineage_of() on the record `before`, and a failed boot that has followed it."""
@@ -647,6 +679,7 @@ class Ownership:
             since=0.0,
             domain="",
             volumes=volumes,
+            accepted_volumes={},
         )
 
     def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:

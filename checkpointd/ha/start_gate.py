@@ -17,10 +17,26 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block import volume as volumes
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import INTACT, ContentReport, Extents, Integrity, Reading
+from checkpointd.devices.block.tracking.write_evidence import (
+    INTACT,
+    MODIFIED,
+    ContentReport,
+    Extents,
+    Integrity,
+    Reading,
+    has_content,
+)
 from checkpointd.ha import permits, start_rules
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import Copy, FailoverPhase, Ownership, PeerAddress, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import (
+    AcceptedVolume,
+    Copy,
+    FailoverPhase,
+    Ownership,
+    PeerAddress,
+    VolumeContent,
+    VolumeRecord,
+)
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, OwnershipError, StateError, VolumeError
@@ -79,7 +95,7 @@ def admit(
         return  # never protected, and without disks: there is nothing to decide or to store
     # In a failover the secondary has just verified the volumes against its journal.
     found = [
-        replace(each, evidence=INTACT) if incoming else inspected(records, uuid, each) for each in probe_paths(disks)
+        replace(each, evidence=INTACT) if incoming else inspected(records, record, each) for each in probe_paths(disks)
     ]
     start = StartAttempt(domain, found, incoming)
     deadline = time.monotonic() + patience
@@ -244,7 +260,7 @@ def _query_link(
     from checkpointd.wire.messages import StartReply, StartRequest
     from checkpointd.wire.sockets import Endpoint, new_context
 
-    paths = {each.disk: Path(each.path) for each in record.volumes if each.disk} | dict(disks)
+    paths = {disk: Path(path) for disk, path in record.paths.items()} | dict(disks)
     context = new_context()
     try:
         keys = KeyStore(records.state_dir / "keys")
@@ -342,12 +358,23 @@ def probe_stopped(records: OwnershipStore, record: Ownership) -> list[VolumeProb
     """Inspect the volumes in the record of a guest that does not run, except those of removed disks."""
     used = (each for each in record.volumes if each.disk not in record.removed_disks)
     found = (VolumeProbe(each.disk, each.path, _identity(Path(each.path))) for each in used)
-    return [inspected(records, record.uuid, each) for each in found]
+    return [inspected(records, record, each) for each in found]
 
 
-def inspected(records: OwnershipStore, uuid: str, found: VolumeProbe) -> VolumeProbe:
-    """Return the probe of a volume that is not being written, with the evidence of its change log."""
-    return replace(found, evidence=ChangeLog(records.host_dir, uuid, found.disk).inspect(Path(found.path)))
+def inspected(records: OwnershipStore, record: Ownership, found: VolumeProbe) -> VolumeProbe:
+    """Return the probe of a volume that is not being written, with the evidence of its acceptance or change log."""
+    if accepted := record.accepted_volumes.get(found.disk):
+        return replace(found, evidence=INTACT if _has_accepted_content(found, accepted) else MODIFIED)
+    return replace(found, evidence=ChangeLog(records.host_dir, record.uuid, found.disk).inspect(Path(found.path)))
+
+
+def _has_accepted_content(found: VolumeProbe, accepted: AcceptedVolume) -> bool:
+    if accepted.content is None:
+        return not found.identity
+    try:
+        return has_content(Path(found.path), accepted.content)
+    except OSError:
+        return False
 
 
 def _identity(path: Path) -> str:

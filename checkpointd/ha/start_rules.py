@@ -44,27 +44,25 @@ INCONCLUSIVE: Final = (RefusalCode.PEER_UNREACHABLE, RefusalCode.PEER_UNVERIFIED
 
 
 def integrity_of(record: Ownership, probe: VolumeProbe) -> Integrity:
-    """Return whether a volume has what the guest last wrote to its disk. For a disk that the guest has never had, any
-    volume that is not another disk's is intact.
+    """Return whether a volume has what the guest last wrote to its disk, or what an operator has accepted instead. For
+    a disk that the guest has never had, any volume that is not another disk's is intact.
     """
-    newest = record.newest_volume(probe.disk)
-    if newest and newest.identity == probe.identity:
+    expected = record.accepted_volumes.get(probe.disk) or record.newest_volume(probe.disk)
+    if expected and expected.identity in (probe.identity, ""):
         return probe.evidence.integrity
-    replaces = any(record.newest_volume(disk) or disk in record.removed_disks for disk in _disks_of(record, probe))
-    # Until its next boot, the record only names an accepted volume. The change log describes the accepted content.
-    is_named = any((each.disk, each.path) == (probe.disk, probe.path) for each in record.volumes)
-    has_changed = is_named and probe.evidence.integrity is Integrity.MODIFIED
-    return Integrity.MODIFIED if replaces or has_changed else Integrity.INTACT
+    known = {*record.removed_disks, *record.accepted_volumes}
+    replaces = any(disk in known or record.newest_volume(disk) for disk in disks_of(record, probe))
+    return Integrity.MODIFIED if replaces else Integrity.INTACT
 
 
 def displaced_disks(record: Ownership, probe: VolumeProbe) -> list[str]:
     """Return the removed disks whose lineage an operator has to discard before the guest may use this volume."""
     if integrity_of(record, probe) is Integrity.INTACT:
         return []
-    return [disk for disk in _disks_of(record, probe) if disk in record.removed_disks]
+    return [disk for disk in disks_of(record, probe) if disk in record.removed_disks]
 
 
-def _disks_of(record: Ownership, probe: VolumeProbe) -> list[str]:
+def disks_of(record: Ownership, probe: VolumeProbe) -> list[str]:
     """Return the name under which a volume is attached, and the one under which it was before."""
     return sorted({probe.disk, *(each.disk for each in record.volumes if each.identity == probe.identity)})
 
@@ -120,6 +118,8 @@ def may_start(record: Ownership, start: StartAttempt, peer: Problem | None) -> P
         return refusal
     if peer is None or (peer.code in INCONCLUSIVE and not record.replicated):
         return None
+    if peer.code == RefusalCode.SPLIT_BRAIN and record.is_accepted:
+        return None  # the acceptance has made the copies unrelated
     if peer.code == RefusalCode.PEER_UNREACHABLE:
         return Problem(
             peer.code,
@@ -165,8 +165,8 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
     if not record.term:
         return None  # never protected, so no other copy exists
     guest = shlex.quote(record.display_name)
-    accept = f"`checkpointd disk accept {guest}`"
     for probe in start.volumes:
+        accept = f"`checkpointd disk accept {guest}{_volume_option(record, probe)}`"
         if displaced := displaced_disks(record, probe):
             return _not_newest(record, probe, displaced[0])
         match integrity_of(record, probe):
@@ -187,6 +187,12 @@ def _volume_refusal(record: Ownership, start: StartAttempt) -> Problem | None:
     return None
 
 
+def _volume_option(record: Ownership, probe: VolumeProbe) -> str:
+    """Return the option that `disk accept` needs to cover this volume, after a space; "": it needs none."""
+    is_default = record.paths.get(probe.disk) == probe.path
+    return "" if is_default else f" --volume {shlex.quote(f'{probe.disk}={probe.path}')}"
+
+
 def _not_newest(record: Ownership, probe: VolumeProbe, disk: str) -> Problem:
     """Describe why a volume does not continue the removed `disk`."""
     guest, newest = shlex.quote(record.display_name), record.newest_volume(disk)
@@ -202,7 +208,8 @@ def _not_newest(record: Ownership, probe: VolumeProbe, disk: str) -> Problem:
     return Problem(
         RefusalCode.VOLUME_CHANGED,
         f"The disk '{disk}' was removed from {guest}, and {finding}. The guest does not run with this volume.",
-        f"{remedy} To use this volume as it is, run `checkpointd disk accept {guest} --disk {disk}`.",
+        f"{remedy} To use this volume as it is, run `checkpointd disk accept {guest} --disk {disk}"
+        f"{_volume_option(record, probe)}`.",
     )
 
 

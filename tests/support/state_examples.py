@@ -16,7 +16,7 @@ from checkpointd.daemon.drill import DrillOutcome, DrillResult
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.devices.block.tracking import change_log
 from checkpointd.devices.block.tracking.baseline import SyncPoints
-from checkpointd.devices.block.tracking.write_evidence import ExtentSample, Stamp
+from checkpointd.devices.block.tracking.write_evidence import ContentId, ExtentSample, Stamp
 from checkpointd.ha import ownership as o
 from checkpointd.ha import store
 from checkpointd.ha.fingerprint import Fingerprint
@@ -46,6 +46,7 @@ OWNERSHIP = o.Ownership(
     generations=("first", "second"),
     volumes=(o.VolumeRecord("/dev/vg/web", "volume", o.VolumeContent.GUEST, "xvda", "disk ID", "second"),),
     removed_disks={"xvdb": "first"},
+    accepted_volumes={"xvdb": o.AcceptedVolume("/dev/vg/data", "other volume", ContentId(_STAMP, 8), "xvdb")},
     peer=o.PeerAddress("192.0.2.2", 2),
     conflict=_PROBLEM,
     last_yield=o.LastYield(Resource.STORAGE, 9),

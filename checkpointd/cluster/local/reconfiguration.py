@@ -56,7 +56,7 @@ def check_added_disks(hypervisor: Hypervisor, records: OwnershipStore, old: Doma
     record, result = records.load(old.uuid), AddedDisks({}, {})
     added = {disk: path for disk, path in hypervisor.volume_paths(new).items() if disk not in old.disks}
     for volume in start_gate.probe_paths(added):
-        if displaced := start_rules.displaced_disks(record, start_gate.inspected(records, old.uuid, volume)):
+        if displaced := start_rules.displaced_disks(record, start_gate.inspected(records, record, volume)):
             result.replaced.update(dict.fromkeys(displaced, volume.path))
         elif newest := record.newest_volume(volume.disk):
             result.continued[volume.disk] = newest.disk_id

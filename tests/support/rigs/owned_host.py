@@ -54,6 +54,10 @@ class OwnedHost:
         self.boot()
         self.change(lambda old: old.protected_by(PeerAddress("127.0.0.1", port, 40 * "k"), ["xvda"]))
 
+    def accept(self) -> bool:
+        """Run `disk accept`, and return whether the record has changed."""
+        return ownership_overrides.accept(self.guest, ownership_overrides.volumes_to_accept(self.guest, {}))
+
     def stand_by(self) -> None:
         """Store what a secondary stores before the first data arrives."""
         volume = VolumeRecord(str(self.image), identity(self.image), VolumeContent.REPLICA, "xvda")

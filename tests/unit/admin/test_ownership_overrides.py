@@ -13,7 +13,6 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
-from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership, VolumeContent
@@ -167,7 +166,7 @@ def boot_only_after_accept(host: OwnedHost) -> None:
     with pytest.raises(OwnershipError, match="checkpointd disk accept web"):
         host.boot()
     ownership_overrides.require_acceptable(host.guest, host.state_dir)
-    assert ownership_overrides.accept(host.guest)
+    assert host.accept()
     host.boot()
 
 
@@ -185,50 +184,6 @@ def test_inconsistent_replica_still_has_to_be_accepted(host: OwnedHost, monkeypa
         monkeypatch.setattr(recovery, "Recovered", Mock(return_value=recovery.Recovered(EpochId(1, 1), None, False)))
     assert "INCONSISTENT" in ownership_overrides.promote_disks(host.guest, host.state_dir).data
     boot_only_after_accept(host)
-
-
-@pytest.mark.parametrize("command", ["disk accept", "standalone"])
-@pytest.mark.parametrize("in_place", [False, True])
-def test_volume_that_changes_after_it_was_accepted_is_refused(host: OwnedHost, command: str, *, in_place: bool) -> None:
-    host.protect()
-    if command == "standalone":
-        host.change(Ownership.restored)
-        standalone(host)
-    else:
-        ownership_overrides.accept(host.guest)
-    if not in_place:
-        host.image.rename(host.state_dir / "old.img")
-    host.image.write_bytes(b"an older backup".ljust(SIZE, b"."))
-    boot_only_after_accept(host)
-
-
-def remove_disk(host: OwnedHost) -> None:
-    volumes = tuple(replace(each, content=VolumeContent.DETACHED) for each in host.record.volumes)
-    host.change(lambda old: replace(old, volumes=volumes, removed_disks={"xvda": "a later one"}, replicated=False))
-
-
-def test_removed_disk_that_changes_after_it_was_accepted_is_refused(host: OwnedHost) -> None:
-    host.protect()
-    remove_disk(host)
-    ownership_overrides.accept_disk(host.guest, "xvda")
-    host.image.write_bytes(b"an older backup".ljust(SIZE, b"."))
-    boot_only_after_accept(host)
-
-
-@pytest.mark.parametrize("removed", [False, True])
-@pytest.mark.parametrize("fault", [OSError, KeyboardInterrupt])
-def test_accept_that_fails_permits_no_boot(
-    host: OwnedHost, monkeypatch: pytest.MonkeyPatch, fault: type[BaseException], *, removed: bool
-) -> None:
-    host.protect()
-    if removed:
-        remove_disk(host)
-    ChangeLog(host.state_dir, WEB, "xvda").remove()
-    monkeypatch.setattr(ChangeLog, "accept", Mock(side_effect=fault))
-    with pytest.raises((VolumeError, KeyboardInterrupt)):
-        ownership_overrides.accept_disk(host.guest, "xvda") if removed else ownership_overrides.accept(host.guest)
-    with pytest.raises(OwnershipError, match="checkpointd disk accept web"):
-        host.boot()
 
 
 def test_standalone_on_a_replica_is_refused(host: OwnedHost) -> None:

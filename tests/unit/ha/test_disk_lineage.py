@@ -216,7 +216,7 @@ def test_stale_renamed_or_blank_volume_is_refused_until_that_disk_is_accepted(
     world: World, disk: str, path: str
 ) -> None:
     world.record = world.record.accepted().standalone(9, inherit=True)
-    with pytest.raises(RefusedError, match="`checkpointd disk accept web --disk xvdb`"):
+    with pytest.raises(RefusedError, match="`checkpointd disk accept web --disk xvdb"):
         world.attach(disk, path)
     world.accept("xvdb")
     world.attach(disk, path)

@@ -115,7 +115,7 @@ def test_admit_replaced_volume_is_refused_until_accepted_and_inherits_nothing(ho
     host.image.write_bytes(b"a backup")
     with pytest.raises(OwnershipError, match="was replaced or modified"):
         host.boot()
-    ownership_overrides.accept(host.guest)
+    host.accept()
     host.boot()
     assert not set(before) & set(host.record.generations)
 

@@ -98,7 +98,6 @@ STARTS: dict[str, tuple[Ownership, StartAttempt, Problem | None, ProblemCode | N
         RefusalCode.VOLUME_UNVERIFIED,
     ),
     "copy at another path": (ENDED, StartAttempt("d", [COPIED]), None, RefusalCode.VOLUME_CHANGED),
-    "accepted copy": (ENDED.accepted(), StartAttempt("d", [COPIED]), None, None),
     "volume of another disk": (
         ENDED,
         StartAttempt("d", [replace(DISK, disk="xvdb")]),
@@ -119,7 +118,7 @@ def test_may_start_each_case_has_its_reason(case: str) -> None:
     assert reason(refusal) is expected
     if refusal and peer in (None, UNREACHABLE):
         command = "switchover web`" if refusal.code == RefusalCode.MIGRATION else "web --force`"
-        command = "disk accept web`" if refusal.code.startswith("volume-") else command
+        command = "disk accept web" if refusal.code.startswith("volume-") else command
         assert command in str(refusal), "it names the command to use instead"
 
 

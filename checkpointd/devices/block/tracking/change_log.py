@@ -132,17 +132,6 @@ class ChangeLog:
         )
         return ContentReport(tuple(readings), since)
 
-    def accept(self, volume: Path) -> None:
-        """Replace the log by one without sync points that describes what an unused volume contains now, so that
-        inspect() detects later changes. Reads up to FINGERPRINT_REGIONS MiB.
-        """
-        with self._locked(), volume.open("rb") as file:
-            size = file.seek(0, os.SEEK_END)
-            write_evidence.flush(volume)
-            regions = sorted({size // REGION_BYTES * n // FINGERPRINT_REGIONS for n in range(FINGERPRINT_REGIONS)})
-            fingerprint = write_evidence.sample(volume, ((each * REGION_BYTES, REGION_BYTES) for each in regions))
-            self._store(replace(_new(volume), closed=True, dirty=_clean(size), fingerprint=tuple(fingerprint)))
-
     def _inspect(self, record: ChangeRecord, volume: Path) -> VolumeEvidence:
         samples = clean_samples(record.samples, self.dirty_regions(record))
         if record.closed:

@@ -61,7 +61,7 @@ def hosts(tmp_path: Path) -> Hosts:
 
 
 def accept_and_boot(hosts: Hosts) -> None:
-    ownership_overrides.accept(hosts.owner.guest)
+    hosts.owner.accept()
     hosts.owner.boot()
 
 
