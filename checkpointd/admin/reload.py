@@ -15,6 +15,7 @@ from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus
 from checkpointd.ha import requests
+from checkpointd.ha.store import has_primary
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, UnsupportedGuestError, UsageError
 from checkpointd.util.later_effects import continuing
@@ -52,13 +53,17 @@ def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> 
         raise type(error)(f"Nothing was changed. {error}") from error
     deadline = time.monotonic() + APPLY_TIMEOUT * daemons.tolerant_timeout_factor()
     with continuing("The reload continues."):
-        while time.monotonic() < deadline:
+        while has_primary(Path(primary.state_dir), status.uuid):
+            if time.monotonic() >= deadline:
+                raise DaemonError(
+                    "The primary has accepted the options, but has not applied them. See `checkpointd status`."
+                )
             for entry in registry.running(run_dir):
                 now = _status(daemons.query(entry)) if (entry.id, entry.pid) == (primary.id, primary.pid) else None
                 if now and now.options.reloads >= accepted.reloads:
                     return replace(now.options, changed=accepted.changed)
             time.sleep(POLL)
-        raise DaemonError("The primary has accepted the options, but has not applied them. See `checkpointd status`.")
+    raise DaemonError("The primary has exited during the reload. Start it again, and repeat this command.")
 
 
 def secondaries(run_dir: Path) -> list[registry.DaemonEntry]:

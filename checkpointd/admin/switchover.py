@@ -53,6 +53,10 @@ class _Moved:
     message: str
 
 
+class _PrimaryExitedError(DaemonError):
+    """No process continues the switchover."""
+
+
 class _Move(Protocol):
     """A switchover that has been requested."""
 
@@ -107,7 +111,9 @@ def return_guests(cluster: Operations, host: str, output: Output, deadline: Dead
 
 
 def _follow(move: _Move, output: Output, deadline: Deadline) -> None:
-    with continuing(f"The switchover of {move.name} continues.", unless=(OwnershipError, ClusterError)):
+    with continuing(
+        f"The switchover of {move.name} continues.", unless=(OwnershipError, ClusterError, _PrimaryExitedError)
+    ):
         while not isinstance(step := move.poll(), _Moved):
             output.progress(f"{move.name}: {step or 'Preparing the switchover.'}")
             deadline.sleep(move.interval, step or f"{move.name} has not moved yet.")
@@ -193,7 +199,7 @@ class _DirectMove:
             return str(self._status.reason) if self._status.reason else None
         last = history.last_of("primary", self._state_dir).get(self._status.uuid)
         if last is None or last.time < self._began or last.code != problems.switched_over(None).code:
-            raise DaemonError(
+            raise _PrimaryExitedError(
                 f"The primary of {self.name} has exited during the switchover. Run `checkpointd status` on "
                 f"{self._peer}. If the guest is still on this host, start its primary again, which completes or "
                 "cancels the switchover."

@@ -74,14 +74,17 @@ def _run(command: Sequence[str], stdout: TextIO | None, renew: Callable[[], obje
         raise UsageError(
             f"Cannot run {command[0]}: {error.strerror}. Check the command's path and permissions, and retry."
         ) from error
-    while True:
-        try:
-            code = process.wait(RENEW)
-        except subprocess.TimeoutExpired:
-            with suppress(CheckpointdError):  # `unquiesce` reports whether the snapshot is valid
-                renew()
-        else:
-            return code if code >= 0 else 128 - code
+    with continuing(
+        f"Process {process.pid} continues unless it was interrupted too. Its snapshot may be inconsistent."
+    ):
+        while True:
+            try:
+                code = process.wait(RENEW)
+            except subprocess.TimeoutExpired:
+                with suppress(CheckpointdError):  # `unquiesce` reports whether the snapshot is valid
+                    renew()
+            else:
+                return code if code >= 0 else 128 - code
 
 
 def resize(run_dir: Path, guest: str, result: Result) -> int:

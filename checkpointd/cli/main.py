@@ -13,7 +13,9 @@ import importlib
 import inspect
 import signal
 import sys
+import threading
 from collections.abc import Callable, Container, Sequence
+from contextlib import nullcontext
 from itertools import takewhile
 
 from checkpointd import __version__
@@ -138,11 +140,11 @@ def exit_code_of(command: Callable[[], int], result: Result | None = None) -> in
         return error.exit_code
     except DryRunComplete:
         return 0
-    except KeyboardInterrupt as error:
+    except (KeyboardInterrupt, errors.Terminated) as error:
         result.error = errors.problem_of(errors.CheckpointdError("The command was interrupted."))
         if later_effects(error):
             result.fail(result.error, error)
-        return INTERRUPTED
+        return error.code if isinstance(error, errors.Terminated) else INTERRUPTED
     except BrokenPipeError as error:  # the reader of our output has exited
         stdio.discard()
         if later_effects(error):
@@ -187,10 +189,12 @@ def _run(words: Sequence[str], result: Result) -> int:
     if result.dry_run or not result.reports_change:
         return _route(args, words)
     from checkpointd.cli.command_record import CommandRecord  # late, because the hotplug scripts must start quickly
+    from checkpointd.daemon.signals import exit_on_signal
 
     record = CommandRecord(args, words)
     record.start()
-    code = exit_code_of(lambda: _route(args, words), result)
+    with exit_on_signal() if threading.current_thread() is threading.main_thread() else nullcontext():
+        code = exit_code_of(lambda: _route(args, words), result)
     record.finish(code)
     return code
 

@@ -28,7 +28,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--force",
         action="store_true",
-        help="kill a running engine first, and resume the guest even without evidence that an engine suspended it",
+        help="kill a running engine first; if none runs, resume the guest without evidence that an engine suspended it",
     )
     arguments.add_run_dir(parser)
     declare(parser, Kind.CHANGE)

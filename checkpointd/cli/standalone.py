@@ -23,7 +23,9 @@ In a cluster, use it only if etcd is down or frozen, and the standby is lost. Th
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    arguments.add_override(parser, "confirm that the other host neither runs nor will start the guest")
+    arguments.add_override(
+        parser, "choose this host's copy, even if it is older; the other host must not run the guest"
+    )
     declare(parser, Kind.CHANGE)
 
 

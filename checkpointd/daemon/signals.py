@@ -8,6 +8,8 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from checkpointd.util.errors import Terminated
+
 log = logging.getLogger(__name__)
 
 
@@ -52,7 +54,7 @@ def shutdown_on_signal(
 
 @contextmanager
 def exit_on_signal() -> Iterator[None]:
-    """Raise SystemExit on the first SIGTERM or SIGHUP, so that a command removes its partial output and resumes its
+    """Raise Terminated on the first SIGTERM or SIGHUP, so that a command removes its partial output and resumes its
     guest. Further signals do not interrupt that cleanup; a closing terminal sends two.
     """
     ending = False
@@ -61,7 +63,7 @@ def exit_on_signal() -> Iterator[None]:
         nonlocal ending
         if not ending:
             ending = True
-            raise SystemExit(128 + number)
+            raise Terminated(128 + number)
 
     with handled(signal.SIGTERM, signal.SIGHUP, by=end):
         yield

@@ -113,7 +113,7 @@ class VolumeRecord:
 
 @dataclass(frozen=True, slots=True)
 class AcceptedVolume:
-    """An operator's consent to boot from a volume that may lack the guest's last writes."""
+    """An operator's consent to boot from a volume that may not have the guest's last writes."""
 
     path: str
     identity: str  # as in VolumeRecord; "": it is absent, and the boot may create a blank one

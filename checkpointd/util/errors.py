@@ -18,6 +18,12 @@ from checkpointd.util.problem import Problem, ProblemCode
 REINSTALL_HINT: Final = "Reinstall checkpointd (docs/guide/install.md). In a development checkout, run deploy/setup."
 
 
+class Terminated(SystemExit):
+    """A command has received SIGTERM or SIGHUP."""
+
+    code: int  # 128 + the signal's number
+
+
 class CheckpointdError(Exception):
     """The command failed or ended degraded; see the message."""
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.forced_stop import forced_stop
@@ -28,10 +28,14 @@ from checkpointd.primary.machine.problems import guest_ended
 from checkpointd.util.definition import Edit
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.errors import CheckpointdError, ClusterError, UsageError, VolumeError
+from checkpointd.util.problem import Problem
 
 # The primary's last event if the secondary has confirmed the last writes. Otherwise the text is longer.
 _CONFIRMED_ENDS: Final = tuple(str(guest_ended(each)) for each in (EndReason.POWEROFF, EndReason.DESTROYED))
 _UNLIMITED_WAITS: Final = (problems.REPLICA_KEPT, problems.PEER_AHEAD)
+# Returns a guest's spec without this command's request, given the spec from before the wait and the cause of the
+# failure. The request of another command stays, because that command may have reported that it continues.
+_Withdrawal: TypeAlias = Callable[[Guest, GuestSpec, Problem | None], GuestSpec]
 
 
 class Lifecycle(Procedure):
@@ -80,6 +84,9 @@ class Lifecycle(Procedure):
         guests = [survey.state.guests[uuid] for uuid in uuids]
         names = ", ".join(it.spec.name for it in guests if request(it) != it.spec or (force and it.spec.shutdown))
         self._output.plan(f"stop {names}" if names else None)
+        running = {it.spec.info.uuid for it in guests if lifecycle.is_to_run(it.spec)}
+        # The lease of a killed command may not have expired yet.
+        self._client.store.end_forced_stops([uuid for uuid in survey.state.forced_stops if uuid in running])
         with forced_stop(self._client, uuids, self._output) if force else nullcontext():
             for uuid in uuids:
                 self._modify(survey, uuid, request)
@@ -127,7 +134,7 @@ class Lifecycle(Procedure):
         self._output.plan(None if runs else f"boot {spec.name} on {owner.name}")
         self._modify(survey, uuid, lambda each: lifecycle.start(each.spec))  # the report may be out of date
         self._output.changed = not runs
-        self._await_running(survey, [uuid])
+        self._await_running(survey, [uuid], _withdraw_start)
 
     def start_cluster(self, host_timeout: int) -> None:
         """Boot the guests that shut_down_cluster() has stopped. `host_timeout`: ns to wait for etcd, and for the hosts
@@ -157,14 +164,16 @@ class Lifecycle(Procedure):
         for uuid in ready:
             self._modify(survey, uuid, lambda it: lifecycle.start(it.spec) if it.spec.starts_with_cluster else it.spec)
             self._output.changed = True
-        self._await_running(survey, ready, failures)
+        self._await_running(survey, ready, _withdraw_start, failures)
         for each in survey.summary.guests:
             if each.uuid not in ready and each.state not in (GuestState.PROTECTED, GuestState.STOPPED):
                 self.report_protection(each.uuid)  # an earlier command was interrupted
 
-    def _await_running(self, before: Survey, uuids: Sequence[str], failures: Sequence[str] = ()) -> None:
+    def _await_running(
+        self, before: Survey, uuids: Sequence[str], withdraw: _Withdrawal, failures: Sequence[str] = ()
+    ) -> None:
         """Wait for the boot of guests, and then for their protection. `before`: from before the request."""
-        self._await_each(uuids, "Not started", lambda now, uuid: self._has_booted(now, uuid, before), failures)
+        self._await_each(uuids, "Not started", partial(self._has_booted, before=before, withdraw=withdraw), failures)
         for uuid in uuids:
             self.report_protection(uuid)
         survey = self._client.survey()
@@ -176,7 +185,7 @@ class Lifecycle(Procedure):
             if spec.failure and before.state.guests[uuid].spec.change:
                 raise ClusterError(f"{spec.name} runs with its previous definition. {spec.failure}")
 
-    def _has_booted(self, survey: Survey, uuid: str, before: Survey) -> bool:
+    def _has_booted(self, survey: Survey, uuid: str, before: Survey, withdraw: _Withdrawal) -> bool:
         spec, now = survey.state.guests[uuid].spec, survey.guest(uuid)
         if survey.is_running(uuid) and not (spec.shutdown or spec.change or spec.is_start_pending):
             self._output.line(f"{spec.name} runs on {now.host}.")
@@ -185,9 +194,7 @@ class Lifecycle(Procedure):
             raise ClusterError("It was shut down again. See `checkpointd history`.")
         if not self._is_blocked(survey, uuid):
             return False
-        was_stopped = not lifecycle.is_to_run(before.state.guests[uuid].spec)
-        withdraw_start = partial(lifecycle.withdraw_start, cause=now.detail)
-        left = self._modify(survey, uuid, withdraw_start if was_stopped else lifecycle.withdraw_change)
+        left = self._modify(survey, uuid, lambda it: withdraw(it, before.state.guests[uuid].spec, now.detail))
         if not lifecycle.is_to_run(left):
             raise ClusterError(f"It stays stopped. {now.detail}")
         raise ClusterError("The change was cancelled. " * bool(spec.change and not left.change) + str(now.detail))
@@ -210,7 +217,7 @@ class Lifecycle(Procedure):
             self._output.plan(None)
             self._output.line(f"{spec.name} already has this definition.")
             if runs and spec.change:  # an earlier command was interrupted
-                self._await_running(survey, [uuid])
+                self._await_running(survey, [uuid], _withdraw_change)
             elif runs:
                 self.report_protection(uuid)
             return
@@ -250,7 +257,7 @@ class Lifecycle(Procedure):
             self._output.line(f"The volumes of {', '.join(removed)} are kept. {owner.name} has the current data.")
         if lifecycle.is_to_run(spec):
             guests = {uuid: replace(survey.state.guests[uuid], spec=requested)}
-            self._await_running(replace(survey, state=replace(survey.state, guests=guests)), [uuid])
+            self._await_running(replace(survey, state=replace(survey.state, guests=guests)), [uuid], _withdraw_change)
         else:
             self._output.line(f"They take effect with `checkpointd start {shlex.quote(spec.name)}`.")
 
@@ -329,6 +336,15 @@ class Lifecycle(Procedure):
         if host and (report.domain is DomainState.RUNNING or not report.problem):
             return self._has_lasted(uuid, False)
         return self.is_stuck(survey, uuid)
+
+
+def _withdraw_start(guest: Guest, before: GuestSpec, cause: Problem | None) -> GuestSpec:
+    is_only_request = not lifecycle.is_to_run(before) and guest.spec.starts_requested == before.starts_requested + 1
+    return lifecycle.withdraw_start(guest, cause) if is_only_request else guest.spec
+
+
+def _withdraw_change(guest: Guest, before: GuestSpec, cause: Problem | None) -> GuestSpec:
+    return lifecycle.withdraw_change(guest) if guest.spec.change == before.change else guest.spec
 
 
 def _stopped_with_cluster(survey: Survey) -> dict[str, Guest]:

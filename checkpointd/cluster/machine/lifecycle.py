@@ -34,9 +34,9 @@ def stop(guest: Guest, *, has_domain: bool = False, with_cluster: bool = False) 
     `has_domain`: its owner reports one. The spec does not reflect `xl create` until that domain runs.
     """
     spec = replace(start_handled(guest.spec), failure=None)
+    spec = replace(spec, starts_with_cluster=with_cluster and (spec.starts_with_cluster or is_to_run(spec)))
     if has_domain and spec.desired is Desired.STOPPED:
         spec = replace(spec, desired=Desired.RUNNING)
-    spec = replace(spec, starts_with_cluster=with_cluster and (spec.starts_with_cluster or is_to_run(spec)))
     if spec.desired is not Desired.RUNNING:
         return spec
     return replace(spec, shutdown=Shutdown.STOP, next_standby=spec.next_standby or guest.record.standby, move_to=None)

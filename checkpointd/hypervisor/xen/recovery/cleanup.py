@@ -373,14 +373,14 @@ def recover(
 ) -> list[str]:
     """Recover a guest whose engine is dead, and return the steps that were performed.
 
-    `force`: kill a running engine first, and resume the guest even without evidence that an engine suspended it.
+    `force`: kill a running engine first. If none runs, resume the guest without evidence that an engine suspended it.
     `timeout`: the most seconds to wait for a late suspend, if no supervisor does. Raises DomainBusyError and
     HypervisorError.
     """
-    done = []
+    done, resumes_any = [], force
     state = engine_state.load(run_dir, domid)
     if state is not None and state.engine_running:
-        pid = state.engine.pid
+        pid, resumes_any = state.engine.pid, False
         if not force:
             raise DomainBusyError(
                 f"Engine {pid} protects domain {domid}, so there is nothing to recover. Stop the engine, or add "
@@ -390,12 +390,16 @@ def recover(
         done.append(f"killed engine {pid}")
     with _lock(run_dir, domid, force=force):
         state = engine_state.load(run_dir, domid)  # the supervisor may have cleaned up meanwhile
-        if state is None and force:
+        if state is None and resumes_any:
             state = _synthetic_state(domid, ops)
-        if state is None:
-            return done
-        result = clean_up(run_dir, state, ops, force=force)
+        result = clean_up(run_dir, state, ops, force=resumes_any) if state else CleanupResult([])
     done += result.done
+    if force and not (resumes_any or result.late) and _is_suspended(domid, ops):
+        done.append(
+            f"left another tool's suspend (if none is running, repeat `checkpointd recover --domid {domid} --force`)"
+        )
+    if state is None:
+        return done
     late = min(result.late, 0 if state.supervisor_running else timeout)
     if late > LATE_SUSPEND:
         log.warning(

@@ -477,6 +477,44 @@ def test_start_that_fails_leaves_guest_stopped(cluster: FakeCluster, monkeypatch
     assert cluster.run("stop web")[0] == cluster.run("status")[0] == 0
 
 
+def test_failed_start_does_not_withdraw_a_later_start(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    def step(uuid: str, guest: Guest) -> None:
+        if guest.spec.starts_requested == 1:
+            cluster.store.update_spec(uuid, guest.spec, lifecycle.start(guest.spec))
+
+    cluster.problem = NO_SPACE
+    cluster.run("protect web --no-wait")
+    edit_spec(cluster, desired=Desired.STOPPED)
+    monkeypatch.setattr(cluster.alpha, "_report_of", lambda _: GuestReport(problem=NO_SPACE))
+    monkeypatch.setattr(cluster, "_step", step)
+    output = cluster.run("start web")[1]
+    assert (cluster.web.spec.is_start_pending, "continue to start web" in output) == (True, True), output
+
+
+def test_failed_start_does_not_withdraw_a_change_that_continues(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "continue to restart web" in protected.run(f"{CONFIGURE} --timeout 1s")[1]
+    monkeypatch.setattr(protected.alpha, "_report_of", lambda _: GuestReport(problem=NO_SPACE))
+    assert protected.run("start web")[0] == 22
+    assert protected.web.spec.change
+
+
+def test_stop_does_not_inherit_the_consent_of_a_killed_command(protected: FakeCluster) -> None:
+    protected.store.force_stops([WEB.uuid], protected.store.client.renew_lease(None, 600))
+    protected.run("stop web --timeout 1s")
+    assert (protected.web.spec.shutdown, protected.state.forced_stops) == ("stop", ())
+
+
+def test_cluster_shutdown_does_not_schedule_the_start_of_a_stopped_guest(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    edit_spec(protected, desired=Desired.STOPPED)
+    monkeypatch.setattr(protected.alpha, "_report_of", lambda _: GuestReport(domain=DomainState.UNKNOWN))
+    protected.run("cluster shutdown --timeout 1s")
+    assert not protected.web.spec.starts_with_cluster
+
+
 def test_stop_applies_to_a_domain_that_the_spec_does_not_reflect_yet(
     protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

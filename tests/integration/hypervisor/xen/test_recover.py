@@ -172,6 +172,17 @@ def test_recover_with_running_engine_refuses_unless_forced(host: PrimaryHost) ->
     assert engine.wait(TIMEOUT) == -signal.SIGKILL
 
 
+def test_recover_that_kills_an_engine_leaves_the_suspend_of_another_tool(host: PrimaryHost) -> None:
+    engine = host.engine()
+    host.send(engine, "stop-heartbeats")
+    assert host.reply(engine) == "ok"
+    os.kill(host.supervisors[0], signal.SIGKILL)
+    engine_state.SuspendMarker(host.run_dir, DOMID).close()
+    done = recover(host.run_dir, DOMID, host.domain, force=True)
+    assert (host.domain.has("suspended"), "--force" in done[-1]) == (True, True)
+    assert "resumed the guest" in recover(host.run_dir, DOMID, host.domain, force=True)
+
+
 @pytest.mark.expiring("hypervisor.xen.recovery.engine_state.LOCK_TIMEOUT", after=0)
 def test_recover_with_hung_supervisor_reports_it_and_kills_it_if_forced(host: PrimaryHost) -> None:
     engine = host.engine()
