@@ -16,7 +16,7 @@ from pathlib import Path
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.devices.block.tracking.write_evidence import Integrity, content_id
+from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha import consent, permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import HandoverFile
@@ -427,13 +427,7 @@ def volumes_to_accept(guest: StoredGuest, named: Mapping[str, Path], removed: st
                 f"{probe.path} as {probe.disk} would replace the disk '{min(others)}', which this command does not "
                 "cover. Nothing was changed. Accept a removed disk with --disk, and the other disks without it."
             )
-        try:
-            content = content_id(Path(probe.path)) if probe.identity else None
-        except OSError as error:
-            raise VolumeError(
-                f"Cannot read {probe.path}: {error.strerror}. Nothing was changed. Check its device and permissions."
-            ) from error
-        volumes[probe.disk] = AcceptedVolume(probe.path, probe.identity, content, removed)
+        volumes[probe.disk] = consent.to_boot(probe, removed)
     return volumes
 
 

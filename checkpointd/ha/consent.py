@@ -1,6 +1,6 @@
-"""An operator's consent to destroy the data of a volume.
+"""An operator's consent to destroy the data of a volume, or to boot from it.
 
-A consent is a VolumeRecord with the content DISCARDED. It names the volume by its identity and the data by its
+The first is a VolumeRecord with the content DISCARDED. It names the volume by its identity and the data by its
 ContentId, and is void if either has changed. The first session that writes to the volume uses it up.
 
 `discard` stores it in the ownership record. `--overwrite` does not, because it must end with its command, which may be
@@ -20,10 +20,11 @@ from typing import Final, NamedTuple
 from checkpointd.devices.block import volume as volumes
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.ha import start_gate
-from checkpointd.ha.ownership import Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.containment import VolumeProbe
+from checkpointd.ha.ownership import AcceptedVolume, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import atomic, codec
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import StateError, VolumeError
 
 RENEWAL: Final = 0.2  # s between two renewals; a session waits for one
 LEASE_TIMEOUT: Final = 4.0  # s without a renewal after which the command has ended; below start_gate.REPLY_TIMEOUT
@@ -36,6 +37,17 @@ def to_destroy(path: Path, identity: str, disk: str) -> VolumeRecord:
     with suppress(OSError):
         content = write_evidence.content_id(path)
     return VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk, discarded=content)
+
+
+def to_boot(probe: VolumeProbe, replaces: str) -> AcceptedVolume:
+    """Return the consent to boot from a volume as it is now. `replaces`: see AcceptedVolume. Raises VolumeError."""
+    try:
+        content = write_evidence.content_id(Path(probe.path)) if probe.identity else None
+    except OSError as error:
+        raise VolumeError(
+            f"Cannot read {probe.path}: {error.strerror}. Nothing was changed. Check its device and permissions."
+        ) from error
+    return AcceptedVolume(probe.path, probe.identity, content, replaces)
 
 
 def is_valid(entry: VolumeRecord | None) -> bool:

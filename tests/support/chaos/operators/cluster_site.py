@@ -179,7 +179,7 @@ class ClusterSite(Site):
         keep = processes[0].host if processes else self._by_keys()[0]
         if "`checkpointd disk accept" in status and not processes:
             owner = next((host for host in self.machines if f" on {host.name}: " in status), keep)
-            status = self.accept(owner, removed="--disk disk`" in status)
+            status = self.accept(owner, removed="--disk disk" in status)
         if len(processes) > 1:
             self._destroy_one(processes)
         elif "runbook volume-path-changed" in status:

@@ -98,7 +98,7 @@ _EVERYWHERE = (
     ),
     Command("disk accept {guest} --yes", Risk.OVERRIDE, run=lambda site, host, _: site.accept(host)),
     Command(
-        "disk accept {guest} --disk disk --yes",
+        "disk accept {guest} --disk disk --volume disk={volume} --yes",
         Risk.OVERRIDE,
         run=lambda site, host, _: site.accept(host, removed=True),
     ),

@@ -451,7 +451,8 @@ class Site(Deployment, ABC):
         """Run `disk accept`, and return its refusal; "": there was none. It excuses no loss. `removed`: accept the
         volume in place of the removed disk.
         """
-        options = ("--yes", "--namespace", self.namespace(host), *("--disk", "disk") * removed)
+        disk = ("--disk", "disk", "--volume", f"disk={self.volume_on(host)}")
+        options = ("--yes", "--namespace", self.namespace(host), *disk * removed)
         code, text = self.call(host, "disk", "accept", self.guest.uuid, *options)
         if code <= 0 or not host.on:
             self.ambiguity = "disk accept"
@@ -531,7 +532,7 @@ class Site(Deployment, ABC):
             refusals.append(guest.text())
         self._require_ambiguity(" ".join(refusals))
         if "`checkpointd disk accept" in refusals[-1]:
-            if not (refusal := self.accept(best, removed="--disk disk`" in refusals[-1])):
+            if not (refusal := self.accept(best, removed="--disk disk" in refusals[-1])):
                 return "the volume has just been accepted"
             refusals.append(refusal)
         if advice := OVERRIDE.search(refusals[-1]):
