@@ -305,9 +305,9 @@ class _LocalGuest:
         so only its own host can list it.
         """
         last = self._secondary
-        if last is None or last.peer_connected or any(record.replicas for record in self._records):
+        if last is None or last.peer_connected or any(each.replicas or each.has_replica for each in self._records):
             return False
-        return last.never_acked and last.inactive and last.verdict[0] is GuestState.UNPROTECTED
+        return last.never_acked and last.state in (SecondaryState.WAITING, SecondaryState.INVALIDATED)
 
     @property
     def _has_crashed(self) -> bool:

@@ -440,6 +440,17 @@ def test_refused_guest_is_listed_only_while_it_is_known_to_exist(
     assert run()[0] == 1, "it has lost its protection by a fault"
 
 
+@pytest.mark.parametrize("state", [SecondaryState.WAITING, SecondaryState.INVALIDATED])
+def test_refused_guest_stays_listed_only_if_this_host_has_had_a_copy(
+    fake: FakeDaemons, run: Run, tmp_path: Path, state: SecondaryState
+) -> None:
+    reason = Problem("disks-unusable", "The volume is too small.")
+    fake.secondary(replace(STANDBY, state=state, reason=reason, never_acked=True, peer_connected=False))
+    assert run()[0] == 0
+    OwnershipStore(tmp_path, "default").update(UUID, lambda old: replace(old.outdated(), has_replica=True))
+    assert run()[0] == 1, "an earlier process has protected it"
+
+
 def test_json_has_every_field_and_typed_problems(fake: FakeDaemons, run: Run) -> None:
     fake.reply("primary", replace(PROTECTED, not_ready=NO_FENCE))
     document = json.loads(run("--json")[1])

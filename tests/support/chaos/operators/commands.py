@@ -6,6 +6,7 @@ Site.words() has the rest.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum, auto
@@ -50,8 +51,8 @@ class Command:
     @property
     def name(self) -> str:
         """The line as the report shows it."""
-        words = self.line.replace(" --timeout {time}", "").replace(" --namespace {namespace}", "").split()
-        return f"`{' '.join(word.strip('{}').upper() if '{' in word else word for word in words)}`"
+        line = self.line.replace(" --timeout {time}", "").replace(" --namespace {namespace}", "")
+        return "`" + re.sub(r"{(\w+)}", lambda field: field[1].upper(), line) + "`"
 
 
 def _has_no_guest(site: Site, host: Machine) -> bool:
