@@ -1,7 +1,7 @@
 """No code can destroy a volume without a LossProof (docs/design/invariants.md).
 
-Each call that deletes, truncates, renames or opens a file for writing must follow `proof.require()` in a function that
-takes the proof, or be listed in REVIEWED. The syntax does not show which file a call affects, so a new call fails this
+Each call that deletes, truncates, renames or opens a file for writing must follow an unconditional `proof.require()` of
+its argument, or be listed in REVIEWED. The syntax does not show which file a call affects, so a new call fails this
 test until its author has decided that.
 """
 
@@ -20,14 +20,20 @@ PRODUCT = ROOT / "checkpointd"
 # Any reference counts, so that a callback or an alias is found too.
 DESTRUCTIVE = re.compile(
     r"(.*\.)?(unlink|rename|rmtree|write_bytes|write_text|pwritev?|sendfile|copy_file_range|FileIO)"
-    r"|.*\.(f?truncate|fallocate|O_WRONLY|O_RDWR|O_TRUNC|MADV_REMOVE)"
-    r"|os\.(remove|renames|replace|system)|shutil\.(move|copy\w*)"
+    r"|.*\.(f?truncate|fallocate|O_WRONLY|O_RDWR|O_TRUNC|MADV_REMOVE|extractall|unpack_archive|\w*FileHandler)"
+    r"|os\.(remove|renames|replace|system)|(pathlib\.)?Path\.replace|shutil\.(move|copy\w*)"
     # The product's own functions that write to any path.
     r"|.*\.(atomic\.(put|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
 )
 WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile"}
-PROGRAMS = "lvremove|lvreduce|lvresize|lvrename|lvconvert|vgremove|blkdiscard|wipefs|mkfs|shred|dd|truncate|fallocate"
-COMMAND = re.compile(rf"(?:/[\w/]*/)?({PROGRAMS}|qemu-img|rm|mv|cp)(?:[ .]|$)")
+PROGRAMS = (
+    "lvremove|lvreduce|lvresize|lvrename|lvconvert|vgremove|pvcreate|pvremove|blkdiscard|wipefs|mkfs|mke2fs|mkswap|e2fsck"
+    "|sfdisk|sgdisk|parted|shred|dd|truncate|fallocate|rsync"
+)
+COMMAND = re.compile(rf"(?:^|[;&|] *)(?:/[\w/]*/)?({PROGRAMS}|qemu-img|rm|mv|cp)(?:[ .]|$)")
+# Functions with the arguments of open(). Any other `open` may be that of a Path, whose first argument is the mode.
+OPENS_PATH = re.compile(r"((io|codecs|gzip|bz2|lzma|tarfile)\.)?open|.*\.(Zip|Gzip|Tar)File")
+MODE = re.compile(r"(?i)mode|'[rwab+]+'")  # tells a computed mode from the argument of another class's open()
 
 # The destructive calls that need no proof, by reason and by module.
 REVIEWED = {
@@ -40,8 +46,8 @@ REVIEWED = {
         "admin.ownership_overrides": "recover",
         "secondary.disk.recovery": "DiskStore OverlayFile UndoFile open_exclusively open_exclusively",
     },
-    "It opens a volume in order to check the proof against the descriptor, and copies the journal to resize it.": {
-        "secondary.disk.replica": "DirectFile open_exclusively write_journal"
+    "It checks the proof against each open volume before it creates the store, and copies the journal to resize it.": {
+        "secondary.disk.replica": "DirectFile DiskStore OverlayFile UndoFile write_journal" + 2 * " open_exclusively"
     },
     "It writes no bytes, or the word is not a command that it runs.": {
         "devices.block.tracking.storage_probe": "O_WRONLY pwrite",
@@ -65,6 +71,7 @@ REVIEWED = {
         "admin.bench.xl_remus": "open",
         "admin.cluster.hosts": "put rmtree",
         "cli.stdio": "FileIO FileIO FileIO O_RDWR O_WRONLY",
+        "cluster.local.purge": "unlink",
         "cluster.local.resource_manager": "put put unlink unlink",
         "cluster.local.services": "rename rename unlink unlink unlink write_bytes write_text",
         "cluster.membership": "put remove rmtree",
@@ -134,6 +141,15 @@ ORIGINS = {
     "to_destroy": {"admin.ownership_overrides", "cluster.local.volumes"},
     "content_id": {"devices.block.tracking.write_evidence", "ha.consent"},
     "GrantConsent": {"admin.cluster.overwrite", "cluster.agent.handlers"},
+    "ConsentLease": {
+        "cluster.agent.handlers",
+        "cluster.local.reconfiguration",
+        "cluster.local.resource_manager",
+        "cluster.local.volumes",
+        "secondary.guest.overwrite_check",
+    },
+    "ownership_overrides.discard": {"admin.ownership_commands"},
+    "ownership_overrides.consents": {"admin.ownership_commands"},
     "blank=": {"ha.start_gate", "secondary.guest.overwrite_check"},
 }
 
@@ -170,6 +186,8 @@ class Module:
                 return f"{self.name_of(value)}.{name}"
             case ast.keyword(str(name)):
                 return f"{name}="
+            case ast.Call(ast.Name("VolumeProbe") | ast.Attribute(_, "VolumeProbe"), [_, _, _, _, *_]):
+                return "blank="
         return ""
 
     def operation(self, node: ast.AST) -> str | None:
@@ -177,7 +195,7 @@ class Module:
         name = self.name_of(node)
         if name and DESTRUCTIVE.fullmatch(name) and not name.endswith(".allocation.rename"):  # that takes a proof
             return name.rpartition(".")[2]
-        if isinstance(node, ast.Constant) and isinstance(node.value, str) and (command := COMMAND.match(node.value)):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and (command := COMMAND.search(node.value)):
             return command[1]
         if not isinstance(node, ast.Call):
             return None
@@ -187,31 +205,50 @@ class Module:
             return None if getattr(keywords.get("read_only"), "value", None) is True else last
         if last == "replace" and called != "dataclasses.replace" and len(node.args) + len(keywords) == 1:
             return last  # of a Path; that of a str has two arguments
-        if last == "open" and called != "os.open":
-            modes = [keywords.get("mode"), *node.args[1 if called == "open" else 0 : 2]]
-            texts = [each.value for each in modes if isinstance(each, ast.Constant) and isinstance(each.value, str)]
-            computed = called == "open" and any(modes) and not texts
-            if computed or any(re.fullmatch(r"[rbt]*[wa+][bt+]*(:\w+)?", text) for text in texts):
-                return last
+        if any(isinstance(each, ast.Attribute) and each.attr == "replace" for each in node.args[:-1]):
+            return "replace"  # a callback, followed by its argument
+        if called == "os.open":
+            return last if any(isinstance(flags, ast.Constant) for flags in node.args[1:2]) else None
+        if last == "open" or OPENS_PATH.fullmatch(called):
+            match keywords.get("mode") or next(iter(node.args[1 if OPENS_PATH.fullmatch(called) else 0 :]), None):
+                case ast.Constant(mode):
+                    return last if re.fullmatch(r"[rbt]*[wa+][bt+]*(:\w+)?", str(mode)) else None
+                case ast.expr() as computed if OPENS_PATH.fullmatch(called) or MODE.search(ast.unparse(computed)):
+                    return last
         return None
 
     def unproven(self) -> Counter[str]:
         """Count the destructive operations that do not follow the check of a proof."""
         proven: set[ast.AST] = set()
         for function in self.nodes:
-            if isinstance(function, ast.FunctionDef) and "proof" in (each.arg for each in function.args.args):
-                inner = [each for each in ast.walk(function) if isinstance(each, ast.expr)]
-                checks = [each.lineno for each in inner if self.name_of(each) == "proof.require"]
-                if checks and "proof: LossProof" in ast.unparse(function.args):
-                    proven.update(each for each in inner if each.lineno > min(checks))
+            if isinstance(function, ast.FunctionDef) and "proof: LossProof" in ast.unparse(function.args):
+                proven.update(proven_in(function))
         return Counter(filter(None, (self.operation(each) for each in self.nodes if each not in proven)))
+
+
+def proven_in(function: ast.FunctionDef) -> Iterator[ast.AST]:
+    """Yield the parts of each call that uses a checked path, or a variable that was computed from one."""
+    checked: set[str] = set()
+    for statement in function.body:
+        match statement:
+            case ast.Expr(ast.Call(ast.Attribute(ast.Name("proof"), "require"), [ast.Name(path), *_])):
+                checked.add(path)
+        for node in ast.walk(statement):
+            names = [each for each in ast.walk(node) if isinstance(each, ast.Name)]
+            if checked.isdisjoint(each.id for each in names):
+                continue
+            if isinstance(node, ast.Assign | ast.NamedExpr):
+                checked.update(each.id for each in names if isinstance(each.ctx, ast.Store))
+            elif isinstance(node, ast.Call):
+                yield from ast.walk(node)
 
 
 def violations(name: str, source: str) -> list[str]:
     module = Module(source)
     found = module.unproven()
     reviewed = Counter(word for modules in REVIEWED.values() for word in modules.get(name, "").split())
-    used = {module.name_of(each).rpartition(".")[2] for each in module.nodes}
+    names = [each.split(".") for each in set(map(module.name_of, module.nodes))]
+    used = {".".join(parts[-length:]) for parts in names for length in (1, 2)}
     return [
         *(f"{name}: {each} needs a LossProof, or an entry in REVIEWED" for each in (found - reviewed).elements()),
         *(f"{name}: remove {each} from REVIEWED" for each in (reviewed - found).elements()),
@@ -220,7 +257,8 @@ def violations(name: str, source: str) -> list[str]:
 
 
 def sources() -> dict[str, str]:
-    files = (file for package in PRODUCT.iterdir() if package.is_dir() for file in package.rglob("*.py"))
+    files = [file for package in PRODUCT.iterdir() if package.is_dir() for file in package.rglob("*.py")]
+    files += PRODUCT.glob("*.py")
     return {".".join(file.relative_to(PRODUCT).with_suffix("").parts): file.read_text("utf-8") for file in files}
 
 
@@ -270,6 +308,23 @@ def test_installed_scripts_remove_only_links_to_units() -> None:
         "containment.prove_temporary(uuid, volume)",
         "consent.to_destroy(path, identity, disk)",
         "replace(volume, blank=True)",
+        "VolumeProbe(disk, path, identity, True)",
+        "path.open(mode)",
+        "io.open(path, mode)",
+        "os.open(path, 1)",
+        "zipfile.ZipFile(path, 'w')",
+        "logging.FileHandler(path)",
+        "archive.extractall(path.parent)",
+        "Path.replace(other, path)",
+        "undo.callback(other.replace, path)",
+        "run(['sh', '-c', f'sync && rm {path}'])",
+        "run(['mkswap', path])",
+        "def other(path, old, proof: LossProof):\n proof.require(path)\n old.unlink()",
+        "def forced(path, proof: LossProof):\n if not force: proof.require(path)\n path.unlink()",
+        "def ignored(path, proof: LossProof):\n with suppress(VolumeError): proof.require(path)\n path.unlink()",
+        "ownership_overrides.discard(guest)",
+        "ownership_overrides.consents(record)",
+        "ConsentLease(records, uuid).grant(volumes)",
     ],
 )
 def test_planted_call_is_found_also_in_a_reviewed_module(planted: str) -> None:
