@@ -118,6 +118,11 @@ class ConsentLease:
                 return [each for each in self._load().volumes if is_valid(each) and not self._is_foreign(each)]
         return []
 
+    def take(self) -> list[VolumeRecord]:
+        """Like confirm(), and end the lease. Of this call and a withdrawal by the command, only one succeeds."""
+        consents = self.confirm()
+        return consents if self.end() else []
+
     def record(self) -> Ownership:
         """Return the guest's record with the result of confirm(). It must not be stored. Raises StateError."""
         consents = self.confirm()

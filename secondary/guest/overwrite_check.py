@@ -95,19 +95,19 @@ class OverwriteCheck:
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
 
         def approve(exchanged: bool) -> None:
-            # A volume may have been created or overwritten since it was probed.
-            now = disks.opened
+            # Since the probe, a volume may have been created or overwritten, and a command may have ended.
+            def has_changed(volume: VolumeProbe) -> bool:
+                known, held = before.volume(volume.path), _content(before, volume)
+                if held is VolumeContent.DISCARDED:
+                    return not (known in leased if known in consents else consent.is_valid(known))
+                return exchanged and held in WITH_LINEAGE
+
+            now, leased = disks.opened, self._lease.take() if consents else []
             opened = [replace(each, identity=now[each.disk].identity) for each in volumes]
-            if exchanged:
-                opened = [
-                    replace(each, evidence=MODIFIED) if _content(before, each) in WITH_LINEAGE else each
-                    for each in opened
-                ]
+            opened = [replace(each, evidence=MODIFIED) if has_changed(each) else each for each in opened]
             self._records.update(
                 self._uuid, lambda record: self._as_secondary(record, hello, address, opened, content, consents)
             )
-            if consents:
-                self._lease.end()
             self._detach(leaving)
             for volume in now.values():
                 set_label(volume.source, self._uuid)

@@ -6,14 +6,12 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
-from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.admin import ownership_commands, ownership_overrides
-from checkpointd.cluster.local.reconfiguration import replacing
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.volume import identity
@@ -116,14 +114,21 @@ def test_overwrite_of_killed_command_has_no_effect_and_cannot_be_renewed(host: O
     assert not consent.ConsentLease(host.records, WEB).renew(ownership_overrides.consents(before))
 
 
-def test_boot_replaces_removed_disk_only_while_the_command_runs(host: OwnedHost) -> None:
-    host.change(lambda record: replace(record, removed_disks={"xvdb": "newer"}))
-    with overwriting(host.records, WEB, ()):
-        pass
-    with replacing(host.records, WEB, ["xvdb"]):
-        assert host.record.removed_disks
-    with overwriting(host.records, WEB, ()), replacing(host.records, WEB, ["xvdb"]):
-        assert not host.record.removed_disks
+def withdraw(host: OwnedHost) -> None:
+    consent.ConsentLease(host.records, WEB).end()
+
+
+def write(host: OwnedHost) -> None:
+    write_unsampled_sector(host.image)
+
+
+@pytest.mark.parametrize(("given", "event"), [(overwrite, withdraw), (overwrite, write), (discard, write)])
+def test_consent_that_ends_while_the_volumes_are_being_opened_admits_no_session(
+    host: OwnedHost, given: Consent, event: Callable[[OwnedHost], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: event(host))
+    with given(host), pytest.raises(SplitBrainError):
+        begin_session(host)
 
 
 def test_discard_of_inactive_volume_is_void(host: OwnedHost) -> None:
@@ -152,4 +157,7 @@ def test_proof_for_another_volume_destroys_nothing(host: OwnedHost) -> None:
             allocation.remove(host.image, proof)
         with pytest.raises(VolumeError, match="not the volume that was checked"):
             allocation.rename(host.image, host.state_dir / "new", proof)
+        disks = GuestDisks(WEB, host.state_dir, SIZE, Budget(SIZE), lambda _: {"xvda": host.image}, undo_limit=0)
+        with closing(disks), pytest.raises(VolumeError, match="not the volume that was checked"):
+            disks.begin(Mock(disks={"xvda": SIZE}), 1, 1, proof)
     assert host.image.exists()
