@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Final
@@ -650,22 +650,25 @@ class Ownership:
         """Return the record in which these disks boot only from these volumes. Each then gets a new disk ID."""
         return replace(self, accepted_volumes={**self.accepted_volumes, **volumes})
 
-    def without_lineage_of(self, disk: str) -> Ownership:
-        """Return the record in which a removed disk counts as new, so that any volume may be added in its
-        place. That volume gets another disk ID, and so overwrites no copy of the removed disk.
-        """
-        volumes = tuple(
-            VolumeRecord(each.path, each.identity, VolumeContent.UNKNOWN, disk) if each.disk == disk else each
-            for each in self.volumes
-        )
-        removed = {name: generation for name, generation in self.removed_disks.items() if name != disk}
-        accepted = {name: volume for name, volume in self.accepted_volumes.items() if name != disk}
-        return replace(self, volumes=volumes, removed_disks=removed, accepted_volumes=accepted)
+    def without_accepted(self, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
+        """Undo with_accepted(), as far as no boot has used it."""
+        kept = {disk: each for disk, each in self.accepted_volumes.items() if volumes.get(disk) != each}
+        return replace(self, accepted_volumes=kept)
 
-    def with_lineage_of(self, disk: str, before: Ownership) -> Ownership:
-        """Undo without_lineage_of() on the record `before`, and a failed boot that has followed it."""
-        record = self.without_lineage_of(disk).with_volumes(each for each in before.volumes if each.disk == disk)
-        return replace(record, removed_disks={**record.removed_disks, disk: before.removed_disks[disk]})
+    def with_lineage_of(self, disks: Collection[str], before: Ownership) -> Ownership:
+        """Return the record in which these disks are as in `before`, because the boot that added them has failed."""
+        others = tuple(each for each in self.volumes if each.disk not in disks)
+        removed = {disk: generation for disk, generation in before.removed_disks.items() if disk in disks}
+        record = replace(self, volumes=others, removed_disks={**self.removed_disks, **removed})
+        return record.with_volumes(each for each in before.volumes if each.disk in disks)
+
+    def without_volume(self, identity: str) -> Ownership:
+        """Return the record once another guest uses this volume. Its disk counts as removed, because the volume may
+        come back with other data.
+        """
+        lost = (each.disk for each in self.volumes if each.identity == identity and each.content in TRACKED)
+        rest = tuple(each for each in self.volumes if each.identity != identity)
+        return replace(self, volumes=rest, removed_disks={**self.removed_disks, **dict.fromkeys(lost, _NO_GENERATION)})
 
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""

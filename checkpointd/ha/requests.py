@@ -16,7 +16,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import OptionsStatus
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha.containment import SourceCopy
-from checkpointd.ha.ownership import VolumeRecord
+from checkpointd.ha.ownership import AcceptedVolume, VolumeRecord
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
@@ -300,7 +300,7 @@ class AddedDisks:
     """What the owner's volumes have of the disks that a new definition adds."""
 
     continued: dict[str, str]  # the disk ID of each disk whose volume is its newest
-    replaced: dict[str, str]  # by removed disk: the path of a volume that would take its place without being that
+    replaced: dict[str, AcceptedVolume]  # what --overwrite would accept, as in Change.replaces
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from checkpointd.ha.fingerprint import Fingerprint
+from checkpointd.ha.ownership import AcceptedVolume
 from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util import state_file
 from checkpointd.util.codec import serializable
@@ -80,7 +81,8 @@ class Change:
 
     info: DomainInfo
     host: HostId  # the owner that has checked it; no other host boots it
-    replaces: tuple[str, ...] = ()  # removed disks whose last data the operator discards; needs a ConsentLease
+    # By added disk: the volumes that --overwrite accepts in place of removed disks. Void without a ConsentLease.
+    replaces: Mapping[str, AcceptedVolume] = field(default_factory=dict)
 
 
 @serializable

@@ -8,6 +8,7 @@ A guest of a cluster also needs a permit (permits.py).
 
 from __future__ import annotations
 
+import shlex
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -427,8 +428,15 @@ def _take_from_others(records: OwnershipStore, uuid: str, probe: VolumeProbe) ->
                 f"{probe.path} belongs to the guest with the UUID {other.uuid}. (If that is the same guest, its "
                 f"configuration needs `uuid`.) {refusal}"
             )
-        rest = tuple(each for each in other.volumes if each.identity != probe.identity)
-        return replace(other, volumes=rest, generations=())  # the volume may come back with other data
+        for each in other.volumes:
+            is_removed = each.identity == probe.identity and each.disk in other.removed_disks
+            if is_removed and each != other.newest_volume(each.disk):
+                raise VolumeError(
+                    f"{probe.path} may be a stale copy of the removed disk '{each.disk}' of {other.display_name}, so "
+                    f"it is not attached. To use it anyway, run `checkpointd disk unassign {other.uuid} "
+                    f"{shlex.quote(each.path)}`."
+                )
+        return other.without_volume(probe.identity)
 
     for other in owners_of(records, probe.identity):
         if other.uuid != uuid:

@@ -242,7 +242,7 @@ class Lifecycle(Procedure):
                 leases.allow(survey.state.hosts[host], uuid, consents)
             if added.replaced:
                 leases.allow(owner, uuid, ())
-            self._change(survey, Change(new.info, owner.id, tuple(added.replaced)), occupied)
+            self._change(survey, Change(new.info, owner.id, added.replaced), occupied)
 
     def _change(self, survey: Survey, new: Change, occupied: Collection[HostId]) -> None:
         """Request a definition that the owner has accepted, and wait for the restart of a guest that runs."""
@@ -273,8 +273,8 @@ class Lifecycle(Procedure):
         results = self._client.rpc.call_all(up, requests.OccupiedVolumes(new, disks))
         occupied = {}
         findings = [
-            f"the removed disk '{disk}': {path} on {owner.name} is not known to have its last writes"
-            for disk, path in added.replaced.items()
+            f"the removed disk '{each.replaces}': {each.path} on {owner.name} is not known to have its last writes"
+            for each in added.replaced.values()
         ]
         for host in sorted(up, key=lambda each: each.name):
             if not isinstance(result := results[host.id], list):

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.ha import start_gate, start_rules
-from checkpointd.ha.consent import ConsentLease
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha import consent, start_gate, start_rules
+from checkpointd.ha.ownership import AcceptedVolume
 from checkpointd.ha.requests import AddedDisks
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
@@ -52,29 +50,37 @@ def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, e
 
 
 def check_added_disks(hypervisor: Hypervisor, records: OwnershipStore, old: DomainInfo, new: DomainInfo) -> AddedDisks:
-    """As the guest's owner, compare the volumes that `new` adds with the lineage of their disks. Raises StateError."""
+    """As the guest's owner, compare the volumes that `new` adds with their lineage. Raises CheckpointdError."""
     record, result = records.load(old.uuid), AddedDisks({}, {})
     added = {disk: path for disk, path in hypervisor.volume_paths(new).items() if disk not in old.disks}
     for volume in start_gate.probe_paths(added):
         if displaced := start_rules.displaced_disks(record, start_gate.inspected(records, record, volume)):
-            result.replaced.update(dict.fromkeys(displaced, volume.path))
+            result.replaced[volume.disk] = consent.to_boot(volume, displaced[0])
         elif newest := record.newest_volume(volume.disk):
             result.continued[volume.disk] = newest.disk_id
     return result
 
 
 @contextmanager
-def replacing(records: OwnershipStore, uuid: str, disks: Sequence[str]) -> Iterator[None]:
-    """Let the boot in the `with` block use any volumes for these removed disks (Change.replaces), unless the
-    command has ended. If the block raises, the disks have their lineage again. Raises StateError.
+def replacing(records: OwnershipStore, uuid: str, volumes: Mapping[str, AcceptedVolume]) -> Iterator[None]:
+    """Accept these volumes (Change.replaces) for the boot in the `with` block, unless the command has ended. If the
+    block raises, the removed disks have their lineage and their change logs again. Raises StateError.
     """
-    if disks and not ConsentLease(records, uuid).is_held():
-        disks = ()
-    before = records.load(uuid)
-    with ExitStack() as undo:
-        for disk in before.removed_disks.keys() & disks:
-            records.update(uuid, partial(Ownership.without_lineage_of, disk=disk))
-            undo.callback(records.update, uuid, partial(Ownership.with_lineage_of, disk=disk, before=before))
-            ChangeLog(records.host_dir, uuid, disk).remove()
+    if volumes:  # the agent may have been killed in an earlier attempt
+        records.update(uuid, lambda record: record.without_accepted(volumes))
+    if not (volumes and consent.ConsentLease(records, uuid).is_held()):
         yield
-        undo.pop_all()
+        return
+    before = records.load(uuid)
+    identities = {each.identity for each in volumes.values()}
+    disks = {*volumes, *(each.disk for each in before.volumes if each.identity in identities)}
+    logs = [ChangeLog(records.host_dir, uuid, disk) for disk in volumes]
+    saved = [(log, log.take()) for log in logs]
+    try:
+        records.update(uuid, lambda record: record.with_accepted(volumes))
+        yield
+    except BaseException:
+        for log, content in saved:  # first: with the log of this boot, a modified volume would count as the newest
+            log.restore(content)
+        records.update(uuid, lambda record: record.without_accepted(volumes).with_lineage_of(disks, before))
+        raise

@@ -665,7 +665,7 @@ class LocalHost:
             if disk in spec.info.disks:  # otherwise this boot adds it
                 volumes.require_data(self.records, info, disk, path)
         try:
-            with replacing(self.records, info.uuid, spec.change.replaces if spec.change else ()):
+            with replacing(self.records, info.uuid, spec.change.replaces if spec.change else {}):
                 self.hypervisor.boot(info, self._state_dir)
         except HypervisorError:
             self.hypervisor.clear_end(info.uuid)

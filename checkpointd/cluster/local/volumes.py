@@ -16,7 +16,7 @@ from checkpointd.daemon import paths
 from checkpointd.devices.block import allocation
 from checkpointd.ha import consent, containment, start_gate
 from checkpointd.ha.containment import VolumeProbe
-from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.util.domain_info import ArbiterKind
@@ -142,10 +142,14 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
         raise VolumeError(
             f"The volume {path} ({disk}) does not exist, so {info.name} is not booted. Restore or activate it."
         )
-    if (known := records.load(info.uuid).volume(str(path))) and known.content is VolumeContent.DISCARDED:
+    record = records.load(info.uuid)
+    is_known = record.newest_volume(disk) or disk in record.accepted_volumes or disk in record.removed_disks
+    # After the loss of the record, it lists no volume, and `standalone --force` has decided.
+    if record.copy is Copy.CURRENT and record.volumes and not is_known:
         raise VolumeError(
             f"{disk} was never copied to {path}, so {info.name} is not booted. Restore that volume if you need its "
-            f"data, and run `checkpointd disk accept {shlex.quote(info.name)}` on this host."
+            f"data, and run `checkpointd disk accept {shlex.quote(info.name)} --volume "
+            f"{shlex.quote(f'{disk}={path}')}` on this host."
         )
 
 

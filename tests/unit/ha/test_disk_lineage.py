@@ -8,24 +8,18 @@ from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict
-from contextlib import suppress
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-from checkpointd.cluster.local.reconfiguration import replacing
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE, VolumeEvidence
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import Reason, VolumeProbe, compare
-from checkpointd.ha.ownership import Ownership, PeerAddress, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import AcceptedVolume, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import StartAttempt
-from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import GENERATIONS_MAX
-from checkpointd.util.errors import HypervisorError
 from tests.support.records import failed_over
-from tests.support.rigs.consent import overwriting
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 HOSTS = "abc"
@@ -128,8 +122,11 @@ class World:
         self.record = failed_over(self.record, self.record.term + 1)
         self.write()
 
-    def accept(self, disk: str) -> None:
-        self.record, self.confirmed[disk] = self.record.without_lineage_of(disk), set()
+    def accept(self, disk: str, path: str) -> None:
+        """Accept a volume, and attach it."""
+        self.record = self.record.with_accepted({disk: AcceptedVolume(path, self.owner + path, None, disk)})
+        self.confirmed[disk] = set()
+        self.attach(disk, path)
 
     def step(self, dice: random.Random, *, overrides: bool) -> None:
         disk, other = dice.choice(list(PATHS)), dice.choice(HOSTS.replace(self.owner, ""))
@@ -157,10 +154,8 @@ class World:
             case "reboot":
                 self.reboot(dice.choice([disk, ""]))
             case "accept" if overrides and disk in self.record.removed_disks:
-                self.accept(disk)
-                if path not in self.disks.values():
-                    with suppress(RefusedError):
-                        self.attach(disk, path)
+                if start_rules.disks_of(self.record, self.probe(self.owner, disk, path)) == [disk]:
+                    self.accept(disk, path)
 
 
 def play(*, overrides: bool) -> Counter[str]:
@@ -218,8 +213,7 @@ def test_stale_renamed_or_blank_volume_is_refused_until_that_disk_is_accepted(
     world.record = world.record.accepted().standalone(9, inherit=True)
     with pytest.raises(RefusedError, match="`checkpointd disk accept web --disk xvdb"):
         world.attach(disk, path)
-    world.accept("xvdb")
-    world.attach(disk, path)
+    world.accept(disk, path)
 
 
 def test_lineage_of_a_removed_disk_outlasts_the_list_of_generations(world: World) -> None:
@@ -277,15 +271,3 @@ def test_disk_stays_removed_after_a_session_of_an_owner_that_has_lost_its_record
     world.record = Ownership(WEB)
     world.move("a")
     assert world.refusal(world.probe("a", "xvdb", "/data"))
-
-
-def test_failed_boot_that_has_replaced_a_disk_restores_its_lineage(world: World, tmp_path: Path) -> None:
-    records = OwnershipStore(tmp_path)
-    before = records.update(WEB, lambda _: world.record)
-    with suppress(HypervisorError), overwriting(records, WEB, ()), replacing(records, WEB, ["xvdb"]):
-        world.record, world.confirmed["xvdb"] = records.load(WEB), set()
-        world.attach("xvdb", "/data")
-        records.update(WEB, lambda _: world.record)
-        raise HypervisorError("The boot has failed.")
-    after = records.load(WEB)
-    assert (after.removed_disks, after.volume("/data")) == (before.removed_disks, before.volume("/data"))

@@ -136,7 +136,7 @@ def test_admit_replica_of_another_guest_is_refused_under_any_name(host: OwnedHos
 def test_admit_volume_of_a_stopped_guest_leaves_its_record(host: OwnedHost, *, protected: bool) -> None:
     (host.protect if protected else host.boot)()
     start_gate.admit(host.records, SHOP, "shop", "domain", {"xvda": host.image})
-    assert (host.record.volumes, host.record.generations) == ((), ())
+    assert (host.record.volumes, list(host.record.removed_disks)) == ((), ["xvda"] * protected)
     assert [record.uuid for record in host.records.records()] == [*[WEB] * protected, SHOP]
 
 

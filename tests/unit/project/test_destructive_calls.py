@@ -33,7 +33,7 @@ PROGRAMS = (
 COMMAND = re.compile(rf"(?:^|[;&|] *)(?:/[\w/]*/)?({PROGRAMS}|qemu-img|rm|mv|cp)(?:[ .]|$)")
 # Functions with the arguments of open(). Any other `open` may be that of a Path, whose first argument is the mode.
 OPENS_PATH = re.compile(r"((io|codecs|gzip|bz2|lzma|tarfile)\.)?open|.*\.(Zip|Gzip|Tar)File")
-MODE = re.compile(r"(?i)mode|'[rwab+]+'")  # tells a computed mode from the argument of another class's open()
+MODE = re.compile(r"(?i)mode|'[rwab+]+'")  # a computed mode, as opposed to the argument of another class's open()
 
 # The destructive calls that need no proof, by reason and by module.
 REVIEWED = {

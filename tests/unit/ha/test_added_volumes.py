@@ -1,0 +1,158 @@
+"""A second disk is removed, accepted, replaced or given to another guest, with real files and change logs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.admin import ownership_overrides
+from checkpointd.cluster.local.reconfiguration import check_added_disks, replacing
+from checkpointd.cluster.local.volumes import require_data
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.era_map import EraMapFormat
+from checkpointd.devices.block.volume import identity
+from checkpointd.ha import consent, start_gate
+from checkpointd.ha.ownership import PeerAddress
+from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
+from tests.support.rigs.consent import overwriting
+from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
+
+OTHER = WEB[:-2] + "22"
+
+
+class Host(OwnedHost):
+    """The owner of a guest that was protected, and has had `data` as xvdb."""
+
+    def __init__(self, state_dir: Path) -> None:
+        super().__init__(state_dir)
+        self.data, self.new = state_dir / "data.img", state_dir / "new.img"
+        for time, path in enumerate((self.data, self.new)):
+            path.write_bytes(path.name.encode().ljust(SIZE))
+            os.utime(path, (0, time))  # so that a write within one tick of the kernel's clock is later
+        self.boot()
+        self.attach(self.data)
+        self.remove_disk()
+
+    def attach(self, path: Path, disk: str = "xvdb") -> None:
+        """Admit a further disk of the last domain, as Xen's hotplug script does, and detach it."""
+        start_gate.admit(self.records, WEB, "web", self.record.domain, {disk: path})
+        log = ChangeLog(self.state_dir, WEB, disk)
+        log.stop(log.start(path, SIZE, EraMapFormat.FLAT), path)
+
+    def remove_disk(self) -> None:
+        self.change(lambda old: old.protected_by(PeerAddress("192.0.2.2"), ["xvda"]))
+
+    def boot_other_guest(self) -> None:
+        start_gate.admit(self.records, OTHER, "other", "other domain", {"xvda": self.data})
+
+    @contextmanager
+    def configure_overwrite(self, path: Path) -> Iterator[None]:
+        hypervisor = Mock(volume_paths=lambda _: {"xvdb": path})
+        added = check_added_disks(hypervisor, self.records, Mock(uuid=WEB, disks={}), Mock())
+        self.replaces = added.replaced
+        with overwriting(self.records, WEB, ()):
+            yield
+
+    def boot_with(self, path: Path, *, fails: bool = False) -> None:
+        with suppress(HypervisorError), replacing(self.records, WEB, self.replaces):
+            self.attach(path)
+            if fails:
+                raise HypervisorError("The guest's bridge is missing.")
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Host:
+    return Host(tmp_path)
+
+
+def test_overwrite_boots_a_modified_volume_as_a_new_disk(host: Host) -> None:
+    host.data.write_bytes(b"b" * SIZE)
+    old_ids = {each.disk_id for each in host.record.volumes}
+    with host.configure_overwrite(host.data):
+        assert not consent.ConsentLease(host.records, WEB).confirm(), "no sync may overwrite the owner's volume"
+        host.boot_with(host.data)
+    assert host.record.lineage.disks.attached["xvdb"] not in old_ids
+
+
+def test_failed_overwrite_does_not_make_a_restored_backup_the_newest_volume(host: Host) -> None:
+    host.data.write_bytes(b"b" * SIZE)
+    with host.configure_overwrite(host.data):
+        host.boot_with(host.data, fails=True)
+    with pytest.raises(OwnershipError, match="--disk xvdb"):
+        host.attach(host.data)
+
+
+def test_failed_overwrite_leaves_the_newest_volume_usable(host: Host) -> None:
+    with host.configure_overwrite(host.new):
+        host.boot_with(host.new, fails=True)
+    with pytest.raises(OwnershipError, match="--disk xvdb"):
+        host.attach(host.new)
+    host.attach(host.data)
+
+
+def test_overwrite_covers_no_later_content(host: Host) -> None:
+    with host.configure_overwrite(host.new):
+        host.new.write_bytes(b"n" * SIZE)
+        with pytest.raises(OwnershipError, match="--disk xvdb"):
+            host.boot_with(host.new)
+
+
+@pytest.mark.parametrize("agent_killed", [False, True])
+def test_overwrite_ends_with_its_command(host: Host, agent_killed: bool) -> None:
+    with host.configure_overwrite(host.new):
+        if agent_killed:
+            host.change(lambda old: old.with_accepted(host.replaces))
+    with pytest.raises(OwnershipError, match="--disk xvdb"):
+        host.boot_with(host.new)
+
+
+def test_volume_that_was_created_for_a_failed_change_is_a_new_disk(host: Host) -> None:
+    host.change(lambda old: old.with_volumes([consent.to_destroy(host.new, identity(host.new), "xvdc")]))
+    host.remove_disk()
+    host.attach(host.new, "xvdc")
+
+
+def test_removed_disk_moves_to_another_guest_and_the_other_disks_keep_their_lineage(host: Host) -> None:
+    before = host.record.lineage
+    host.boot_other_guest()
+    host.attach(host.image, "xvda")
+    assert host.record.lineage == before
+
+
+@pytest.mark.parametrize("name", ["data.img", "new.img"])
+def test_disk_whose_volume_another_guest_has_used_is_not_a_new_disk(host: Host, name: str) -> None:
+    host.attach(host.data)
+    host.boot_other_guest()
+    host.boot()
+    with pytest.raises(OwnershipError, match="--disk xvdb"):
+        host.attach(host.state_dir / name)
+
+
+def test_stale_volume_of_a_removed_disk_is_refused_under_another_uuid(host: Host) -> None:
+    host.change(lambda old: replace(old, removed_disks={"xvdb": "newer"}))
+    with pytest.raises(VolumeError, match="disk unassign"):
+        host.boot_other_guest()
+    ownership_overrides.unassign(host.guest, host.data)
+    host.boot_other_guest()
+
+
+@pytest.mark.parametrize("assigned", [False, True])
+def test_forced_failover_before_the_first_sync_of_a_disk_boots_no_foreign_volume(host: Host, assigned: bool) -> None:
+    def boot() -> None:
+        require_data(host.records, info, "xvdc", host.new)
+        host.attach(host.new, "xvdc")
+
+    info = Mock(uuid=WEB)
+    info.name = "web"
+    if assigned:
+        ownership_overrides.assign(host.records, WEB, host.new)
+    with pytest.raises(VolumeError, match="disk accept web --volume xvdc="):
+        boot()
+    ownership_overrides.accept(host.guest, ownership_overrides.volumes_to_accept(host.guest, {"xvdc": host.new}))
+    boot()
