@@ -199,7 +199,9 @@ def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair:
 CORRUPTIONS = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced": (Kind.COMPRESSED, 24)}
 
 
-@pytest.mark.parametrize("what", CORRUPTIONS)
+@pytest.mark.parametrize(
+    "what", [pytest.param(each, marks=[pytest.mark.slow] * (each != "digest")) for each in CORRUPTIONS]
+)
 def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> None:
     """The engine's next hello resumes the suspended session. The other guest's session is not interrupted."""
     secondary = pair.secondary()

@@ -365,6 +365,7 @@ def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:
 # -------------------------------------------------------------------- several guests, several engines
 
 
+@pytest.mark.slow
 def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
     secondary = pair.secondary()
     guests = [pair.guest("dirty:64@50", 2 * MIB, domid) for domid in (4, 5, 6)]

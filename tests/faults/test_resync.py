@@ -141,7 +141,9 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     assert equal
 
 
-@pytest.mark.parametrize("overflow", [False, True], ids=["within the bound", "overflow"])
+@pytest.mark.parametrize(
+    "overflow", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["within the bound", "overflow"]
+)
 def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     pair: Pair, guest: Guest, overflow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

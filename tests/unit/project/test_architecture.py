@@ -81,6 +81,11 @@ def code(source: Path) -> str:
     return ast.unparse(tree)
 
 
+def code_matches(pattern: str | re.Pattern[str], source: Path) -> bool:
+    """Search code(), which is slow, only if the text has a match."""
+    return bool(re.search(pattern, source.read_text(encoding="utf-8")) and re.search(pattern, code(source)))
+
+
 def test_every_package_has_a_layer() -> None:
     assert {path.name for path in PRODUCT.iterdir() if (path / "__init__.py").exists()} == LAYER_OF.keys()
 
@@ -129,13 +134,13 @@ def test_only_commands_of_one_backend_import_it() -> None:
 
 @pytest.mark.parametrize("role", ["primary", "secondary"])
 def test_role_names_no_hypervisor_backend(role: str) -> None:
-    assert [source.name for source in sources(role) if re.search(r"""["'](xen|embedded)["']""", code(source))] == []
+    assert [source.name for source in sources(role) if code_matches(r"""["'](xen|embedded)["']""", source)] == []
 
 
 def test_roles_do_not_distinguish_a_pair_from_a_cluster() -> None:
     """They pass the record's arbiter on, and ha/ chooses by it."""
     mode = re.compile(r"ArbiterKind\.|(Pair|Cluster)(Owner|Standby)Arbiter|\b(in_cluster|in_pair)\b|\.managed\b")
-    found = {module_name(each) for each in (*sources("primary"), *sources("secondary")) if mode.search(code(each))}
+    found = {module_name(each) for each in (*sources("primary"), *sources("secondary")) if code_matches(mode, each)}
     assert {name.removeprefix("checkpointd.") for name in found} == {
         "primary.preflight.gather",  # `check` finds the standby that the agent has chosen
         "secondary.machine.events",  # a default value
@@ -158,9 +163,10 @@ def test_every_match_that_executes_instructions_has_a_default_case() -> None:
 
 
 def test_no_class_inherits_from_a_state_machine() -> None:
-    trees = [ast.parse(source.read_text(encoding="utf-8")) for source in MODULES.values()]
+    suffix = "(Machine|Arbiter|Reconciler|ColoPolicy)"
+    trees = [ast.parse(text) for source in MODULES.values() if re.search(suffix, text := source.read_text("utf-8"))]
     classes = [node for tree in trees for node in tree.body if isinstance(node, ast.ClassDef)]
-    machines = {each.name for each in classes if re.search(r"(Machine|Arbiter|Reconciler|ColoPolicy)$", each.name)}
+    machines = {each.name for each in classes if re.search(f"{suffix}$", each.name)}
     assert {"PrimaryMachine", "SecondaryMachine", "PairStandbyArbiter"} <= machines
     assert {ast.unparse(base).rpartition(".")[2] for each in classes for base in each.bases} & machines == set()
 
@@ -176,14 +182,13 @@ def test_overview_names_existing_functions() -> None:
 def test_drivers_read_only_the_injected_clock() -> None:
     """A test could not expire a timeout that is measured with another clock."""
     drivers = [source for package in ("primary", "secondary", "wire") for source in sources(package)]
-    found = {module_name(source) for source in drivers if READS_SYSTEM_CLOCK.search(code(source))}
+    found = {module_name(source) for source in drivers if code_matches(READS_SYSTEM_CLOCK, source)}
     assert {name.removeprefix("checkpointd.") for name in found} == MAY_READ_SYSTEM_CLOCK
 
 
 def test_only_spawn_starts_an_interpreter() -> None:
     """util/spawn.py keeps the current directory out of sys.path."""
-    candidates = [name for name, source in MODULES.items() if STARTS_PYTHON.search(source.read_text("utf-8"))]
-    assert [name for name in candidates if STARTS_PYTHON.search(code(MODULES[name]))] == ["checkpointd.util.spawn"]
+    assert [name for name, path in MODULES.items() if code_matches(STARTS_PYTHON, path)] == ["checkpointd.util.spawn"]
 
 
 def test_scripts_import_nothing_from_the_current_directory() -> None:
