@@ -107,6 +107,13 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
     if not wanted:
         result.line(f"{guest}: every disk already fills its volume. Grow the volume, then repeat this command.")
         return 0
+
+    def has_grown() -> bool:
+        now = disks.sizes(uuid)
+        if wanted.keys() - now.keys():
+            raise NoSuchDomainError(f"{guest} has stopped or moved during the resize. See `checkpointd status`.")
+        return all(now[disk].disk >= size for disk, size in wanted.items())
+
     if primary is None:
         disks.grow(run_dir, uuid)
         result.changed = True
@@ -115,8 +122,9 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
         _require_capacity(primary[0], wanted, factor)
         send_command(primary[0], requests.Resize(), factor)
         result.changed = True
-        with continuing("The resize continues, unless the primary exits."):
-            if not _wait(lambda: all(disks.sizes(uuid)[disk].disk >= wanted[disk] for disk in wanted), RESIZE_TIMEOUT):
+        effect = "The resize continues, unless the primary exits, or has logged an error or a switchover."
+        with continuing(effect, unless=(NoSuchDomainError,)):
+            if not _wait(has_grown, RESIZE_TIMEOUT):
                 raise DaemonError(
                     f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
                     f"`journalctl -u checkpointd-primary@{uuid}`, and retry."

@@ -406,6 +406,8 @@ class Operations(Procedure):
         owned = {uuid for uuid in pending if survey.state.guests[uuid].record.owner == host.id}
         failures, seen = [], set(pending)
         for survey in self._surveys(f"{host.name} is not empty yet"):
+            if host.id in survey.state.hosts and not survey.state.hosts[host.id].drain:
+                raise ClusterError(f"Another command has undrained {host.name}. See `checkpointd history`.")
             pending += [uuid for uuid in survey.guests_on(host.id) if uuid not in seen]  # chosen just before the drain
             seen.update(pending)
             for uuid in list(pending):

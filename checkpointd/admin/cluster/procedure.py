@@ -40,6 +40,7 @@ class Procedure:
         self.interval = POLL * client.factor  # s between two polls
         self._true_since: dict[str, float] = {}  # see _has_lasted()
         self._latest: Survey | None = None
+        self._is_frozen = False  # at the last poll()
         # The entries in which this command has made a request, with their last known values.
         self._specs: dict[str, GuestSpec] = {}
         self._hosts: dict[HostId, Host] = {}
@@ -52,7 +53,15 @@ class Procedure:
             return
         tasks = [task for spec in self._specs.values() if (task := _remaining_task(self._latest, spec))]
         tasks += [f"drain {host.name}" for host in self._hosts.values() if host.drain]
-        if tasks:
+        # A change that replaces a removed disk needs the consent, which has ended with the command.
+        changed = (spec for spec in self._specs.values() if spec.change and not spec.change.replaces)
+        tasks += [f"keep the new definition of {spec.name} for its next boot" for spec in changed]
+        if tasks and self._is_frozen:
+            error.add_note(
+                f"`cluster rebuild` may cancel the request to {', and to '.join(tasks)}. Otherwise it continues. "
+                "Repeat this command afterwards."
+            )
+        elif tasks:
             error.add_note(f"The agents continue to {', and to '.join(tasks)}. See `checkpointd status`.")
 
     # ------------------------------------------------------------ protection
@@ -175,6 +184,7 @@ class Procedure:
         the text `incomplete`.
         """
         survey = self._client.survey()
+        self._is_frozen = survey.state.frozen is not None
         obstacle = survey.state.frozen or survey.summary.etcd.error
         if self._has_lasted("etcd", bool(obstacle)):
             raise ClusterError(f"{incomplete}. {obstacle}")

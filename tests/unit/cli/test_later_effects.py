@@ -17,7 +17,7 @@ from checkpointd.cli.result import Result
 from checkpointd.daemon import registry
 from checkpointd.daemon.signals import handled
 from checkpointd.devices.block.capture import resize
-from checkpointd.util.errors import ClusterError, DaemonError
+from checkpointd.util.errors import ClusterError, DaemonError, NoSuchDomainError
 from checkpointd.util.later_effects import continuing, later_effects
 
 
@@ -70,6 +70,16 @@ def test_resize_continues_after_its_timeout(monkeypatch: pytest.MonkeyPatch, tmp
     with pytest.raises(DaemonError) as raised:
         disk_online.resize(tmp_path, "web", Result())
     assert "continues" in later_effects(raised.value)[0]
+
+
+def test_resize_ends_with_its_guest(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(), Mock()))
+    monkeypatch.setattr(resize, "sizes", Mock(side_effect=[{"xvda": Mock(disk=1, volume=2)}, {}]))
+    monkeypatch.setattr(disk_online, "send_command", Mock())
+    monkeypatch.setattr(disk_online, "_require_capacity", Mock())
+    with pytest.raises(NoSuchDomainError) as raised:
+        disk_online.resize(tmp_path, "web", Result())
+    assert not later_effects(raised.value)
 
 
 def test_interrupted_quiesce_reports_its_program(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

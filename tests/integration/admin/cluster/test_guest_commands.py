@@ -564,6 +564,28 @@ def test_failed_command_reports_the_request_that_continues(
         protected.store.update_spec(WEB.uuid, protected.web.spec, before.guests[WEB.uuid].spec)
 
 
+def test_failed_configure_reports_the_definition_that_stays(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(protected, "_step", lambda *_: edit_spec(protected, desired=Desired.STOPPED, shutdown=None))
+    code, output = protected.run(CONFIGURE)
+    assert (code, "new definition of web" in output, bool(protected.web.spec.change)) == (22, True, True), output
+
+
+def test_request_is_not_promised_in_a_frozen_cluster(protected: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(protected, "_step", lambda *_: protected.store.freeze(problems.forced("web")))
+    output = protected.run("cluster shutdown")[1]
+    assert ("agents continue" in output, "may cancel the request to shut down web" in output) == (False, True), output
+
+
+def test_drain_does_not_continue_after_undrain(protected: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, protected.problem = protected.alpha.host, NO_SPACE
+    drained = replace(host, drain=Drain.OPERATOR)
+    monkeypatch.setattr(protected, "_step", lambda *_: protected.store.update_host(drained, host))
+    code, output = protected.run("drain alpha")
+    assert (code, "has undrained" in output, "The agents" in output) == (22, True, False), output
+
+
 def test_write_that_is_repeated_after_a_lost_reply_is_not_reported_as_unchanged(
     protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
