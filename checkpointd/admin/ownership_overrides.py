@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from pathlib import Path
 
 from checkpointd.daemon.history import utc
@@ -328,7 +329,8 @@ def _remove_change_logs(guest: StoredGuest) -> None:
 
 
 def _require_same(current: Ownership, before: Ownership) -> None:
-    if (current.term, current.generations, current.volumes) != (before.term, before.generations, before.volumes):
+    ownership = attrgetter("term", "owner", "copy", "generations", "volumes")
+    if ownership(current) != ownership(before):
         raise OwnershipError(
             f"The ownership of {before.display_name} has just changed, so this command has changed nothing. Check "
             "`checkpointd status`, and retry."
@@ -487,10 +489,13 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     start_gate.require_unused(path)
 
     def assigned(record: Ownership) -> Ownership:
+        replaced = record.volume(str(path))
+        if replaced and replaced.identity != probe.identity:  # or the start gate would take its disk for a new one
+            record = record.without_volume(replaced.identity)
         if same := next((each for each in record.volumes if each.identity == probe.identity), None):
             return record.with_volumes([replace(same, path=str(path))])  # only its name has changed
         # Unless this adds a disk to those that the guest has here, it must not boot from what is here.
-        adds = record.generations and record.volume(str(path)) is None
+        adds = record.generations and replaced is None
         record = record if adds else record.outdated()
         return record.with_volumes([VolumeRecord(str(path), probe.identity, VolumeContent.UNKNOWN)])
 

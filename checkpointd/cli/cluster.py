@@ -199,23 +199,33 @@ def _leave(args: argparse.Namespace) -> int:
 
 def _withdraw(args: argparse.Namespace, membership: Membership) -> bool:
     """Return the result of hosts.withdraw(). If etcd fails, have the operator confirm --force."""
-    try:
-        with ClusterClient(membership, patience=COMMAND_PATIENCE) as client:
-            return hosts.withdraw(client.store)
-    except etcd.EtcdError as error:
-        if not args.force:
-            raise ClusterError(f"{error} If its etcd is gone, run `checkpointd cluster leave --force`.") from error
-    losses = [
+    confirmed = None
+    while True:  # twice, because etcd may return during the prompt
+        try:
+            with ClusterClient(membership, patience=COMMAND_PATIENCE if confirmed is None else 0) as client:
+                return hosts.withdraw(client.store)
+        except etcd.EtcdError as error:
+            if not args.force:
+                raise ClusterError(f"{error} If its etcd is gone, run `checkpointd cluster leave --force`.") from error
+        losses = _losses_of_leaving(args.state_dir)
+        if losses == confirmed:
+            return True
+        if confirmed is not None:
+            raise ClusterError("The roles of this host have just changed, so it stays a member. Repeat this command.")
+        args.result.line("\n  ".join(["Leaving without etcd loses:", *(losses or ["nothing"])]))
+        args.result.line(f"If etcd returns, run `checkpointd cluster remove {membership.name}` on a member.")
+        arguments.confirm(args, membership.name, "Nothing was changed")
+        confirmed = losses
+
+
+def _losses_of_leaving(state_dir: Path) -> list[str]:
+    return [
         f"the protection of {record.display_name}"
         if record.is_owner and not record.never_ran
         else f"any replica of the memory of {record.display_name}"
-        for _, record in hosts.managed_records(args.state_dir)
+        for _, record in hosts.managed_records(state_dir)
         if record.is_owner or record.is_standby
     ]
-    args.result.line("\n  ".join(["Leaving without etcd loses:", *(losses or ["nothing"])]))
-    args.result.line(f"If etcd returns, run `checkpointd cluster remove {membership.name}` on a member.")
-    arguments.confirm(args, membership.name, "Nothing was changed")
-    return True
 
 
 def _certificates(args: argparse.Namespace) -> int:

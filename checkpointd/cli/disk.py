@@ -143,6 +143,7 @@ def _accept(args: argparse.Namespace) -> None:
     volumes = ownership_overrides.volumes_to_accept(guest, dict(args.volume))
     loss = f"{guest.quoted} will boot from its volumes as they are. It loses every write that is not on them"
     _confirm(args, guest.record.display_name, loss, volumes)
+    ownership_overrides.require_acceptable(guest, args.run_dir)  # the peer may have taken over during the prompt
     args.result.changed = ownership_overrides.accept(guest, volumes)
     wake_agent(args.run_dir)
     peer = guest.record.peer.host if guest.record.peer else "any other host"

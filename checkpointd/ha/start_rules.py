@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
@@ -32,7 +32,7 @@ class RefusalCode:
     NOT_COMPARED: Final = "not-compared"  # the peer needs checksums of the volumes here
     REPLICA: Final = "replica"  # a replica of the guest's memory exists, and may be started
     RUNNING: Final = "running"  # the guest runs on the peer
-    STALE: Final = "stale"  # the peer's disks descend from these
+    STALE: Final = "stale"  # the peer's disks descend from these, or it owns the guest in a later term
     SPLIT_BRAIN: Final = "split-brain"  # neither copy descends from the other
     NOT_ASSIGNED: Final = "not-assigned"  # the administrator of this host has not given the volume to the guest
     NO_PERMIT: Final = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
@@ -278,6 +278,9 @@ def objection(
         case Reason.WRITES_MISSING:
             hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
             return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
+        case Reason.UNRELATED if record.is_owner and 0 < term < record.term:
+            # This host has taken the guest over. `disk accept` on the peer would waive SPLIT_BRAIN.
+            return replace(split_brain(record.display_name, disks.reason, disks.path), code=RefusalCode.STALE)
         case Reason.BOTH_CHANGED | Reason.UNRELATED | Reason.UNBUFFERED:
             return split_brain(record.display_name, disks.reason, disks.path)
         case Reason.NOT_COMPARED:

@@ -109,7 +109,7 @@ def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> Save
         domain = hypervisor.attach(info.domid)
         stack.callback(domain.close)  # resumes a suspended guest
         with ExitStack() as unless_named:
-            with file_io.replacing(options.target) as sink:
+            with file_io.replacing(options.target, exist_ok=options.force) as sink:
                 saved = save(
                     domain,
                     sink.write,

@@ -77,9 +77,10 @@ def _decompressed(pieces: Iterator[bytes], path: str) -> Iterator[bytes]:
 
 
 @contextlib.contextmanager
-def replacing(path: str) -> Iterator[Sink]:
+def replacing(path: str, *, exist_ok: bool = True) -> Iterator[Sink]:
     """Yield a file for the new content of `path`, which replaces the old content only if the block ends without an
-    error. Raises UsageError if that is neither empty nor a stream, because it may be a volume.
+    error. Raises UsageError if that is neither empty nor a stream, because it may be a volume. Without
+    `exist_ok`, it also does if any file has the name when the content is complete.
 
     The new content is on stable storage before it gets the name. A new file is readable by its owner only, because it
     may hold a guest's memory; an existing one keeps its mode. `-` is standard output, which cannot be rolled back.
@@ -91,7 +92,7 @@ def replacing(path: str) -> Iterator[Sink]:
         sys.stdout.buffer.flush()
         return
     path = os.path.realpath(path)  # replace what a link points to, not the link
-    mode = _mode_of(path)
+    _mode_of(path)  # fail before the content is written
     directory, name = os.path.split(path)
     try:
         descriptor, temporary = tempfile.mkstemp(".tmp", f".{name}.", directory)
@@ -102,8 +103,10 @@ def replacing(path: str) -> Iterator[Sink]:
             with _compressed(file, path) as sink:
                 yield sink
             file.flush()
-            os.fchmod(descriptor, mode)
+            os.fchmod(descriptor, _mode_of(path))
             os.fsync(descriptor)
+        if not exist_ok and os.path.lexists(path):  # link(2) would be atomic, but not every file system has it
+            raise UsageError(f"{path}: was created meanwhile, so it is kept. Retry with another name")
         os.replace(temporary, path)
         fsync_directory(directory)
     except OSError as error:

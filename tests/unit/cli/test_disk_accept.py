@@ -14,7 +14,8 @@ import pytest
 from checkpointd.admin import ownership_overrides
 from checkpointd.cli import arguments, main
 from checkpointd.devices.block.tracking.change_log import ChangeLog
-from checkpointd.ha import start_gate
+from checkpointd.ha import start_gate, start_rules
+from checkpointd.ha.containment import Comparison, Reason
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.util.errors import OwnershipError
@@ -153,4 +154,41 @@ def test_accept_that_fails_permits_no_boot(host: OwnedHost, monkeypatch: pytest.
     with monkeypatch.context() as patch:
         patch.setattr("checkpointd.ha.store.put", Mock(side_effect=OSError(28, "No space left on device")))
         assert run(host, line) != 0
+    boot_only_after_the_advised_command(host)
+
+
+@pytest.mark.parametrize("is_known_here", [True, False])
+def test_takeover_during_the_prompt_is_not_overridden(
+    host: OwnedHost, monkeypatch: pytest.MonkeyPatch, *, is_known_here: bool
+) -> None:
+    def take_over(*_: object) -> None:
+        if is_known_here:
+            host.change(Ownership.superseded)
+        else:
+            monkeypatch.setattr(start_gate, "query_peer", Mock(return_value=Problem(RefusalCode.STALE, "It is newer.")))
+
+    monkeypatch.setattr(arguments, "confirm", take_over)
+    assert (run(host, WHOLE), host.record.is_accepted) == (OwnershipError.exit_code, False)
+
+
+def test_takeover_after_the_acceptance_is_not_overridden(host: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    peer = host.record.standalone(host.record.override_record().term, inherit=True)
+    run(host, WHOLE)
+    disks = Comparison(Reason.UNRELATED, "web.img")
+    objection = start_rules.objection(peer, disks, running=False, replica=False, term=host.record.term)
+    monkeypatch.setattr(start_gate, "query_peer", Mock(return_value=objection))
+    with pytest.raises(OwnershipError, match="Choose the copy"):
+        host.boot()
+
+
+@pytest.mark.parametrize("was_assigned", [True, False])
+def test_assignment_accepts_no_replaced_volume(host: OwnedHost, *, was_assigned: bool) -> None:
+    other = host.state_dir / "other.img"
+    other.write_bytes(OLDER)
+    if was_assigned:
+        assert run(host, f"disk assign web {other}") == 0
+    other.rename(host.image)
+    assert run(host, f"disk assign web {host.image}") == 0
+    if not was_assigned:
+        assert run(host, "standalone web --force") == 0
     boot_only_after_the_advised_command(host)

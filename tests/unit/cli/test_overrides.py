@@ -10,19 +10,29 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from checkpointd.admin import ownership_overrides, switchover
-from checkpointd.cli import main
+from checkpointd.admin.cluster import hosts
+from checkpointd.cli import arguments, cluster, main
+from checkpointd.cluster.etcd import EtcdError
+from checkpointd.cluster.machine.problems import ETCD_UNRESPONSIVE
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.dispatch import Handlers, decode_reply
 from checkpointd.daemon.registry import Registration
 from checkpointd.ha import requests
-from checkpointd.ha.ownership import Copy, VolumeContent
-from checkpointd.util.errors import DaemonError, OwnershipError, ProtectionLostError, UsageError, WrongHostError
+from checkpointd.ha.ownership import Copy, Ownership, VolumeContent
+from checkpointd.util.errors import (
+    ClusterError,
+    DaemonError,
+    OwnershipError,
+    ProtectionLostError,
+    UsageError,
+    WrongHostError,
+)
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
 WAITS = {
@@ -234,3 +244,21 @@ def test_standby_of_a_pair_names_the_owner_and_the_command(shell: Shell, line: s
 def test_switchover_in_pair_to_the_owner_changes_nothing(shell: Shell) -> None:
     shell.daemon("secondary", SERVED | {"peer_connected": True})
     assert (shell.run("switchover", "web", "--to", "192.0.2.1"), shell.commands) == (0, [])
+
+
+@pytest.mark.parametrize("etcd_returns", [True, False])
+def test_forced_leave_is_checked_again_after_the_prompt(monkeypatch: pytest.MonkeyPatch, *, etcd_returns: bool) -> None:
+    withdraw, records = Mock(side_effect=EtcdError(ETCD_UNRESPONSIVE)), Mock(return_value=[])
+
+    def confirm(*_: object) -> None:
+        if etcd_returns:
+            withdraw.side_effect = ClusterError("alpha owns web.")
+        else:
+            records.return_value = [(None, Ownership(WEB))]
+
+    monkeypatch.setattr(cluster, "ClusterClient", MagicMock())
+    monkeypatch.setattr(hosts, "withdraw", withdraw)
+    monkeypatch.setattr(hosts, "managed_records", records)
+    monkeypatch.setattr(arguments, "confirm", confirm)
+    with pytest.raises(ClusterError, match="owns web" if etcd_returns else "just changed"):
+        cluster._withdraw(Mock(force=True), Mock())

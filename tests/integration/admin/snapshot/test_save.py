@@ -266,6 +266,20 @@ def test_save_replaces_existing_file_only_with_force(
     same_as_oracle(path, info, primary)
 
 
+def test_save_keeps_a_file_that_appears_meanwhile(
+    primary: Side, save: Callable[..., SaveResult], run_dir: Path
+) -> None:
+    def create(done: int, total: int) -> None:
+        path.write_bytes(content)
+
+    info, path = primary.guest(), run_dir / "guest.save"
+    for force, content in ((False, b"LibxlFmt of another save"), (True, b"a volume")):
+        with pytest.raises(UsageError, match="is kept"):
+            save(info, create, force=force, after=AfterSave.DESTROY)
+        assert path.read_bytes() == content
+        path.unlink()
+
+
 def test_save_checks_free_space_first(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
