@@ -12,7 +12,7 @@ from typing import Final
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport
-from checkpointd.ha.schema import GuestSpec, Host
+from checkpointd.ha.schema import Desired, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
 
 # New standbys that one host prepares at a time. Each creates volumes, and its admission cannot allow for the others'
@@ -42,9 +42,11 @@ class Placement:
     def ranking(self, uuid: str) -> list[Host]:
         """Return the hosts that can be the guest's standby once they have no domain of it, best first: the preferred
         one, the one that has just handed it over, those that have its volumes, those with a spare quorum, and then by
-        free memory. A guest that is not in the cluster yet counts as owned by this host.
+        free memory. A guest that is not in the cluster counts as owned by this host.
         """
         guest = self._view.cluster.guests.get(uuid)
+        if guest and guest.spec.desired is Desired.UNMANAGED:
+            guest = None  # it may have moved since `unprotect`
         owner, preferred = (guest.record.owner, guest.spec.first_standby) if guest else (self._view.host, None)
         former = self._handed_over_by(uuid) if guest else None
         ranked = []

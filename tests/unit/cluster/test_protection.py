@@ -22,7 +22,7 @@ from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.status_snapshot import HUNG, StatusSnapshot
 from checkpointd.ha.requests import AgentPoll
-from checkpointd.ha.schema import ClusterState, Guest, GuestSpec, Host
+from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.secondary.guest.agent_contact import AGENT_DOWN, AgentContact
 from checkpointd.util.clock import Clock
@@ -246,3 +246,11 @@ def test_placement_prefers_a_standby_with_a_spare_quorum(host: Host, ranking: li
     reports = with_only_member_on(host)
     view = View(host=A.id, cluster=STATE, quorum=True, local=reports[A.id], peers=reports)
     assert Placement(view).ranking(UUID) == ranking
+
+
+@pytest.mark.parametrize("host", [A, B, C], ids=lambda host: host.name)
+def test_placement_of_an_unprotected_guest_ignores_its_former_owner(host: Host) -> None:
+    guest, reports = STATE.guests[UUID], with_only_member_on(C)
+    state = replace(STATE, guests={UUID: replace(guest, spec=replace(guest.spec, desired=Desired.UNMANAGED))})
+    view = View(host=host.id, cluster=state, quorum=True, local=reports[host.id], peers=reports)
+    assert {each.id for each in Placement(view).ranking(UUID)} == {A.id, B.id, C.id} - {host.id}
