@@ -372,7 +372,7 @@ class SecondaryService:
             driver.handle(ev.BootPermitted(Sender(request.arbiter, peer.key.decode(), request.adopted_term)))
         extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
         reply = messages.StartReply(refusal, extents)
-        if request.discarded and driver is not None and record.conflict:
+        if request.discarded and record.conflict:
             jobs = JobQueue(self._records.thread(request.uuid), self._events)
             jobs.submit(self._clear_conflict, RequestDone(request.uuid, peer, header, reply))
         else:
