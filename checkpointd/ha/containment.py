@@ -17,7 +17,7 @@ state directory is lost.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 from typing import NamedTuple
 
@@ -118,10 +118,13 @@ def prove(
 
 
 def prove_for_removal(record: Ownership, volumes: Sequence[VolumeProbe], source: SourceCopy) -> LossProof | Comparison:
-    """Like prove(). No session shows that the source still has each disk, so its report must."""
+    """Like prove(). No session shows that the source still has each disk, so its report must. That includes a blank
+    replica, whose writes may all be in the journal or the overlay log.
+    """
     tracked = {each.path for each in record.volumes if each.content in TRACKED}
+    volumes = [replace(each, blank=False) if each.path in tracked else each for each in volumes]
     for volume in volumes:
-        if volume.path in tracked and not volume.blank and volume.disk not in source.content:
+        if volume.path in tracked and volume.disk not in source.content:
             return Comparison(Reason.SOURCE_UNREADABLE, volume.path)
     return prove(record, volumes, source.lineage, source.content)
 

@@ -663,8 +663,8 @@ class Ownership:
         return record.with_volumes(each for each in before.volumes if each.disk in disks)
 
     def without_volume(self, identity: str) -> Ownership:
-        """Return the record once another guest uses this volume. Its disk counts as removed, because the volume may
-        come back with other data.
+        """Return the record once this volume is deleted, or another guest uses it. Its disk counts as removed, because
+        the volume may come back with other data.
         """
         lost = (each.disk for each in self.volumes if each.identity == identity and each.content in TRACKED)
         rest = tuple(each for each in self.volumes if each.identity != identity)
@@ -688,6 +688,8 @@ class Ownership:
     def with_volumes(self, volumes: Iterable[VolumeRecord]) -> Ownership:
         """Return the record with these volumes. Each replaces an entry with its path or its identity. The generations
         describe only one volume for each disk, so its previous one stays assigned with unknown content.
+
+        A disk that loses its volume to a replacement counts as removed. Otherwise any volume would boot as a new disk.
         """
         new = tuple(volumes)
         taken = {name for volume in new for name in (volume.path, volume.identity)}
@@ -697,7 +699,12 @@ class Ownership:
             for volume in self.volumes
             if not {volume.path, volume.identity} & taken
         )
-        return replace(self, volumes=tuple(sorted((*kept, *new), key=lambda volume: volume.path)))
+        result = tuple(sorted((*kept, *new), key=lambda volume: volume.path))
+        identities = {each.identity for each in result}
+        lost = {each.disk for each in self.volumes if each.content in TRACKED and each.identity not in identities}
+        lost -= {each.disk for each in result if each.content in TRACKED}
+        removed = {**self.removed_disks, **dict.fromkeys(sorted(lost), _NO_GENERATION)}
+        return replace(self, volumes=result, removed_disks=removed)
 
     def _with_removed(self, known: Mapping[str, str]) -> Ownership:
         """A disk that is not attached, and of which a volume is left here, is removed even if `known` omits it."""

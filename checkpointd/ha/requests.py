@@ -390,8 +390,16 @@ class ReadCopy(Request[SourceCopy]):
 
 
 @dataclass(frozen=True)
-class PurgeVolumes(Request[list[str]]):
-    """Remove the volumes of the guest's replica, and return their paths. Fail unless `source` contains them."""
+class PurgeResult:
+    """The paths of a guest's volumes on one host."""
+
+    removed: list[str]
+    kept: list[str]  # still in its record: they are no replica, or are inactive
+
+
+@dataclass(frozen=True)
+class PurgeVolumes(Request[PurgeResult]):
+    """Remove the volumes of the guest's replica. Fail unless `source` contains them."""
 
     uuid: str
     source: SourceCopy

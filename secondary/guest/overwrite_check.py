@@ -105,9 +105,16 @@ class OverwriteCheck:
             now, leased = disks.opened, self._lease.take() if consents else []
             opened = [replace(each, identity=now[each.disk].identity) for each in volumes]
             opened = [replace(each, evidence=MODIFIED) if has_changed(each) else each for each in opened]
-            self._records.update(
-                self._uuid, lambda record: self._as_secondary(record, hello, address, opened, content, consents)
-            )
+
+            def admitted(record: Ownership) -> Ownership:
+                record = self._as_secondary(record, hello, address, opened, content, consents)
+                # After the last check, because a volume without its change log does not boot.
+                for volume in volumes:
+                    if _kept_content(before, volume, source) is VolumeContent.UNKNOWN:
+                        ChangeLog(self._records.host_dir, self._uuid, volume.disk).remove()
+                return record
+
+            self._records.update(self._uuid, admitted)
             self._detach(leaving)
             for volume in now.values():
                 set_label(volume.source, self._uuid)
@@ -128,7 +135,7 @@ class OverwriteCheck:
             with disks.calls.timing("the guest's volumes"):
                 _require_unused(volumes, disks)
                 leaving = self._probe_leaving(before, info, disks)
-                contents = {self._kept_content(before, volume, source) for volume in volumes}
+            contents = {_kept_content(before, volume, source) for volume in volumes}
             untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
             booted = contents == {VolumeContent.GUEST}
             disks.begin(info, hello.term, hello.first_epoch, proof, untouched=untouched, booted=booted, approve=approve)
@@ -197,18 +204,6 @@ class OverwriteCheck:
                     error.strerror,
                 )
 
-    def _kept_content(self, record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
-        """Return the content of a contained volume that a resync can build on. If it is contained only because it is
-        discarded or blank, that is UNKNOWN, and its change log is removed, so that all regions are compared.
-        """
-        content = _content(record, volume)
-        if content in WITH_LINEAGE and not (
-            volume.blank and containment.ancestry(record.generations, source.generations)
-        ):
-            return content
-        ChangeLog(self._records.host_dir, self._uuid, volume.disk).remove()
-        return VolumeContent.UNKNOWN
-
     def _require(self, record: Ownership, volumes: Sequence[VolumeProbe], comparison: Comparison) -> None:
         refusal = start_rules.may_overwrite(record, volumes, comparison, created=self._hypervisor.creates_volumes)
         if refusal is not None:
@@ -265,3 +260,12 @@ def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:
     known = record.volume(volume.path)
     same = known is not None and (known.identity, known.disk) == (volume.identity, volume.disk)
     return known.content if known and same else VolumeContent.UNKNOWN
+
+
+def _kept_content(record: Ownership, volume: VolumeProbe, source: Lineage) -> VolumeContent:
+    """Return the content of a contained volume that a resync can build on. If it is contained only because it is
+    discarded or blank, that is UNKNOWN, and all regions must be compared.
+    """
+    content = _content(record, volume)
+    only_blank = volume.blank and containment.ancestry(record.generations, source.generations)
+    return content if content in WITH_LINEAGE and not only_blank else VolumeContent.UNKNOWN

@@ -308,9 +308,16 @@ class Operations(Procedure):
                 continue
             try:
                 source = rpc.call(owner, requests.ReadCopy(uuid, extents))
-                if removed := rpc.call(host, requests.PurgeVolumes(uuid, source)):
+                result = rpc.call(host, requests.PurgeVolumes(uuid, source))
+                if result.removed:
                     self._output.changed = True
-                    self._output.line(f"Removed on {host.name}: {', '.join(removed)}.")
+                    self._output.line(f"Removed on {host.name}: {', '.join(result.removed)}.")
+                if result.kept:
+                    self._output.line(
+                        f"Kept on {host.name}: {', '.join(result.kept)}. A volume that is inactive or not a replica "
+                        f"may have the only copy of some data. To destroy it, run `checkpointd discard {uuid}` there, "
+                        "and repeat this command."
+                    )
             except CheckpointdError as error:
                 failures.append(f"{host.name}: {error}")
         if failures:

@@ -21,6 +21,7 @@ from checkpointd.devices.block.tracking.write_evidence import Extents, Integrity
 from checkpointd.ha import containment, start_gate
 from checkpointd.ha.containment import Comparison, SourceCopy, VolumeProbe
 from checkpointd.ha.ownership import REPLICAS, Copy, Ownership, VolumeContent
+from checkpointd.ha.requests import PurgeResult
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -67,9 +68,9 @@ def _open_era_maps(info: DomainInfo) -> dict[str, Callable[[], Sequence[int]]]:
     return found
 
 
-def purge(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, source: SourceCopy) -> list[str]:
-    """Remove the volumes that hold a guest's replica or are discarded, and return their paths. A volume that the guest
-    itself has last written is kept. Raises OwnershipError unless `source` contains them, VolumeError and StateError.
+def purge(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, source: SourceCopy) -> PurgeResult:
+    """Remove the volumes that hold a guest's replica or are discarded. Any other is kept, such as one that the guest
+    itself has last written. Raises OwnershipError unless `source` contains them, VolumeError and StateError.
     """
     removed: list[str] = []
 
@@ -84,16 +85,17 @@ def purge(hypervisor: Hypervisor, records: OwnershipStore, uuid: str, source: So
             assert proof.reason is not None, "otherwise there is a proof"
             raise _kept(record, f"Its copy ({proof.path}) {proof.reason.text}")
         removed.extend(each.path for each in volumes)
-        kept = tuple(each for each in record.volumes if each.path not in removed)
+        for each in volumes:
+            record = record.without_volume(each.identity)
         # A volume that is kept, or only inactive, may need writes that are in the journal.
-        logs = [] if kept else list(journal_of(records.host_dir, uuid).parent.glob(f"{uuid}.*"))
+        logs = [] if record.volumes else list(journal_of(records.host_dir, uuid).parent.glob(f"{uuid}.*"))
         _remove([Path(each) for each in removed], logs, proof)
-        return replace(record, volumes=kept, generations=record.generations if kept else ())
+        return record if record.volumes else replace(record, generations=())
 
     if records.path(uuid).exists():
         records.check_versions(uuid)
         records.update(uuid, purged)  # under the record's lock, so that no session or boot begins meanwhile
-    return removed
+    return PurgeResult(removed, kept=[each.path for each in records.load(uuid).volumes])
 
 
 def _probe_replica(hypervisor: Hypervisor, records: OwnershipStore, record: Ownership) -> list[VolumeProbe]:

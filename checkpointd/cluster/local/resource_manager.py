@@ -786,7 +786,7 @@ class LocalHost:
 
         return purge.read_copy(self.hypervisor, self.records, uuid, extents)
 
-    def purge_volumes(self, uuid: str, source: SourceCopy) -> list[str]:
+    def purge_volumes(self, uuid: str, source: SourceCopy) -> requests.PurgeResult:
         """See purge.purge(). Also raises what _release_replica() does."""
         from checkpointd.cluster.local import purge  # imported late, because an idle agent does not need it
 

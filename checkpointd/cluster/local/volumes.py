@@ -124,7 +124,8 @@ def _restore(records: OwnershipStore, before: Ownership, new: Sequence[VolumeRec
     changed = {volume.path for volume in new}
 
     def restored(record: Ownership) -> Ownership:
-        kept = replace(record, volumes=tuple(each for each in record.volumes if each not in new))
+        others = tuple(each for each in record.volumes if each not in new)
+        kept = replace(record, volumes=others, removed_disks=before.removed_disks)
         if not record.is_past(before.arbiter, before.term):
             kept = replace(kept, owner=before.owner, standby=before.standby, copy=before.copy)
         return kept.with_volumes(each for each in before.volumes if each.path in changed)
@@ -144,8 +145,7 @@ def require_data(records: OwnershipStore, info: DomainInfo, disk: str, path: Pat
         )
     record = records.load(info.uuid)
     is_known = record.newest_volume(disk) or disk in record.accepted_volumes or disk in record.removed_disks
-    # After the loss of the record, it lists no volume, and `standalone --force` has decided.
-    if record.copy is Copy.CURRENT and record.volumes and not is_known:
+    if record.copy is Copy.CURRENT and not is_known:
         raise VolumeError(
             f"{disk} was never copied to {path}, so {info.name} is not booted. Restore that volume if you need its "
             f"data, and run `checkpointd disk accept {shlex.quote(info.name)} --volume "

@@ -18,7 +18,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.volume import identity
 from checkpointd.ha import consent, start_gate
-from checkpointd.ha.ownership import PeerAddress
+from checkpointd.ha.ownership import Lineage, PeerAddress
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support.rigs.consent import overwriting
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
@@ -156,3 +156,14 @@ def test_forced_failover_before_the_first_sync_of_a_disk_boots_no_foreign_volume
         boot()
     ownership_overrides.accept(host.guest, ownership_overrides.volumes_to_accept(host.guest, {"xvdc": host.new}))
     boot()
+
+
+def test_forced_failover_before_the_sync_of_the_first_disk_boots_no_foreign_volume(tmp_path: Path) -> None:
+    host, info = OwnedHost(tmp_path), Mock(uuid=WEB)
+    info.name = "web"
+    host.change(lambda old: old.in_term(1).standing_by("192.0.2.1", Lineage(("diskless",)), []))
+    ownership_overrides.promote_disks(host.guest, tmp_path / "run")
+    with pytest.raises(VolumeError, match="disk accept web --volume xvda="):
+        require_data(host.records, info, "xvda", host.image)
+    ownership_overrides.accept(host.guest, ownership_overrides.volumes_to_accept(host.guest, {"xvda": host.image}))
+    require_data(host.records, info, "xvda", host.image)

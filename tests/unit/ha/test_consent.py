@@ -161,3 +161,40 @@ def test_proof_for_another_volume_destroys_nothing(host: OwnedHost) -> None:
         with closing(disks), pytest.raises(VolumeError, match="not the volume that was checked"):
             disks.begin(Mock(disks={"xvda": SIZE}), 1, 1, proof)
     assert host.image.exists()
+
+
+def test_withdrawn_overwrite_leaves_the_volume_bootable(host: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    before = start_gate.probe_stopped(host.records, host.record)
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: withdraw(host))
+    with overwrite(host), pytest.raises(SplitBrainError):
+        begin_session(host)
+    assert start_gate.probe_stopped(host.records, host.record) == before
+
+
+def assign(host: OwnedHost) -> None:
+    ownership_overrides.assign(host.records, WEB, host.image)
+
+
+def refuse_session(host: OwnedHost) -> None:
+    with pytest.raises(SplitBrainError):
+        begin_session(host)
+
+
+@pytest.mark.parametrize("role", [OwnedHost.stand_by, lambda host: host.protect(port=0)], ids=["standby", "owner"])
+@pytest.mark.parametrize("enter_in_record", [assign, refuse_session])
+def test_forced_start_boots_no_replacement_until_it_is_accepted(
+    host: OwnedHost,
+    role: Callable[[OwnedHost], None],
+    enter_in_record: Callable[[OwnedHost], None],
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(ownership_overrides.StoredGuest, "running", lambda *_: None)
+    role(host)
+    replace_by_copy(host.image)
+    enter_in_record(host)
+    ownership_overrides.standalone(host.guest, host.state_dir / "run")
+    with pytest.raises(OwnershipError, match="disk accept web --disk xvda"):
+        host.boot()
+    accepted = ownership_overrides.volumes_to_accept(host.guest, {"xvda": host.image}, "xvda")
+    ownership_overrides.accept_disk(host.guest, accepted)
+    host.boot()

@@ -150,7 +150,7 @@ ORIGINS = {
     },
     "ownership_overrides.discard": {"admin.ownership_commands"},
     "ownership_overrides.consents": {"admin.ownership_commands"},
-    "blank=": {"ha.start_gate", "secondary.guest.overwrite_check"},
+    "blank=": {"ha.containment", "ha.start_gate", "secondary.guest.overwrite_check"},
 }
 
 

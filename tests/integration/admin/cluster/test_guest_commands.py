@@ -135,9 +135,9 @@ class FakeAgent:
         lease, self.lease = self.lease, []
         return bool(lease)
 
-    def purge_volumes(self, uuid: str, source: SourceCopy) -> list[str]:
+    def purge_volumes(self, uuid: str, source: SourceCopy) -> requests.PurgeResult:
         self.purged = True
-        return ["/dev/vg/web"]
+        return requests.PurgeResult(["/dev/vg/web"], kept=["/dev/vg/data"])
 
     def status(self) -> dict[str, object]:
         guests = self.report().guests.items()
@@ -428,7 +428,7 @@ def test_unprotect_keeps_volumes_until_purge_and_reuses_no_term(protected: FakeC
     assert protected.run("unprotect web")[1].startswith("web keeps running on alpha, unprotected.")
     assert not any(agent.purged for agent in protected.agents)
     protected.refuses("start web", 4, "no guest web")
-    assert "Removed on beta: /dev/vg/web" in protected.run("unprotect web --purge")[1]
+    assert "Removed on beta: /dev/vg/web.\nKept on beta: /dev/vg/data." in protected.run("unprotect web --purge")[1]
     assert [agent.purged for agent in protected.agents] == [False, True, True]
     term = protected.web.record.term
     assert protected.run("protect web --no-wait")[0] == 0

@@ -230,9 +230,9 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     standby.wait(lambda guest: guest.replica is None)
     (volume,) = standby.local.hypervisor.volume_paths(site.spec.info).values()
     source = owner.local.read_copy(UUID, standby.local.sample_replica(UUID))
-    assert standby.local.purge_volumes(UUID, source) == [str(volume)]
+    assert standby.local.purge_volumes(UUID, source).removed == [str(volume)]
     assert not volume.exists()
-    assert owner.local.purge_volumes(UUID, source) == []
+    assert owner.local.purge_volumes(UUID, source).removed == []
 
 
 def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:

@@ -46,7 +46,8 @@ class Hosts:
     def purge(self) -> list[str]:
         extents = purge.extents(self.hypervisor, self.standby.records, WEB)
         source = purge.read_copy(self.hypervisor, self.owner.records, WEB, extents)
-        return purge.purge(self.hypervisor, self.standby.records, WEB, source)
+        self.result = purge.purge(self.hypervisor, self.standby.records, WEB, source)
+        return self.result.removed
 
     def require_kept(self) -> None:
         before = self.standby.record
@@ -128,4 +129,19 @@ def test_purge_keeps_replacement_and_journal_of_absent_volume(hosts: Hosts) -> N
 
 def test_purge_keeps_volume_that_the_guest_has_written(hosts: Hosts) -> None:
     hosts.standby = hosts.owner
-    assert hosts.purge() == []
+    assert (hosts.purge(), hosts.result.kept) == ([], [str(hosts.owner.image)])
+
+
+def test_forced_start_after_purge_boots_no_blank_volume(hosts: Hosts, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ownership_overrides.StoredGuest, "running", lambda *_: None)
+    hosts.purge()
+    ownership_overrides.standalone(hosts.standby.guest, hosts.standby.state_dir / "run")
+    hosts.standby.image.write_bytes(bytes(SIZE))
+    with pytest.raises(OwnershipError, match="disk accept web --disk xvda"):
+        hosts.standby.boot()
+
+
+def test_purge_keeps_blank_replica_and_its_journal_without_containment(hosts: Hosts) -> None:
+    hosts.standby.image.write_bytes(bytes(SIZE))
+    hosts.owner.image.unlink()
+    hosts.require_kept()
