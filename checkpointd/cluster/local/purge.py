@@ -7,9 +7,9 @@ purge()       the first host compares, and removes all volumes of its replica or
 
 from __future__ import annotations
 
+import errno
 import shlex
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -27,6 +27,9 @@ from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
+
+# An embedded guest needs none. ENODEV: the control node exists, and the kernel has no driver.
+_NO_DEVICE_MAPPER = (errno.ENOENT, errno.ENODEV, errno.EACCES, errno.EPERM)
 
 
 def extents(hypervisor: Hypervisor, records: OwnershipStore, uuid: str) -> Extents:
@@ -62,9 +65,12 @@ def _open_era_maps(info: DomainInfo) -> dict[str, Callable[[], Sequence[int]]]:
     """Return Tracker.read of each disk that dm-era tracks. Without it, every region would count as written."""
     found = {}
     for disk, size in info.disks.items():
-        with suppress(FileNotFoundError, PermissionError):  # an embedded guest needs no device-mapper
+        try:
             if tracker := dm_era.tracker(dm.device_name(info.uuid, disk), size, lambda: None):
                 found[disk] = tracker.read
+        except OSError as error:
+            if error.errno not in _NO_DEVICE_MAPPER:
+                raise
     return found
 
 
