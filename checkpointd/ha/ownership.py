@@ -35,7 +35,7 @@ from typing import Final
 from checkpointd.devices.block.tracking.write_evidence import ContentId
 from checkpointd.ha.term import THIS_HOST, UNKNOWN_HOST, Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
-from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage
+from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind, DiskLineage, HostIdentity
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.fitness import Resource
 from checkpointd.util.problem import Problem
@@ -119,6 +119,7 @@ class AcceptedVolume:
     identity: str  # as in VolumeRecord; "": it is absent, and the boot may create a blank one
     content: ContentId | None  # None: it is absent
     replaces: str = ""  # the removed disk whose place it takes; "": the entire copy was accepted
+    agent: HostIdentity | None = None  # has stored it for one boot (--overwrite); it is void once that process exits
 
 
 class FailoverPhase(StrEnum):
@@ -650,9 +651,9 @@ class Ownership:
         """Return the record in which these disks boot only from these volumes. Each then gets a new disk ID."""
         return replace(self, accepted_volumes={**self.accepted_volumes, **volumes})
 
-    def without_accepted(self, volumes: Mapping[str, AcceptedVolume]) -> Ownership:
-        """Undo with_accepted(), as far as no boot has used it."""
-        kept = {disk: each for disk, each in self.accepted_volumes.items() if volumes.get(disk) != each}
+    def without_accepted_by_agent(self) -> Ownership:
+        """Undo each with_accepted() of an agent, as far as no boot has used it."""
+        kept = {disk: each for disk, each in self.accepted_volumes.items() if each.agent is None}
         return replace(self, accepted_volumes=kept)
 
     def with_lineage_of(self, disks: Collection[str], before: Ownership) -> Ownership:

@@ -412,6 +412,8 @@ class GuestDisks:
             try:
                 self._log_mismatch(info.name, store.mismatch)
                 approve(store.mismatch is not None)
+                if not untouched:  # not earlier: after a refusal, a modified volume must still count as modified
+                    ReplicaStamps(self._journal).remove()
                 self._resize(store, info.disks)
             except BaseException:
                 self.close()
@@ -774,7 +776,8 @@ class GuestDisks:
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
-            ReplicaStamps(self._journal).remove()
+            if untouched:  # the store may replay its journal
+                ReplicaStamps(self._journal).remove()
             store = DiskStore(
                 journal,
                 volumes,

@@ -13,7 +13,7 @@ import shutil
 import socket
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
@@ -38,11 +38,13 @@ from checkpointd.ha.term import HostId, host_id
 from checkpointd.util import atomic, codec
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError, StateError, UsageError
+from checkpointd.util.later_effects import continuing
 from checkpointd.util.proc import machine_boot
 from checkpointd.wire.keys import KeyStore
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _HEARTBEAT_POLL: Final = 0.5  # s
+_KEY_RENEWED: Final = "However, this host has a new key, and may have replaced the member in etcd. Repeat this command."
 
 
 def default_name() -> str:
@@ -76,7 +78,7 @@ class JoinRequest:
 
 def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tuple[bool, str]:
     """Make this host a member, or update its entry, URLs and certificates. Return whether any of that has changed, and
-    sentences for the operator. Raises a CheckpointdError, and then nothing was changed.
+    sentences for the operator. Raises a CheckpointdError, and then nothing was changed, unless it names a new key.
     """
     try:
         earlier = Membership.load(state_dir)
@@ -91,7 +93,10 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
     certificates = request.certificates or (directory_of(state_dir) if has_joined else None)
     files = _read_certificates(certificates) if any(url.startswith("https:") for url in request.endpoints) else {}
     patience, timeout = store.COMMAND_PATIENCE * timeout_factor, etcd.TIMEOUT * timeout_factor
-    with EtcdClient(request.endpoints, certificates, patience=patience, timeout=timeout) as client:
+    with (
+        EtcdClient(request.endpoints, certificates, patience=patience, timeout=timeout) as client,
+        ExitStack() as notes,
+    ):
         keys, fingerprint = KeyStore(state_dir / "keys"), Fingerprint.read(state_dir)
         while True:
             snapshot = store.read_snapshot(client, None)
@@ -115,7 +120,8 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
             _require_unique(host, [each for each in state.hosts.values() if each is not old])
             if old and request.replace:
                 _require_down(client, old, timeout_factor)
-                keys.renew()
+                keys.renew()  # first, so that etcd never names a key that no host has
+                notes.enter_context(continuing(_KEY_RENEWED))
                 host = replace(host, key=keys.own().public.decode("ascii"), replaces=(*old.replaces, old.id))
             identity = snapshot.identity or Identity(snapshot.cluster_id, cluster_uuid=str(uuid4()))
             if _publish(client, snapshot, identity, host):
@@ -140,7 +146,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
                 shutil.rmtree(membership.directory, ignore_errors=True)
             raise
     if request.replace:
-        with ClusterStore(membership, patience=patience, timeout=timeout) as cluster:
+        with continuing(_KEY_RENEWED), ClusterStore(membership, patience=patience, timeout=timeout) as cluster:
             return True, _complete_replacement(cluster, host)
     count = len({*state.hosts, host.id})
     verb = "is already a member" if host.id in state.hosts else "joined"

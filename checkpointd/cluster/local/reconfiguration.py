@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import consent, start_gate, start_rules
-from checkpointd.ha.ownership import AcceptedVolume
+from checkpointd.ha.ownership import AcceptedVolume, Ownership
 from checkpointd.ha.requests import AddedDisks
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
@@ -17,6 +18,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor
 from checkpointd.util.check_result import mib
 from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.errors import HypervisorError, UsageError, VolumeError
+from checkpointd.util.proc import identify
 
 
 def redefine(hypervisor: Hypervisor, records: OwnershipStore, spec: GuestSpec, edit: Edit) -> Definition:
@@ -67,20 +69,21 @@ def replacing(records: OwnershipStore, uuid: str, volumes: Mapping[str, Accepted
     block raises, the removed disks have their lineage and their change logs again. Raises StateError.
     """
     if volumes:  # the agent may have been killed in an earlier attempt
-        records.update(uuid, lambda record: record.without_accepted(volumes))
+        records.update(uuid, Ownership.without_accepted_by_agent)
     if not (volumes and consent.ConsentLease(records, uuid).is_held()):
         yield
         return
     before = records.load(uuid)
     identities = {each.identity for each in volumes.values()}
     disks = {*volumes, *(each.disk for each in before.volumes if each.identity in identities)}
+    accepted = {disk: replace(each, agent=identify()) for disk, each in volumes.items()}
     logs = [ChangeLog(records.host_dir, uuid, disk) for disk in volumes]
     saved = [(log, log.take()) for log in logs]
     try:
-        records.update(uuid, lambda record: record.with_accepted(volumes))
+        records.update(uuid, lambda record: record.with_accepted(accepted))
         yield
     except BaseException:
         for log, content in saved:  # first: with the log of this boot, a modified volume would count as the newest
             log.restore(content)
-        records.update(uuid, lambda record: record.without_accepted(volumes).with_lineage_of(disks, before))
+        records.update(uuid, lambda record: record.without_accepted_by_agent().with_lineage_of(disks, before))
         raise

@@ -49,6 +49,14 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) 
             f"This host owns {info.name} by its own record, so no volume was changed. Its agent adopts a later record "
             "by itself. See `checkpointd status`."
         )
+    for path in missing.values():
+        # The embedded backend's volumes are in the run directory, which a reboot erases.
+        if (known := before.volume(str(path))) and known.content in WITH_LINEAGE and not hypervisor.creates_volumes:
+            raise VolumeError(
+                f"{path} is missing, and may still have data of {info.name}, so it is not created again. Mount or "
+                f"activate it. If it is lost, create a blank volume there, and run `checkpointd disk assign "
+                f"{info.uuid} {shlex.quote(str(path))}` on that host."
+            )
     with ExitStack() as undo:
         renames = []
         for disk, path in missing.items():

@@ -103,11 +103,30 @@ def test_overwrite_covers_no_later_content(host: Host) -> None:
             host.boot_with(host.new)
 
 
-@pytest.mark.parametrize("agent_killed", [False, True])
-def test_overwrite_ends_with_its_command(host: Host, agent_killed: bool) -> None:
+@pytest.mark.parametrize("remedy", ["overwrite", "accept"])
+def test_overwrite_ends_with_a_killed_agent(host: Host, remedy: str) -> None:
     with host.configure_overwrite(host.new):
-        if agent_killed:
-            host.change(lambda old: old.with_accepted(host.replaces))
+        if (agent := os.fork()) == 0:
+            try:
+                with replacing(host.records, WEB, host.replaces):
+                    os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(agent, 0)[1] == 0
+    with pytest.raises(OwnershipError, match="--disk xvdb"):
+        host.attach(host.new)
+    if remedy == "overwrite":
+        with host.configure_overwrite(host.new):
+            host.boot_with(host.new)
+    else:
+        ownership_overrides.accept_disk(host.guest, host.replaces)
+        host.boot_with(host.new)
+    assert "xvdb" in host.record.lineage.disks.attached
+
+
+def test_overwrite_ends_with_its_command(host: Host) -> None:
+    with host.configure_overwrite(host.new):
+        pass
     with pytest.raises(OwnershipError, match="--disk xvdb"):
         host.boot_with(host.new)
 

@@ -9,6 +9,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -287,6 +288,17 @@ def test_replace_is_refused_while_the_host_is_alive_by_any_path(site: Site, monk
         client.transaction((), [etcd.put(store.HEARTBEATS + before["alpha"].id, b"")], cluster_id=None)
     assert "renews its heartbeat" in site.join("new", "--name", "alpha", "--replace")[1]
     assert site.hosts() == before
+
+
+def test_failed_replace_reports_the_new_key_and_can_be_repeated(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    for step in ("_publish", "_install", "_complete_replacement"):
+        with monkeypatch.context() as patched:
+            patched.setattr(hosts, step, Mock(side_effect=ClusterError("It has failed.")))
+            code, output = site.join("alpha", "--replace")
+        assert code
+        assert "has a new key" in output
+    assert site.join("alpha", "--replace")[0] == 0
+    assert site.hosts()["alpha"].id == Membership.require(site.directory / "alpha").host
 
 
 def test_replaced_host_that_returns_cannot_boot_or_join_and_its_standby_can_claim(site: Site) -> None:

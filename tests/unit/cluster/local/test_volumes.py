@@ -10,10 +10,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.admin import ownership_overrides
 from checkpointd.cluster.local import volumes
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.capture.nbd_server import NbdServer, WriteLogClient
-from checkpointd.ha.ownership import Copy, Lineage, VolumeContent
+from checkpointd.ha.ownership import WITH_LINEAGE, Copy, Lineage, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
@@ -104,6 +105,23 @@ def test_replaced_volume_is_foreign(standby: Standby) -> None:
     (standby.images / "new").rename(standby.a)
     with pytest.raises(VolumeError, match="was not created for web"):
         standby.provide()
+
+
+@pytest.mark.parametrize("content", WITH_LINEAGE)
+def test_unmounted_volume_is_not_created_again(standby: Standby, content: VolumeContent) -> None:
+    standby.provide()
+    standby.label(content, content)
+    standby.images.rename(standby.images.with_name("unmounted"))
+    standby.images.mkdir()
+    before = standby.snapshot()
+    for overwrite in (False, True):
+        with pytest.raises(VolumeError, match="disk assign"):
+            standby.provide(overwrite=overwrite)
+    assert standby.snapshot() == before
+    for path in (standby.a, standby.b):
+        path.write_bytes(bytes(SIZE))
+        ownership_overrides.assign(standby.records, UUID, path)
+    standby.provide()
 
 
 def test_overwrite_takes_no_volume_that_is_in_use_or_another_guests(standby: Standby) -> None:
