@@ -354,7 +354,7 @@ class RpcClient(Closing):
             for idle in self._idle.values():
                 while idle:
                     idle.pop().close()
-        self._context.term()
+        self._context.destroy()  # term() would wait forever for a socket that SIGINT has left open
 
 
 def _unavailable(host: Host, reason: str) -> ClusterError:

@@ -287,7 +287,7 @@ def _query_link(
     except (CheckpointdError, ValueError) as error:
         return _unreachable(f"The query to {peer.host} has failed ({error}).")
     finally:
-        context.term()
+        context.destroy()  # term() would wait forever for a socket that SIGINT has left open
 
 
 def read_content(

@@ -7,7 +7,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import zmq
@@ -45,7 +45,7 @@ class RequestConnection:
         """
         session = 1 + secrets.randbelow((1 << 64) - 1)
         left = _countdown(timeout)
-        self._socket.send_multipart(encode(message, session=session, term=0, version=self._version))
+        self._send(message, session, left())
         while self._socket.poll(round(left() * 1000)):
             parts = self._socket.recv_multipart()
             if (version := versions.negotiate(parts)) is None:
@@ -53,11 +53,17 @@ class RequestConnection:
                     return received
             elif version != self._version:
                 self._version = version
-                self._socket.send_multipart(encode(message, session=session, term=0, version=version))
+                self._send(message, session, left())
         raise WireError(
             f"{self._endpoint} accepted this host's key but did not reply within {timeout:g} s. Check whether the "
             "secondary is hung."
         )
+
+    def _send(self, message: FromPrimary, session: int, timeout: float) -> None:
+        """Drop the message if the connection has ended, and is not restored within `timeout` s."""
+        self._socket.setsockopt(zmq.SNDTIMEO, round(timeout * 1000))
+        with suppress(zmq.Again):
+            self._socket.send_multipart(encode(message, session=session, term=0, version=self._version))
 
     def _decode(self, parts: list[bytes], session: int) -> Message | None:
         """Return a received message, or None if it replies to another request. Raises WireError."""

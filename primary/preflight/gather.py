@@ -155,7 +155,7 @@ def _with_peer(facts: Facts, options: PrimaryOptions, timeout: float, lineage: L
     except CheckpointdError as error:
         peer = error
     finally:
-        context.term()
+        context.destroy()  # term() would wait forever for a socket that SIGINT has left open
     default = PrimaryOptions.__dataclass_fields__["secondary"].default
     if isinstance(peer, CheckpointdError) and options.secondary == default:
         message = f"No secondary was specified, and none is running on this host: {peer}"
