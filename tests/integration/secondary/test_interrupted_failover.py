@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.admin import ownership_overrides
 from checkpointd.ha.ownership import Copy
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.machine import SecondaryState
@@ -199,6 +200,7 @@ DISK = bytes(1 << 20)
 @pytest.mark.parametrize("point", ["disk.before-open", "disk.after-open", "xl.stream-ended"])
 def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: str) -> None:
     (scene.folder / "xvda").write_bytes(DISK)
+    ownership_overrides.assign(OwnershipStore(scene.folder), UUID, scene.folder / "xvda")
     with scene.process(point) as secondary:
         engine = scene.engine(7, info=replace(INFO, disks={"xvda": len(DISK)}))
         try:

@@ -74,7 +74,7 @@ class FakeXen:
         return OwnershipStore(state_dir)
 
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
-        return {}
+        return self.volumes(info)
 
     def domains(self) -> list[DomainInfo]:
         found = []
