@@ -39,7 +39,6 @@ def setting(pytestconfig: pytest.Config, rounds: Callable[[int], int]) -> str:
     return f"ROLLBACKS={max(FEW, rounds(FULL))} SEED={pytestconfig.getoption('--seed')}"
 
 
-@pytest.mark.short
 def test_rollbacks_with_oxenstored(hosts: dict[str, Machine], record_property: Record, setting: str) -> None:
     hosts["a"].ssh("pgrep -x oxenstored")
     run_inside(hosts["a"], record_property, TESTS, *LOG, "-k", MAIN, setting=setting)
