@@ -219,6 +219,33 @@ class LatencyLimit(StrEnum):
     COMPARISON = "comparison"  # COLO is in effect
 
 
+class ThrottleCause(StrEnum):
+    """What a throttled guest changes faster than it can be replicated."""
+
+    MEMORY = "memory"
+    DISKS = "disks"
+    SYNC = "sync"  # memory, during a full sync that would not converge otherwise
+
+
+class Bottleneck(StrEnum):
+    """The slowest stage of replication."""
+
+    LINK = "link"  # compressing, encrypting and sending
+    SECONDARY = "secondary"  # the wait for the ack after delivery
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ThrottleStatus:
+    """How much a guest is slowed down so that replication keeps up with its writes. It remains protected."""
+
+    share: float  # the part of the last seconds for which the throttle kept the guest suspended, from 0 to 1
+    cause: ThrottleCause  # writes to `memory` or `disks`, or to memory during a full `sync`
+    bottleneck: Bottleneck  # `link`: compressing, encrypting and sending; `secondary`: the wait for the ack after that
+    bytes_per_s: int  # the dirty data that replication sustains, before compression
+    at_limit: bool  # whether `--max-throttle` keeps the throttle from being sufficient
+
+
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class OptionsStatus:
@@ -266,6 +293,7 @@ class PrimaryStatus(GuestStatus):
     latency_limit: LatencyLimit | None = None  # what has mostly determined that wait; see the guide to operations
     overhead: float | None = None  # the guest's use of `--max-overhead`, where 1 is one CPU; null with `--interval`
     overhead_limit: float | None = None  # its part of `--max-overhead`, given the use by the host's other guests
+    throttle: ThrottleStatus | None = None  # null unless the guest was throttled in the last seconds
     pause_p50_ns: int | None = None  # median time from a checkpoint's suspend request to the resume
     pause_p99_ns: int | None = None  # 99th percentile of that time
     dirty_pages: int | None = None  # pages changed in the last epoch

@@ -94,6 +94,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),
+    "`throttle`": (status.ThrottleStatus,),
     "`fitness` and `peer_fitness`": (Fitness,),
     "Each resource in `fitness` and `peer_fitness`": (Evidence,),
     "Guest on its secondary": (status.ReplicaStatus,),
