@@ -71,30 +71,35 @@ extra = "{line} {self.parameters}"
 DATABASE = DatabaseGuest("database")
 
 
-def ensure(place: Place, log: Callable[[str], None]) -> Path:
-    """Return the guest's file system image. Builds it if necessary (three minutes, 300 MB)."""
+def ensure(
+    place: Place, log: Callable[[str], None], name: str = DATABASE.name, packages: str = PACKAGES, size: int = SIZE
+) -> Path:
+    """Return the guest's file system image. Builds it if necessary (three minutes, 300 MB).
+
+    One image is cached for each `name`. `packages`: separated by commas. `size`: bytes.
+    """
     image._identity(place)
     public_key = place.identity.with_suffix(".pub")
-    key = digest([FILES / "root", public_key], PACKAGES, *LEFT_OUT, str(SIZE))
-    path = place.path / f"{DATABASE.name}-{key}.img"
+    key = digest([FILES / "root", public_key], packages, *LEFT_OUT, str(size))
+    path = place.path / f"{name}-{key}.img"
     if not path.exists():
-        log("building the database guest")
+        log(f"building the {name} guest")
         requirements.install()
-        for old in place.path.glob(f"{DATABASE.name}-*"):
+        for old in place.path.glob(f"{name}-*"):
             old.unlink()
         with tempfile.TemporaryDirectory(dir=place.path) as directory:
-            _build(Path(directory), public_key).rename(path)
+            _build(Path(directory), public_key, packages, size).rename(path)
     return path
 
 
-def _build(directory: Path, public_key: Path) -> Path:
+def _build(directory: Path, public_key: Path, packages: str, size: int) -> Path:
     root, made = directory / "root", directory / "made"
     without = [f"--dpkgopt=path-exclude={pattern}" for pattern in LEFT_OUT]
     source = f"deb {image._mirror()} {SUITE} main"
-    run("mmdebstrap", "--mode=root", "--variant=minbase", f"--include={PACKAGES}", *without, SUITE, root, source)
+    run("mmdebstrap", "--mode=root", "--variant=minbase", f"--include={packages}", *without, SUITE, root, source)
     run("cp", "-r", "--no-target-directory", FILES / "root", root)
     run("install", "-D", "--mode=600", public_key, root / "root/.ssh/authorized_keys")
-    run("mke2fs", "-q", "-t", "ext4", "-b", "4096", "-d", root, made, f"{SIZE >> 10}k")
+    run("mke2fs", "-q", "-t", "ext4", "-b", "4096", "-d", root, made, f"{size >> 10}k")
     return made
 
 

@@ -39,7 +39,7 @@ EXTRA_CPU_VARIABLE = "CHECKPOINTD_LAB_CPU"  # environment variable with addition
 # In virtual time, an idle host's clock runs at this share of the wall clock's rate. A busy host's does about the same,
 # so that waiting for the peer takes as long as the peer's work.
 IDLE_RATE = 0.1
-# Otherwise, the seconds of the wall clock in one second of a host (docs/design/lab.md#a-slow-machine).
+# The seconds of the wall clock in one second of a host; it also divides IDLE_RATE (docs/design/lab.md#a-slow-machine).
 SLOWDOWN = float(os.environ.get("CHECKPOINTD_LAB_SLOWDOWN", "1"))
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 # For each `info` command of QEMU's monitor, the lines that are reported of a hung host.
@@ -400,7 +400,7 @@ class Machine:
 
 def _emulator(place: Place, *, virtual_time: bool) -> list[str]:
     """Return the start of QEMU's command line. TCG behaves identically on every machine."""
-    rate = IDLE_RATE if virtual_time else 1 / SLOWDOWN
+    rate = (IDLE_RATE if virtual_time else 1) / SLOWDOWN
     clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{rate}"] if rate != 1 else []
     if not (program := emulator.patched(place)):
         sys.stderr.write("[lab] this build of QEMU cannot be patched, and may crash guests (docs/design/lab.md)\n")
