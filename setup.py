@@ -7,7 +7,6 @@ setup(
         "checkpointd/native/csrc/build_native.py:ffi",
         "checkpointd/hypervisor/embedded/csrc/build_embedded.py:ffi",
         "checkpointd/hypervisor/xen/csrc/build_xen.py:ffi",
-        "checkpointd/admin/bench/csrc/build_bench.py:ffi",
     ],
     options={"bdist_wheel": {"py_limited_api": "cp311"}},
 )

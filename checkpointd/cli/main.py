@@ -62,7 +62,6 @@ GROUPS = {
     },
     "tools": {
         "diagnose": "collect the data for a bug report, with secrets redacted",
-        "bench": "measure the overhead of protection",
         "save": "save a running guest to a file",
         "stream": "show, verify and copy files in Xen's migration stream format",
         "guest": "run an embedded guest, which does not need Xen",

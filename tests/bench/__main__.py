@@ -9,9 +9,8 @@ from functools import partial
 from importlib import import_module
 from pathlib import Path
 
-from checkpointd.admin.bench import runner
 from checkpointd.util.errors import CheckpointdError
-from tests.bench import plots
+from tests.bench import plots, runner
 
 CLUSTER_NAMES = ("cluster_outages", "agents")
 NAMES = (

@@ -16,9 +16,6 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread
-from checkpointd.admin.bench.runner import Size
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.daemon import registry
 from checkpointd.daemon.agent_wake import wake_agent
@@ -30,7 +27,10 @@ from checkpointd.util.errors import DaemonError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.cluster_rig import ClusterRig
 from deploy.demos.ports import free_port
+from tests.bench.results import Goal, Measurement, Spread
+from tests.bench.runner import Size
 from tests.support import ROOT
+from tests.support.host_info import HostInfo
 from tests.support.processes import until
 from tests.support.rigs import etcd
 

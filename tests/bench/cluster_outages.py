@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread
-from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon import history
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
+from tests.bench.results import Goal, Measurement, Spread
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.processes import until
 

@@ -11,12 +11,12 @@ from queue import Queue
 from statistics import fmean
 from typing import Any
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.embedded.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.latency import answers, request_rate
+from tests.bench.results import Goal, Measurement, Spread, compare
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 from tests.support.processes import until
 
 TEXT = "COLO mode beside Remus: latency, request rate and checkpoints, divergences, and the rollback"

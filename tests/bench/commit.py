@@ -8,15 +8,15 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing
 
 from checkpointd import native
-from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
-from checkpointd.admin.bench.runner import Size
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica import Replica
+from tests.bench.baselines import Evictor, PlainCopies, scattered
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Goal, Measurement, Spread, compare, interleave
+from tests.bench.runner import Size
 from tests.support.fakes.page_parts import local_replica
+from tests.support.host_info import HostInfo
 
 TEXT = "the secondary's commit of an epoch, compared with a memcpy of its pages"
 

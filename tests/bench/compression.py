@@ -8,13 +8,13 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from checkpointd.admin.bench.engine import PAGE
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, compare, interleave, repeating
-from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.embedded.kv import UdpTransport
 from tests.bench.embedded_guest import BenchGuest
+from tests.bench.engine import PAGE
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Goal, Measurement, compare, interleave, repeating
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "bytes sent compared with bytes staged, and the epoch rate with and without compression"
 

@@ -15,13 +15,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from checkpointd.admin.bench.baselines import Evictor, scattered
-from checkpointd.admin.bench.engine import BenchError
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Measurement, compare, interleave
-from checkpointd.admin.bench.runner import Size
+from tests.bench.baselines import Evictor, scattered
+from tests.bench.engine import BenchError
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Measurement, compare, interleave
+from tests.bench.runner import Size
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
+from tests.support.host_info import HostInfo
 from tests.support.rigs import device_model
 
 TEXT = "the pause of an HVM guest, whose device model saves its state meanwhile, compared with a PVH guest"

@@ -15,9 +15,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon import malloc
 from checkpointd.devices.block.geometry import allows_direct_io
 from checkpointd.native import DigestKey
@@ -29,8 +26,11 @@ from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.bench import sink
 from tests.bench.disk_secondary import Cost, Part, Session, payloads
+from tests.bench.results import Goal, Measurement, Spread, compare
+from tests.bench.runner import Size
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.host_info import HostInfo
 
 TEXT = "the secondary's disk path: scattered writes and a first copy, compared with plain writes and CURVE alone"
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, percentile
-from checkpointd.admin.bench.runner import Size
 from tests.bench.embedded_guest import BenchGuest
+from tests.bench.results import Goal, Measurement, Spread, percentile
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "from SIGKILL of a guest's host and primary to the replica's first response; heartbeats every 20 ms"
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from checkpointd.admin.bench.c_extension import ffi, lib
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, compare
-from checkpointd.admin.bench.runner import Size
 from tests.bench import sink
 from tests.bench.embedded_guest import BenchGuest
+from tests.bench.lib import ffi, lib
+from tests.bench.results import Goal, Measurement, compare
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "the full sync, compared with bare connections, and its effect on a running guest"
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial
 
-from checkpointd.admin.bench.baselines import Evictor
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
-from checkpointd.admin.bench.runner import Size
+from tests.bench.baselines import Evictor
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Goal, Measurement, Spread, compare, interleave
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "an epoch with nothing dirty, of sparse maps of up to 64 GiB"
 

@@ -9,11 +9,11 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
 from statistics import fmean
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.admin.bench.runner import Size
 from checkpointd.hypervisor.embedded.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
+from tests.bench.results import Goal, Measurement, Spread, compare
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "the latency that protection adds to a request, by default and at fixed intervals"
 

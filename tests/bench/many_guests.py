@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.admin.bench.runner import Size
 from checkpointd.daemon.units import parse_duration
 from checkpointd.util.proc import cpu_time
 from deploy.demos.rig import Rig
 from tests.bench.embedded_guest import SYNC_TIMEOUT
+from tests.bench.results import Goal, Measurement, Spread, compare
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "many guests on one secondary at a constant total dirty rate: median pause, memory, CPU"
 

@@ -17,14 +17,14 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
-from checkpointd.admin.bench.runner import Size
 from checkpointd.devices.block.capture.nbd_server import fork_server
 from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
 from tests.bench.lib import lib as bench
+from tests.bench.results import Goal, Measurement, Spread, compare, interleave
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 if TYPE_CHECKING:
     from checkpointd._native import CData

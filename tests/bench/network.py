@@ -23,13 +23,13 @@ from pathlib import Path
 from statistics import fmean
 from typing import Final
 
-from checkpointd.admin.bench.engine import BenchError
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Measurement, Spread
-from checkpointd.admin.bench.runner import Size
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven, Scheduler
+from tests.bench.engine import BenchError
+from tests.bench.results import Measurement, Spread
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 from tests.support.rigs.network import GUEST, Network
 
 TEXT = "TCP latency and throughput while output is buffered"

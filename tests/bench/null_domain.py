@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
-from checkpointd.admin.bench.baselines import NOISE
-from checkpointd.admin.bench.engine import PAGE, BenchEngine, BenchError
 from checkpointd.native import Bitmap
+from tests.bench.baselines import NOISE
+from tests.bench.engine import PAGE, BenchEngine, BenchError
 from tests.bench.lib import ffi, lib
 
 

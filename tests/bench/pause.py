@@ -6,12 +6,12 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
-from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave
-from checkpointd.admin.bench.runner import Size
 from checkpointd.native.netbuf import NetBuffer
+from tests.bench.baselines import Evictor, PlainCopies, scattered
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Goal, Measurement, Spread, compare, interleave
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "the pause for each dirty page, mappings cached, against a cold memcpy of the same pages"
 

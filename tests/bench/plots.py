@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from checkpointd.admin.bench.results import Measurement, Spread
+    from tests.bench.results import Measurement, Spread
 
 SIZE = (7, 4.5)  # inches
 DPI = 110

@@ -9,12 +9,12 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
-from checkpointd.admin.bench.baselines import Evictor, PlainCopies, scattered
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, compare, repeating
-from checkpointd.admin.bench.runner import Size
+from tests.bench.baselines import Evictor, PlainCopies, scattered
 from tests.bench.embedded_guest import BenchGuest, fetch
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Goal, Measurement, compare, repeating
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "complete pauses of a protected guest, compared with a cold memcpy, and while metrics are scraped"
 

@@ -12,9 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, compare, interleave
-from checkpointd.admin.bench.runner import Size
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
 from checkpointd.primary.memory.capture import Frame, StagedPart
@@ -26,6 +23,9 @@ from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from tests.bench import sink
+from tests.bench.results import Goal, Measurement, compare, interleave
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 

@@ -15,11 +15,11 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from checkpointd.admin.bench.engine import BenchError
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread
-from checkpointd.admin.bench.runner import Size
 from tests.bench import clients, network
+from tests.bench.engine import BenchError
+from tests.bench.results import Goal, Measurement, Spread
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 from tests.support.lab import database, requirements
 from tests.support.lab.paths import LabError, Place
 from tests.support.processes import until

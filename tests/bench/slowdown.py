@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare
-from checkpointd.admin.bench.runner import Size
 from checkpointd.util.proc import cpu_time
 from tests.bench.embedded_guest import BenchGuest
+from tests.bench.results import Goal, Measurement, Spread, compare
+from tests.bench.runner import Size
+from tests.support.host_info import HostInfo
 
 TEXT = "the speed of a CPU-bound guest that is protected at 50 ms, or runs beside a protected one"
 

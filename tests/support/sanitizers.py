@@ -33,7 +33,6 @@ ASAN_OPTIONS = (
 # The default selection, as patterns below tests/unit and tests/integration. It executes code of each C file.
 TESTS = (
     "native",
-    "admin/bench/test_bench.py",
     "devices/block/capture/test_nbd_server.py",
     "hypervisor/test_*.py",
     "hypervisor/embedded",
@@ -45,7 +44,7 @@ TESTS = (
     "secondary/replica/test_replica.py",
 )
 # Expensive tests in those files that run other programs than the modules, or that repeat other tests.
-OMITTED = ("compile_without_warnings", "pass_sanitizers", "stress_log", "each_scenario", "test_plots", "test_readiness")
+OMITTED = ("compile_without_warnings", "pass_sanitizers", "stress_log", "test_readiness")
 
 # ASan must be the first library, and Python is not linked with it. `exec -a` makes this script `sys.executable`.
 # STARTUP removes the variable again, because ASan also reports errors in programs such as ip and QEMU.

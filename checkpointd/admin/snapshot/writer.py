@@ -1,6 +1,6 @@
 """Writes a guest's memory to a migration stream: pre-copy, then one image or a series of epochs.
 
-`checkpointd save` and the benchmarks use this. There is no secondary, so an epoch is complete once it is written.
+`checkpointd save` uses this. There is no secondary, so an epoch is complete once it is written.
 """
 
 from __future__ import annotations

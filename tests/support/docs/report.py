@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from checkpointd.admin.bench.host_info import commit, host_info
 from tests.support import ROOT
+from tests.support.host_info import commit, host_info
 
 __all__ = ["commit", "machine", "merge_rows", "processor", "read_section", "write_section"]
 

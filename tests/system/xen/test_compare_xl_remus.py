@@ -25,13 +25,11 @@ from typing import Self
 
 import pytest
 
-from checkpointd.admin.bench.xl_remus import BANNER
 from tests.support import recorder
 from tests.support.docs.report import commit, machine, write_section
-from tests.support.lab import bare_suspend
+from tests.support.lab import bare_suspend, suspend_times
 from tests.support.lab.daemons import python_program
 from tests.support.lab.guests import Guest
-from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.rig import Rig, RunningGuest
 
@@ -49,18 +47,7 @@ BEGIN_LIMIT = 240.0  # s until a method has completed its initial sync and takes
 LOAD = Guest("beside", pages=8192, rate=2000, spin=True)
 METHODS = ("nothing", "baseline", "baseline with dirty log", "xl remus", "checkpointd")
 
-STOPS = """
-import sys, time
-from checkpointd.admin.bench.xl_remus import DowntimeProbe
-stops, printed = DowntimeProbe(int(sys.argv[1])), 0
-print("ready", flush=True)
-while True:
-    stops.poll()
-    if stops.count() > printed:
-        print(stops.mean(printed, 1), flush=True)
-        printed += 1
-    time.sleep(stops.every)
-"""
+BANNER = r"xl migration receiver ready, send binary domain data.\n"  # `xl remus` waits for this
 # Discards the sink's data every second, because the dirty pages of one trial would not fit dom0's memory.
 DISCARD_SINK = f"""
 import ctypes, os, time
@@ -115,7 +102,7 @@ class SuspendMeter:
     def __init__(self, host: Machine, domid: int) -> None:
         self._host = host
         host.ssh(
-            f"rm -f /root/stops; setsid {VENV}/bin/python3 -c {shlex.quote(STOPS)} {domid} >/root/stops"
+            f"rm -f /root/stops; setsid {python_program(suspend_times)} {domid} >/root/stops"
             " 2>/root/stops.log </dev/null & echo $! >/root/stops.pid; until [ -s /root/stops ]; do sleep 0.1; done"
         )
 

@@ -36,7 +36,7 @@ def leaves(parser: argparse.ArgumentParser, name: str = "") -> Iterator[tuple[st
 DECLARED = dict(leaves(main.build_parser(main.COMMANDS)))
 SERVICES = {"primary", "secondary", "agent", "disk add", "disk remove", "disk vif"}
 QUERIES = {
-    *("status", "check", "history", "runbook", "diagnose", "bench", "guest"),
+    *("status", "check", "history", "runbook", "diagnose", "guest"),
     *("disk list", "keys show", "keys list", "stream show", "stream verify", "stream copy"),
 }
 # The commands with a guest that are not routed.

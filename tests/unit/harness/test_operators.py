@@ -212,7 +212,7 @@ def test_storage_operator_uses_only_options_that_exist() -> None:
 
 @pytest.mark.parametrize("command", READ_ONLY)
 def test_command_that_the_storage_operator_omits_is_declared_as_a_query(command: str) -> None:
-    required = {"bench": "--guest a", "stream show": "a", "stream verify": "a", "stream copy": "a b"}.get(command, "")
+    required = {"stream show": "a", "stream verify": "a", "stream copy": "a b"}.get(command, "")
     assert main.parse([*command.split(), *required.split()], Result()).declaration.kind is Kind.QUERY
 
 

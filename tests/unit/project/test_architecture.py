@@ -129,7 +129,7 @@ def test_folders_have_no_import_cycle() -> None:
 def test_only_commands_of_one_backend_import_it() -> None:
     users = {name for name, source in MODULES.items() if any(map(BACKENDS.match, imported_modules(source)))}
     outside = {name.removeprefix("checkpointd.") for name in users if not BACKENDS.match(name)}
-    assert outside == {"cli.guest", "cli.disk", "admin.bench.xl_remus"}
+    assert outside == {"cli.guest", "cli.disk"}
 
 
 @pytest.mark.parametrize("role", ["primary", "secondary"])

@@ -59,7 +59,6 @@ REVIEWED = {
         "util.atomic": "O_TRUNC O_WRONLY ftruncate unlink",
     },
     "The operator names the path, and the file must be new or of the kind that is written.": {
-        "admin.bench.report": "write_text",
         "admin.cluster.bundles": "put put put rename",
         "admin.snapshot.save": "replacing",
         "cli.diagnose": "O_WRONLY open open",
@@ -68,7 +67,6 @@ REVIEWED = {
         "wire.stream.file_io": "replace unlink",
     },
     "The file is memory, a kernel interface, or has a name that checkpointd has chosen. It is no volume.": {
-        "admin.bench.xl_remus": "open",
         "admin.cluster.hosts": "put rmtree",
         "cli.stdio": "FileIO FileIO FileIO O_RDWR O_WRONLY",
         "cluster.local.purge": "unlink",

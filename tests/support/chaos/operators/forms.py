@@ -12,9 +12,9 @@ from functools import cache
 
 from checkpointd.cli import main
 
-# These change no guest, host or cluster. `bench` only measures checkpoints of a guest.
+# These change no guest, host or cluster.
 READ_ONLY = (
-    *("status", "check", "history", "runbook", "diagnose", "bench", "guest list", "disk list"),
+    *("status", "check", "history", "runbook", "diagnose", "guest list", "disk list"),
     *("keys show", "keys list", "stream show", "stream verify", "stream copy"),
 )
 # These select the output or a directory, and permit nothing.

@@ -12,7 +12,7 @@ from tests.support.traces import FIRST, Trace
 
 MS = 1_000_000
 S = 1_000_000_000
-# An epoch's fixed cost, and its cost per dirty page. The order of magnitude is that of `checkpointd bench`.
+# An epoch's fixed cost, and its cost per dirty page. The order of magnitude is that of `deploy/bench`.
 PAUSE, PAUSE_A_PAGE = 200_000, 600  # ns
 ACK, ACK_A_PAGE = 1_500_000, 8_000  # ns; 4 KiB at 0.5 GB/s
 DEFAULT = OutputDriven()

@@ -9,7 +9,7 @@ from checkpointd.util.errors import CheckpointdError
 
 PAGE = 4096  # bytes
 AUDIT_PAGES = 16  # pages audited in each pause; on average, `checkpointd primary` audits as many at 200 ms
-SUSPEND_TIMEOUT_NS = 30_000_000_000  # a busy guest in software emulation takes seconds
+SUSPEND_TIMEOUT_NS = 30_000_000_000  # ns; never reached, because the domain has no guest
 
 
 class BenchError(CheckpointdError):
@@ -22,11 +22,10 @@ class BenchEngine(Closing):
     `table` has the domain's functions (csrc/hypervisor.h), and must live until close().
     """
 
-    def __init__(self, table: int, nr_pfns: int, arena_pages: int, *, mapping_budget: int | None = None) -> None:
-        """`mapping_budget`: bytes of the guest that may stay mapped; None: all."""
+    def __init__(self, table: int, nr_pfns: int, arena_pages: int) -> None:
         self.table = table
         self.nr_pfns = nr_pfns
-        self.mappings = Mappings(table, nr_pfns, mapping_budget or max(nr_pfns * PAGE, 2 << 20))
+        self.mappings = Mappings(table, nr_pfns, max(nr_pfns * PAGE, 2 << 20))
         self.pending, self.carried = Bitmap(nr_pfns), Bitmap(nr_pfns)
         self.arena = Arena(arena_pages, nr_pfns, audit_pages=AUDIT_PAGES)
         self.key = DigestKey(bytes(32))
@@ -62,10 +61,7 @@ class BenchEngine(Closing):
 
     def _settle(self, outcome: CaptureResult) -> None:
         if outcome.problem:
-            raise BenchError(
-                f"The benchmark was aborted because a checkpoint failed: {outcome.problem} Check that the guest is "
-                "running, then retry."
-            )
+            raise BenchError(f"A checkpoint failed: {outcome.problem}")
         self.carried.clear()
 
     def close(self) -> None:

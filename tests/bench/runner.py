@@ -8,10 +8,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto
 from pathlib import Path
 
-from checkpointd.admin.bench import report
-from checkpointd.admin.bench.host_info import HostInfo, StealTime, host_info
-from checkpointd.admin.bench.results import Measurement
 from checkpointd.util.errors import UsageError
+from tests.bench import report
+from tests.bench.results import Measurement
+from tests.support.host_info import HostInfo, StealTime, host_info
 
 
 class Size(Enum):

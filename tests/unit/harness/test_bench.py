@@ -3,35 +3,27 @@
 from __future__ import annotations
 
 import json
-import os
 import random
 import threading
-from contextlib import ExitStack, closing
+from contextlib import closing
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.admin.bench import report, xl_remus
-from checkpointd.admin.bench.baselines import PlainCopies, scattered
-from checkpointd.admin.bench.c_extension import ffi
-from checkpointd.admin.bench.engine import BenchError
-from checkpointd.admin.bench.host_info import host_info
-from checkpointd.admin.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
-from checkpointd.cli.main import main
-from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, XenDomainOps
 from checkpointd.util.errors import UsageError
-from tests.bench import plots
-from tests.bench.__main__ import CLUSTER_NAMES, NAMES
-from tests.bench.__main__ import main as developer_bench
-from tests.bench.embedded_guest import DOMID, BenchGuest
+from tests.bench import plots, report
+from tests.bench.__main__ import CLUSTER_NAMES, NAMES, main
+from tests.bench.baselines import PlainCopies, scattered
+from tests.bench.engine import BenchError
+from tests.bench.lib import ffi
 from tests.bench.null_domain import NullDomain
+from tests.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
+from tests.support.host_info import host_info
 from tests.support.rigs import device_model
 from tests.support.rigs.network import skip_reason
 
 PAGE = 4096
-UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 
 
 def test_spread_of_a_series_has_median_quartiles_and_extremes() -> None:
@@ -117,64 +109,8 @@ def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> No
         pytest.skip(why)
     if name == "device_model" and (why := device_model.missing()):
         pytest.skip(why)
-    assert developer_bench(["--smallest", "--json", name]) == 0
+    assert main(["--smallest", "--json", name]) == 0
     check_results(name, capsys.readouterr().out)
-
-
-def test_bench_of_a_running_guest_leaves_its_output_unblocked(capsys: pytest.CaptureFixture[str]) -> None:
-    """The guest is selected by its name. On Xen, with `remus`: tests/system/xen/test_bench.py."""
-    with BenchGuest("kv", "16MiB") as guest:
-        words = ["--guest", f"guest-{DOMID}", "--run-dir", str(guest.rig.run_dir)]
-        assert main(["bench", "--smallest", "--json", *words]) == 0
-        check_results("domain", capsys.readouterr().out)
-        assert main(["bench", "remus", *words]) == 1
-        assert "Run this in the dom0 of a Xen host" in capsys.readouterr().err
-        guest.client().set("its output", "is open")
-
-
-XL = """#!/bin/sh
-for sink; do :; done
-mkfifo $0.never-written
-sh -c "$sink" >/dev/null $INPUT
-exit 1
-"""
-
-
-@pytest.mark.parametrize("by_itself", [True, False])
-def test_xl_remus_any_exit_recovers_the_guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, by_itself: bool) -> None:
-    """xl's helper leaves the dirty log on, and may leave the guest suspended. No other process undoes that."""
-    xl = tmp_path / "xl"
-    xl.write_text(XL.replace("$INPUT", "</dev/null" if by_itself else "<>$0.never-written"))
-    xl.chmod(0o755)
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    ops = Mock(spec=XenDomainOps)
-    ops.query.return_value = DomainState(UUID, suspended=False, ended=None)
-    recovered: list[int] = []
-    monkeypatch.setattr(xl_remus, "XenDomainOps", lambda: ops)
-    monkeypatch.setattr(xl_remus, "recover", lambda _, domid, *__, **___: recovered.append(domid))
-    guest = Mock(spec=["info", "run_dir", "ended"], info=Mock(domid=4, uuid=UUID), run_dir=tmp_path)
-    with ExitStack() as stack:
-        if by_itself:
-            stack.enter_context(pytest.raises(BenchError, match="has ended"))
-        check = stack.enter_context(xl_remus.replicating(guest, 0.2, 60.0))
-        check()
-        while by_itself:
-            check()
-    assert recovered == [4]
-    assert guest.ended is None
-
-
-def test_downtime_probe_counts_only_finished_suspends(monkeypatch: pytest.MonkeyPatch) -> None:
-    is_suspended = iter([*[False] * xl_remus.CALIBRATION_POLLS, False, True, True, False, False, True, False, True])
-    monkeypatch.setattr(xl_remus, "open_libs", lambda: None)
-    monkeypatch.setattr(xl_remus.DowntimeProbe, "is_suspended", lambda _: next(is_suspended))
-    seen = xl_remus.DowntimeProbe(4)
-    for _ in range(8):
-        seen.poll()
-    assert seen.count() == 2
-    assert seen.mean(0, 2) > 0
-    with pytest.raises(BenchError, match="No suspend was detected"):
-        seen.mean(2, 1)
 
 
 def test_repeating_calls_until_exit_and_raises_the_error() -> None:
@@ -208,16 +144,8 @@ def check_results(name: str, printed: str) -> None:
 
 
 def test_bench_unknown_scenario_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
-    assert developer_bench(["pause", "speed"]) == 2
+    assert main(["pause", "speed"]) == 2
     assert "Unknown scenario: speed. Choose from: pause" in capsys.readouterr().err
-    assert main(["bench", "pause", "--domid", "4"]) == 2
-    assert "Unknown scenario: pause. Choose from: domain, remus" in capsys.readouterr().err
-
-
-def test_bench_without_a_guest_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit, match="2"):
-        main(["bench", "domain"])
-    assert "--domid" in capsys.readouterr().err
 
 
 def test_markdown_report_has_a_row_per_measurement() -> None:

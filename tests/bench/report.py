@@ -7,9 +7,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from checkpointd.admin.bench.host_info import HostInfo
-from checkpointd.admin.bench.results import Measurement, Spread
 from checkpointd.util.errors import UsageError
+from tests.bench.results import Measurement, Spread
+from tests.support.host_info import HostInfo
 
 SCHEMA = 1
 

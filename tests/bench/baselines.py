@@ -8,8 +8,8 @@ import random
 from collections.abc import Sequence
 from typing import Any, Protocol
 
-from checkpointd.admin.bench.c_extension import ffi, lib
-from checkpointd.admin.bench.engine import PAGE
+from tests.bench.engine import PAGE
+from tests.bench.lib import ffi, lib
 
 NOISE = os.urandom(1 << 20)  # no page of it is all zero, and none compresses
 

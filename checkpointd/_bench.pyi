@@ -1,6 +1,0 @@
-from typing import Any
-
-class CData: ...
-
-ffi: Any
-lib: Any
