@@ -40,7 +40,10 @@ Programs:
   disk:BLOCKS@RATE  A disk load: rewrites BLOCKS scattered blocks of 4 KiB, each RATE times per second (default: 10).
                     It crashes at boot if its disk contains data that it did not write.
   compute:PAGES     A CPU load: computes continuously, and writes 64 bytes of results about ten thousand times per
-                    second, cycling through PAGES pages. It serves no requests.
+                    second, cycling through PAGES pages.
+
+In each program, ID SEQ load PAGES@RATE replaces the load, and ID SEQ load 0 ends it. kv reserves half of the memory for
+its store, and disk cannot exceed its BLOCKS.
 
 Actions on existing guests, in all namespaces or in --namespace:
   list [GUEST]      Show their state, how they were started, and the command that protects them.

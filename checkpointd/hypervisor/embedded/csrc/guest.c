@@ -14,6 +14,23 @@
 #define COMPUTE_ROUNDS 5000u
 #define COMPUTE_STEPS 1000000u  /* steps due per second: more than can run, so the guest is never idle */
 
+/* Parse "PAGES" or "PAGES@RATE". */
+static bool load_parse(const char *number, struct program *program)
+{
+    char *end;
+
+    if (*number < '1' || *number > '9')
+        return false;
+    program->pages = strtoull(number, &end, 10);
+    program->rate = DIRTY_RATE;
+    if (*end == '@') {
+        if (end[1] < '1' || end[1] > '9')
+            return false;
+        program->rate = (uint32_t)strtoul(end + 1, &end, 10);
+    }
+    return *end == '\0';
+}
+
 bool program_parse(const char *text, struct program *program)
 {
     char *end;
@@ -39,17 +56,7 @@ bool program_parse(const char *text, struct program *program)
         program->kind = PROGRAM_DIRTY;
     else
         return false;
-    const char *number = strchr(text, ':') + 1;
-    if (*number < '1' || *number > '9')
-        return false;
-    program->pages = strtoull(number, &end, 10);
-    program->rate = DIRTY_RATE;
-    if (*end == '@') {
-        if (end[1] < '1' || end[1] > '9')
-            return false;
-        program->rate = (uint32_t)strtoul(end + 1, &end, 10);
-    }
-    return *end == '\0';
+    return load_parse(strchr(text, ':') + 1, program);
 }
 
 /* A stride near the golden section of the memory visits it evenly; coprime to `span`, it visits each page once. */
@@ -82,6 +89,7 @@ int guest_boot(struct machine *m, const char *text, const uint8_t uuid[16], uint
     memcpy(header.uuid, uuid, sizeof header.uuid);
     strcpy(header.program, text);
     header.dirty_pages = program.pages;
+    header.dirty_rate = program.rate;
     if (program.kind == PROGRAM_KV) {
         rc = kv_boot(m, &header);
     } else if (program.kind == PROGRAM_DISK) {
@@ -195,7 +203,26 @@ void reply_error(const struct request *request, uint64_t step, const char *text,
     reply(request, step, rest, result);
 }
 
-bool common_verb(const struct request *request, uint64_t step, struct step_result *result)
+/* Replace the load by "PAGES@RATE", or end it with "0". False: it is invalid, or does not fit. */
+static bool set_load(struct machine *m, const char *text)
+{
+    const struct guest_header *header = guest_header(m);
+    struct program program, load = { 0 };
+
+    if (!program_parse(header->program, &program) || (strcmp(text, "0") != 0 && !load_parse(text, &load)))
+        return false;
+    bool disk = program.kind == PROGRAM_DISK;
+    uint64_t available = disk ? program.pages : m->nr_pfns - header->reserved_pages;
+    if (load.pages > available || load.pages * load.rate > TICK_RATE_MAX)
+        return false;
+    if (!disk && load.pages)
+        GUEST_SET(m, dirty_stride, scattering_stride(available));
+    GUEST_SET(m, dirty_pages, load.pages);
+    GUEST_SET(m, dirty_rate, load.rate);
+    return true;
+}
+
+bool common_verb(struct machine *m, const struct request *request, uint64_t step, struct step_result *result)
 {
     static const struct { const char *verb; uint32_t end; } verbs[] = {
         { "ping", END_NONE }, { "poweroff", END_POWEROFF }, { "reboot", END_REBOOT }, { "crash", END_CRASH },
@@ -206,6 +233,10 @@ bool common_verb(const struct request *request, uint64_t step, struct step_resul
 
         snprintf(rest, sizeof rest, "ok 0 %s", request->key);
         reply(request, step, rest, result);
+        return true;
+    }
+    if (strcmp(request->verb, "load") == 0) {
+        reply(request, step, set_load(m, request->key) ? "ok" : "err bad load", result);
         return true;
     }
     for (size_t i = 0; i < sizeof verbs / sizeof *verbs; i++) {
@@ -241,7 +272,7 @@ static void datagram_step(struct machine *m, uint64_t step, const void *input, u
         store_random(m, &request);
     if (guest_header(m)->client_pages) {
         kv_step(m, step, &request, result);
-    } else if (!common_verb(&request, step, result)) {
+    } else if (!common_verb(m, &request, step, result)) {
         reply_error(&request, step, "unknown verb", result);
     }
 }

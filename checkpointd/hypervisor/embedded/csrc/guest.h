@@ -21,6 +21,7 @@ enum step_kind {
     STEP_DISK_DONE,     /* input: u32 slot, whose block is now durable */
 };
 
+#define TICK_RATE_MAX 1000000000u   /* steps per second; the host schedules them in whole nanoseconds */
 #define DATAGRAM_MAX 1472u  /* bytes: fits an Ethernet frame; a longer one is truncated and rejected */
 #define REPLY_MAX 448u      /* bytes; the longest reply takes about 310 */
 #define PROGRAM_MAX 64u     /* bytes of the program's name in RAM, with its NUL */
@@ -128,6 +129,7 @@ struct guest_header {
     uint64_t disk_number;   /* of the last request; a boot from the same disk continues from it */
     uint64_t disk_stride;   /* distance between the blocks that the program uses, to spread them over the disk */
     uint64_t answer;        /* the device's reply in the last step */
+    uint64_t dirty_rate;    /* rewrites of each of dirty_pages per second; applied by the host */
 };
 
 /* Set one field of the first page. */
@@ -181,8 +183,8 @@ void kv_saved(struct machine *m, uint64_t step, const struct disk_request *saved
 /* Execute a request, or repeat the stored reply to a duplicate. */
 void kv_step(struct machine *m, uint64_t step, const struct request *request, struct step_result *result);
 
-/* Handle the verbs common to all programs: ping, random, poweroff, reboot, crash. False: another verb. */
-bool common_verb(const struct request *request, uint64_t step, struct step_result *result);
+/* Handle the verbs common to all programs: ping, random, load, poweroff, reboot, crash. False: another verb. */
+bool common_verb(struct machine *m, const struct request *request, uint64_t step, struct step_result *result);
 void reply_error(const struct request *request, uint64_t step, const char *text, struct step_result *result);
 
 #endif

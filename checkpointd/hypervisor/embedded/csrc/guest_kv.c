@@ -172,7 +172,7 @@ static void execute(struct machine *m, uint64_t step, const struct request *requ
     struct slot slot = { 0, 0 };
     struct value value;
 
-    if (common_verb(request, step, result))
+    if (common_verb(m, request, step, result))
         return;
     bool set = strcmp(request->verb, "set") == 0;
     bool incr = strcmp(request->verb, "incr") == 0;

@@ -20,6 +20,8 @@
 #define CATCH_UP_NS 50000000ll      /* 50 ms: hides scheduling, does not turn a pause into a burst */
 /* A secondary VM runs no step before it is mirrored, so a continuous program mirrors its progress. */
 #define MIRROR_TICKS 512u           /* steps; the VM catches up on that many in about 0.1 ms */
+/* A request preempts the load, as an interrupt would. Otherwise a saturated guest would never reply. */
+#define POLL_TICKS 256u             /* steps; a poll costs about as much as two */
 
 static int64_t now_ns(void)
 {
@@ -299,19 +301,31 @@ static bool serve_boot(struct host *h)
     return true;
 }
 
-/* Run the steps that are due. `*due_ns` is the time of the next one. */
+/* Steps without input per second. 0: the program only serves requests. */
+static uint64_t tick_rate(const struct host *h)
+{
+    const struct guest_header *header = guest_header(h->machine);
+
+    return header->dirty_pages * header->dirty_rate;
+}
+
+/* Run the steps that are due, until a datagram waits. `*due_ns` is the time of the next one. */
 static bool serve_ticks(struct host *h, int64_t *due_ns)
 {
+    struct pollfd udp = { .fd = h->nic.udp, .events = POLLIN };
+    int64_t period_ns = NANOSECONDS / (int64_t)tick_rate(h);
     int64_t now = now_ns();
 
     if (*due_ns < now - CATCH_UP_NS)
         *due_ns = now - CATCH_UP_NS;
-    while (*due_ns <= now && !stop_requested(h)) {
+    for (uint64_t n = 1; *due_ns <= now && !stop_requested(h); n++) {
+        if (n % POLL_TICKS == 0 && poll(&udp, 1, 0) > 0)
+            break;
         if (h->computes)
             h->computed = guest_compute(h->computed);
         if (!run_step(h, STEP_TICK, NULL, 0, NULL, 0, NULL))
             return false;
-        *due_ns += NANOSECONDS / (int64_t)h->ticks_per_second;
+        *due_ns += period_ns;
     }
     if (guest_step_number(h->machine) >= h->last_mirrored + MIRROR_TICKS)
         mirror_step(h, STEP_TICK, NULL, 0, NULL, 0);
@@ -335,11 +349,11 @@ static void *run_guest(void *argument)
         alive = serve_balloon(h) && serve_boot(h) && serve_disk(h);
         if (alive && is_booting(h))
             continue;
-        if (alive && h->ticks_per_second)
+        if (alive && tick_rate(h))
             alive = serve_ticks(h, &due);
         if (!alive || stop_requested(h))
             continue;
-        if (h->ticks_per_second) {
+        if (tick_rate(h)) {
             int64_t until = due - now_ns();
 
             if (until > 0) {    /* a program that is behind only polls for datagrams */
@@ -348,12 +362,17 @@ static void *run_guest(void *argument)
                 wait.tv_nsec = until % NANOSECONDS;
             }
         }
-        if (ppoll(fds, 2, h->ticks_per_second ? &wait : NULL, NULL) <= 0)
+        if (ppoll(fds, 2, tick_rate(h) ? &wait : NULL, NULL) <= 0)
             continue;
         if (fds[0].revents)
             event_drain(h->kick);
-        if (fds[1].revents && !stop_requested(h))
+        if (fds[1].revents && !stop_requested(h)) {
+            uint64_t rate = tick_rate(h);
+
             alive = serve_datagram(h);
+            if (tick_rate(h) != rate)   /* a new load starts at once, and has nothing to catch up on */
+                due = now_ns();
+        }
     }
     if (alive)
         finish(h, LOAD(h->stop));
@@ -400,8 +419,7 @@ int host_start(struct host *h, bool paused)
 
     if (!header || !program_parse(header->program, &program) || header->disk_blocks != h->disk.blocks)
         return -EINVAL;
-    h->ticks_per_second = program.pages * program.rate;
-    if (h->ticks_per_second > NANOSECONDS)
+    if (tick_rate(h) > TICK_RATE_MAX)
         return -EINVAL;
     h->computes = program.kind == PROGRAM_COMPUTE;
     h->last_input = h->last_mirrored = header->step;

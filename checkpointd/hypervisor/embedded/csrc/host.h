@@ -28,7 +28,6 @@ struct host {
     struct requester { struct sockaddr_storage from; socklen_t from_bytes; } requesters[DISK_SLOTS];
     struct mapper mapper;
     struct fault_rules faults;
-    uint64_t ticks_per_second;  /* 0: the program only serves requests */
     bool computes;              /* run guest_compute() between steps */
     uint64_t computed;
     uint64_t random;            /* state of the generator for guest_add_random() */

@@ -66,6 +66,20 @@ def test_replay_matches_dirty_guest_memory(primary: Side) -> None:
             assert not memory.diff(state.memory, state.populated)
 
 
+@pytest.mark.parametrize("program", ["kv", "dirty:1"])
+def test_replay_matches_after_loads_begin_and_end(primary: Side, transports: list[UdpTransport], program: str) -> None:
+    info = primary.guest(program)
+    client = client_of(info, transports, retry=PATIENCE)
+    for load in ("300@100", "100@10000000"):  # the second saturates the guest
+        wait_step(info, client.request("load", load).step + 1000)
+    ended = client.request("load", "0").step
+    with closing(primary.hypervisor.attach(info.domid)) as domain:
+        image = capture(domain)
+    assert image.step == ended
+    with replay([primary.log(info)], image.step) as memory:
+        assert not memory.diff(image.memory, image.populated)
+
+
 def test_input_is_logged_before_guest_receives_it(
     primary: Side, transports: list[UdpTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -46,6 +46,12 @@ def test_kv_executes_each_verb(guest: Guest) -> None:
     assert guest.ask("a 7 set") == "a 7 8 err no key"
 
 
+@pytest.mark.parametrize("load", ["", "x", "5@0", "1000000", "2@1000000000"])
+def test_load_that_is_invalid_or_too_large_is_rejected(guest: Guest, load: str) -> None:
+    assert guest.ask(f"a 1 load {load}") == "a 1 1 err bad load"
+    assert lib.guest_ticks(guest.machine, 1) < 0
+
+
 def test_kv_retry_is_not_executed_twice(guest: Guest) -> None:
     first = guest.ask("a 1 incr n")
     assert guest.ask("a 1 incr n") == first
