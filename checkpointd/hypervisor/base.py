@@ -3,8 +3,9 @@
 The primary uses a Domain and its EngineSupervisor. The secondary uses a Restorer, which supplies the memory of a
 replica. A Hypervisor creates both, and a Backend creates the Hypervisor.
 
-Nothing in this file is called while the guest is suspended: the native checkpoint code calls the function table in
-csrc/hypervisor.h instead. The conformance tests (tests/integration/hypervisor) run on both backends, except those
+Nothing in this file is called during a checkpoint: the native code calls the function table in csrc/hypervisor.h
+instead. Between checkpoints the engine may keep the guest suspended, to throttle it. Every method then works as usual,
+and the guest counts as running. The conformance tests (tests/integration/hypervisor) run on both backends, except those
 marked `embedded_only`.
 """
 

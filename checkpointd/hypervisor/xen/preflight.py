@@ -99,12 +99,12 @@ def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
 
 
 def _state(flags: int, *, attached: bool) -> str:
-    """Return DomainFacts.state for a Xen guest. One that an engine has suspended for a checkpoint counts as running."""
+    """Return DomainFacts.state for a Xen guest. One that its engine has suspended counts as running."""
     end = end_reason(flags)
     if end is not None:
         return "crashed" if end is EndReason.CRASH else "ended"
-    if flags & lib.XEN_STATE_SHUTDOWN:
-        return "running" if attached else "suspended"
+    if flags & lib.XEN_STATE_SHUTDOWN and not attached:
+        return "suspended"
     return "paused" if flags & lib.XEN_STATE_PAUSED else "running"
 
 

@@ -9,6 +9,10 @@
  *  - is called by one thread at a time (the caller serialises), not always by the same thread;
  *  - allocates nothing and logs nothing: it may run while the guest is suspended;
  *  - "pfn" is the guest's page frame number; a bitmap (bitmap.h) has a bit for each pfn of the guest, else -EINVAL.
+ *
+ * A guest may stay suspended for any time, which is how it is throttled, and every function may be called meanwhile.
+ * Its registers and device state are then constant. Its backends may still write to its memory, and those writes are
+ * logged.
  */
 #ifndef CHECKPOINTD_HYPERVISOR_H
 #define CHECKPOINTD_HYPERVISOR_H
@@ -47,7 +51,8 @@ struct ck_hypervisor {
     /* Suspend the guest, and return when it is suspended. After timeout_ns: -ETIMEDOUT if the request was withdrawn and
      * the guest continues; -EINPROGRESS if the guest has acknowledged it, so that its tasks may be frozen and it may
      * still suspend or refuse. -ECANCELED, possibly earlier: it has refused. -ESHUTDOWN: the guest was powered off,
-     * crashed or destroyed. -EHOSTDOWN: its host is gone. */
+     * crashed or destroyed. -EHOSTDOWN: its host is gone. After any error, call resume() next.
+     * Idempotent: a guest that this engine has suspended stays so, and one resume() ends that. */
     int (*suspend)(void *domain, int64_t timeout_ns);
 
     /* Resume a suspended guest. Idempotent. Returns 1 if it had suspended after suspend() timed out, else 0. */

@@ -21,6 +21,7 @@ from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDoma
 from tests.support.rigs.backends import (
     CLEAN,
     CONTEXT_MAX,
+    FINAL,
     PEEK,
     EmbeddedRig,
     dying_engine,
@@ -80,6 +81,23 @@ def test_context_requires_suspended_guest(backend: EmbeddedRig) -> None:
     assert table.suspend() == 0
     assert table.table.context(table.table.domain, buffer, 10) == -errno.ENOSPC
     assert backend.timeless(table.context()) == backend.timeless(table.context())
+    assert table.resume() == 0
+    backend.wait_running(info)
+
+
+def test_suspended_guest_can_be_harvested_and_suspended_again_and_needs_one_resume(backend: EmbeddedRig) -> None:
+    info = backend.guest("dirty:100@100")
+    domain, table = backend.attach(info)
+    domain.enable_dirty_log()
+    assert table.suspend() == 0
+    context = backend.timeless(table.context())
+    for mode in (PEEK, CLEAN, FINAL, CLEAN):
+        table.p2m_changes()
+        table.harvest(mode)
+        assert domain.is_alive()
+        assert backend.hypervisor.find(uuid=info.uuid).domid == info.domid
+        assert table.suspend() == 0
+    assert backend.timeless(table.context()) == context
     assert table.resume() == 0
     backend.wait_running(info)
 

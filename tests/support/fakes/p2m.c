@@ -119,7 +119,7 @@ void xen_drain_watches(struct xen_domain *d) {}
 
 static int suspend(void *d, int64_t timeout_ns)
 {
-    domain.suspended = true;
+    domain.suspended = domain.checkpoint_starts = true;
     return 0;
 }
 

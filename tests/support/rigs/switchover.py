@@ -37,10 +37,10 @@ class Host(ClockedRig):
         self.name = directory.name
         self.hypervisor = EmbeddedHypervisor(self.name, self.run_dir)
 
-    def boot(self, address: str, disk: int) -> None:
-        """`disk`: its size in bytes."""
+    def boot(self, address: str, disk: int, *options: str) -> None:
+        """`disk`: its size in bytes. `options`: further ones of `checkpointd guest`."""
         arguments = ("--listen", address, "--uuid", UUID, "--name", NAME, "--namespace", self.name, "--memory", "2MiB")
-        self.guest_is_up(self.start("guest", "guest", *arguments, "--disk", f"{disk >> 20}MiB"))
+        self.guest_is_up(self.start("guest", "guest", *arguments, "--disk", f"{disk >> 20}MiB", *options))
 
     def serve(self, faults: str = "") -> Daemon:
         """Start the secondary."""

@@ -204,7 +204,7 @@ int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode)
     if (!d->log_on || bitmap->nr_bits != d->nr_pfns || (mode == CK_HARVEST_FINAL && !d->suspended))
         return -EINVAL;
     /* xl save and xl migrate read the log once more after they have suspended the guest, so do not clear it. */
-    if (mode == CK_HARVEST_CLEAN && xen_foreign_suspend(d))
+    if ((mode == CK_HARVEST_CLEAN || (mode == CK_HARVEST_PEEK && d->suspended)) && xen_foreign_suspend(d))
         return -EAGAIN;
     rc = read_log(d, mode == CK_HARVEST_PEEK ? XEN_LOG_PEEK : XEN_LOG_CLEAN,
                   mode == CK_HARVEST_FINAL ? XEN_LOG_MODE_FINAL : 0);

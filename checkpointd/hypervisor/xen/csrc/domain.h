@@ -30,6 +30,7 @@ struct xen_domain {
     /* suspend.c */
     char shutdown_path[64]; /* /local/domain/DOMID/control/shutdown */
     bool suspended;         /* suspended by this engine, until resume() */
+    bool checkpoint_starts; /* suspend() was called since the last p2m_changes() */
     bool late;              /* the guest acknowledged a request but did not suspend in time; it may still do so */
     bool forced;            /* the suspend is done by Xen, without a request to the guest */
     bool foreign;           /* another process (xl save, xl migrate) is suspending this domain: do not touch it */
@@ -118,8 +119,8 @@ bool xen_has_refused(const struct xen_domain *domain);
  * fires a watch, and libxenstore queues them without limit. */
 void xen_drain_watches(struct xen_domain *domain);
 
-/* Has another process suspended the guest to read its memory? If so, the guest is left alone, and the status shows
- * `foreign`. */
+/* Has another process suspended the guest to read its memory, or requested that while this engine had it suspended? If
+ * so, the guest is left alone, and the status shows `foreign`. */
 bool xen_foreign_suspend(struct xen_domain *domain);
 
 /* Was `pfn` dirty when the log was read last? */

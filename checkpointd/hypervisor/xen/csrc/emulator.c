@@ -32,7 +32,7 @@ struct xen_emulator {
     char directory[64];
     char save[96];   /* arguments of the command that saves the state */
     int state, sink; /* the state file: this process reads `state`, and the device model writes `sink` */
-    int64_t saving;  /* ID of the save command, until its reply is read */
+    int64_t saving;  /* ID of the save command; 0 once it has succeeded */
     bool stopped;    /* the device model is stopped, or may be */
     bool lost;       /* the connection broke, and the device model has closed the state file */
 };
@@ -158,9 +158,10 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
         return -EINVAL;
     if (!e)
         return 0;
-    rc = xen_qmp_wait(&e->qmp, e->saving, command_deadline(), NULL);
+    rc = e->saving ? xen_qmp_wait(&e->qmp, e->saving, command_deadline(), NULL) : 0;
     if (rc)
         return rc;
+    e->saving = 0;
     length = (uint64_t)lseek(e->sink, 0, SEEK_CUR); /* the rest of an earlier, longer state may follow */
     padded = (sizeof header + length + 7) / 8 * 8;
     if (padded > capacity)

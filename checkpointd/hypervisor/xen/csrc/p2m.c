@@ -256,10 +256,11 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
 
     if (bitmap->nr_bits != p2m->nr_pfns)
         return -EINVAL;
-    if (!domain->suspended) {
+    if (!(domain->suspended && domain->checkpoint_starts)) { /* this would prolong the pause */
         xen_drain_watches(domain);
         verify_assumed(domain);
     }
+    domain->checkpoint_starts = false;
     changed = p2m->seen || p2m->settling || domain->grown;
     p2m->seen = true; /* until it is reported: if this call fails, the next one reports it */
     raised = xen_invalidation_take(domain->invalidation);

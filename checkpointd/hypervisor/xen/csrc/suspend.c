@@ -15,7 +15,10 @@
  * xenstored replies in order, so the events of all earlier writes arrive before the reply to a read. The node is
  * therefore read after the guest has suspended. That round trip can take as long as an entire checkpoint, so a separate
  * thread makes it, concurrently with the hypercalls and the copy, and resume() waits for it. A request made after that
- * read is not acknowledged until the guest runs, and is served then.
+ * read is found by its watch event, or else is served when the guest runs.
+ *
+ * A throttled guest can stay suspended for longer than libxl waits for an acknowledgement. So each harvest of a
+ * suspended guest also checks for such a request.
  *
  * An HVM guest without PV drivers, or in S3, ignores the node. Xen suspends it, with no record of the requester. So
  * each checkpoint of an HVM guest checks for a libxl save (migration_detect.h), and checks again before resuming such a
@@ -218,7 +221,7 @@ static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
 
 int xen_suspend_state(struct xen_domain *d)
 {
-    if (!d->late || d->foreign)
+    if (!d->late || d->suspended || d->foreign)
         return XEN_SUSPEND_NONE;
     if (guest_state(d) == SUSPENDED)
         return XEN_SUSPEND_COMPLETE;
@@ -231,13 +234,6 @@ int xen_suspend_state(struct xen_domain *d)
 static bool is_saved(struct xen_domain *d)
 {
     return d->emulator && xen_save_running(&d->save_scan, d->domid);
-}
-
-bool xen_foreign_suspend(struct xen_domain *d)
-{
-    if (!d->foreign && !d->suspended && !d->late && (guest_state(d) == SUSPENDED || is_saved(d)))
-        mark_foreign(d);
-    return d->foreign;
 }
 
 /* Request a suspend from the guest. 1: the request was written. */
@@ -277,6 +273,9 @@ int xen_suspend(void *domain, int64_t timeout_ns)
         return mark_foreign(d);
     if (xen_emulator_is_lost(d))
         return -ECONNRESET; /* the status reports the cause, and the guest is not suspended needlessly */
+    d->checkpoint_starts = true;
+    if (rc == SUSPENDED && d->suspended)
+        return 0;
     if (rc == RUNNING) {
         /* Check at every checkpoint, because the drivers load while the guest boots. */
         int itself = d->emulator ? xen_can_self_suspend(d->libs, d->domid) : 1;
@@ -337,6 +336,20 @@ static int check_foreign_request(struct xen_domain *d)
     if (d->foreign)
         set_marker(d, 0);
     return rc < 0 ? rc : d->foreign;
+}
+
+bool xen_foreign_suspend(struct xen_domain *d)
+{
+    if (d->foreign)
+        return true;
+    if (d->suspended) {
+        xen_drain_watches(d);
+        if (d->forced || d->writes > REQUESTED_AND_ACKED)
+            check_foreign_request(d);
+    } else if (!d->late && (guest_state(d) == SUSPENDED || is_saved(d))) {
+        mark_foreign(d);
+    }
+    return d->foreign;
 }
 
 int xen_resume_own(void *domain)

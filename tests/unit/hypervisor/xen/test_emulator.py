@@ -91,6 +91,26 @@ def test_each_checkpoint_saves_device_model_state(dom0: Dom0, engine: Attached, 
     assert len(sizes) == 1
 
 
+@pytest.mark.parametrize("drivers", [0, 1])
+def test_long_suspend_saves_device_model_state_once(
+    dom0: Dom0, engine: Attached, model: DeviceModel, drivers: int
+) -> None:
+    """A second save would rewind the file while the first is being written."""
+    dom0.guest.drivers = drivers
+    assert engine.suspend() == engine.suspend() == 0
+    first = state(engine)
+    assert isinstance(first, bytes)
+    assert first.count(b"QEVM") == 1
+    model.hang()
+    assert engine.suspend(SHORT) == 0
+    assert state(engine) == first
+    model.cont()
+    assert engine.resume() == 0
+    assert model.runs
+    assert engine.suspend() == 0
+    assert not model.runs
+
+
 def test_unread_state_does_not_affect_later_checkpoint(engine: Attached, model: DeviceModel) -> None:
     for _ in range(2):
         assert engine.suspend() == engine.resume() == 0
@@ -188,6 +208,18 @@ def test_guest_saved_by_libxl_is_not_resumed(
         assert guest.resume() == -errno.ESHUTDOWN
         assert guest.foreign
         assert guest.facts.resumes == 1
+    finally:
+        guest.lib.fake_detach()
+
+
+def test_save_by_libxl_during_long_forced_suspend_keeps_the_log(fake_pause: Any, model: DeviceModel) -> None:
+    guest = SuspendRig(fake_pause, model.directory)
+    try:
+        guest.facts.drivers = 0
+        assert guest.begin_log() == guest.suspend() == guest.harvest()[0] == 0
+        guest.facts.saved = True
+        assert guest.harvest()[0] == -errno.EAGAIN
+        assert guest.foreign
     finally:
         guest.lib.fake_detach()
 

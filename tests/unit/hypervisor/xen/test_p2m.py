@@ -275,6 +275,15 @@ def test_page_removed_by_toolstack_is_found_after_resume(guest: XenGuest) -> Non
     assert outcome.status == 0
 
 
+def test_assumed_types_are_verified_during_a_long_suspend(guest: XenGuest) -> None:
+    """A throttled guest may be suspended at every refresh."""
+    guest.mappings.refresh()
+    guest.write(5, 55)
+    guest.lib.fake_take(5)
+    assert guest.pause().status == _function(guest, "suspend")(0) == 0
+    assert [guest.mappings.refresh() for _ in range(2)] == [0, guest.nr_pfns]
+
+
 def test_types_handles_holes_and_pages_in_any_order(make: Callable[..., XenGuest]) -> None:
     guest = make(nr_frames=200)
     words = guest.ffi.new("uint64_t[]", [150, 3, 151, 3, 150, 99, 100])

@@ -287,6 +287,47 @@ def test_late_suspend_for_dead_engine_is_resumed(guest: SuspendRig, when: str) -
     assert guest.suspend() == -errno.EBUSY
 
 
+# -------------------------------------------------------------------- long suspends
+
+
+def test_long_suspend_with_harvests_and_a_checkpoint_is_resumed_once(guest: SuspendRig) -> None:
+    assert guest.begin_log() == guest.suspend() == 0
+    for pfn, mode in enumerate((PEEK, CLEAN, CLEAN, FINAL, PEEK, CLEAN), 1):
+        guest.lib.fake_dirty(pfn)  # by a backend
+        assert guest.suspend() == 0
+        status, dirty = guest.harvest(mode)
+        assert (status, pfn in dirty) == (0, True)
+        assert guest.asked, "the supervisor would resume it"
+    assert guest.resume() == 0
+    assert (guest.facts.resumes, guest.facts.waited, guest.asked, guest.thefts) == (1, 0, 0, 0)
+
+
+@pytest.mark.parametrize("mode", [PEEK, CLEAN])
+def test_foreign_request_during_long_suspend_is_acknowledged_by_the_next_harvest(guest: SuspendRig, mode: int) -> None:
+    """After 60 s xl would withdraw its request and exit. That resembles an acknowledgement, so nothing would resume."""
+    assert guest.begin_log() == guest.suspend() == 0
+    guest.ask(b"suspend")
+    assert guest.harvest(mode) == (-errno.EAGAIN, set())
+    assert (guest.foreign, guest.node, guest.asked) == (True, b"", 0)
+    assert guest.resume() == -errno.ESHUTDOWN
+
+
+@pytest.mark.parametrize("word", [b"poweroff", b"reboot"])
+def test_shutdown_request_during_long_suspend_is_kept_for_the_guest(guest: SuspendRig, word: bytes) -> None:
+    assert guest.begin_log() == guest.suspend() == 0
+    guest.ask(word)
+    assert guest.harvest(CLEAN)[0] == guest.suspend() == guest.harvest(FINAL)[0] == guest.resume() == 0
+    assert (guest.foreign, guest.node, guest.facts.resumes) == (False, word, 1)
+
+
+def test_late_suspend_that_the_engine_keeps_is_no_longer_reported(guest: SuspendRig) -> None:
+    guest.inherit()
+    guest.lib.fake_stop(SUSPEND)
+    assert guest.lib.xen_suspend_state(guest.domain)
+    assert guest.suspend() == 0
+    assert not guest.lib.xen_suspend_state(guest.domain)
+
+
 # -------------------------------------------------------------------- refusals
 
 
