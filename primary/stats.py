@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections import Counter, deque
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -21,6 +23,7 @@ log = logging.getLogger(__name__)
 
 PAUSES_KEPT = 1000  # samples for the quantiles in `status`: 100 s at an interval of 100 ms
 LATENCY_WINDOW_NS = 5_000_000_000  # `status` shows the mean of this time: ten readings of the output buffer
+OVERHEAD_WINDOW_NS = 5_000_000_000  # the least time that the overhead covers: five checkpoints of an idle guest
 
 
 class OutputDelay:
@@ -90,6 +93,26 @@ class RecentLatency:
         return (last.waited_ns - first.waited_ns) // packets if packets > 0 else None, limit
 
 
+class RecentOverhead:
+    """The cost of protection over the last whole epochs, whatever has started them. Times are nanoseconds."""
+
+    def __init__(self, now: int, cpu_time: Callable[[], int] = time.process_time_ns) -> None:
+        self._cpu_time = cpu_time
+        self._totals = deque([(now, 0, cpu_time())])  # after each pause: the time, all pauses, and all CPU time
+
+    def paused(self, pause_ns: int, now: int) -> None:
+        self._totals.append((now, self._totals[-1][1] + pause_ns, self._cpu_time()))
+        while now - self._totals[1][0] >= OVERHEAD_WINDOW_NS:
+            self._totals.popleft()
+
+    def read(self, now: int) -> tuple[float, float]:
+        """Return the pauses, and the CPU time of this process, as shares of the elapsed time. Thread-safe."""
+        since, paused_ns, cpu_ns = self._totals[0]
+        if now <= since:
+            return 0.0, 0.0
+        return (self._totals[-1][1] - paused_ns) / (now - since), (self._cpu_time() - cpu_ns) / (now - since)
+
+
 class PrimaryStats:
     """The statistics of one engine. They stay readable while the engine shuts down and frees its memory."""
 
@@ -101,6 +124,7 @@ class PrimaryStats:
         self._disks_sent = 0  # bytes
         self._delay = OutputDelay(self._clock())
         self.latency = RecentLatency()
+        self._overhead = RecentOverhead(self._clock())
         self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
         self.copied = 0  # pages of the full sync that were sent or skipped
         self.committed: int | None = None  # the secondary's last committed epoch
@@ -126,8 +150,11 @@ class PrimaryStats:
         acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
         now, pauses = self._clock(), sorted(self._pauses)
         latency_ns, limit = self.latency.read()
+        pause_share, cpu_share = self._overhead.read(now)
         return replace(
             status,
+            overhead=pause_share + cpu_share,
+            pause_share=pause_share,
             latency_ns=latency_ns,
             latency_limit=limit if status.state is PrimaryState.PROTECTED else None,
             epoch_age_ns=None if acked_of is None else now - acked_of,
@@ -156,6 +183,7 @@ class PrimaryStats:
         self._dirty = outcome.dirty
         if outcome.pause_ns:
             self._pauses.append(outcome.pause_ns)
+            self._overhead.paused(outcome.pause_ns, self._clock())
 
     def staged(self, epoch: int) -> None:
         self._staged_at[epoch] = self._clock()

@@ -145,7 +145,6 @@ class EngineReporter:
             fitness=self._fitness.read(),
             peer_fitness=self.peer_fitness(),
             links=self._links(),
-            overhead=self._scheduling.overhead,
             overhead_limit=self._machine.scheduler.share,
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,

@@ -22,7 +22,7 @@ from checkpointd.daemon.status import (
     ReplicaStatus,
     queued_note,
 )
-from checkpointd.daemon.units import MINUTE, SECOND, format_size
+from checkpointd.daemon.units import MINUTE, SECOND, format_share, format_size
 from checkpointd.util.domain_info import ArbiterKind
 
 HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE", "LATENCY")
@@ -97,6 +97,8 @@ def _row(guest: GuestSummary) -> tuple[str, ...]:
 
 
 def _latency(primary: PrimaryStatus | None) -> str:
+    if primary and primary.throttle:
+        return f"{duration(primary.latency_ns)} (throttle {format_share(primary.throttle.share)})"
     if primary is None or primary.latency_ns is None or primary.latency_limit is None:
         return "-"
     return f"{duration(primary.latency_ns)} ({primary.latency_limit})"
@@ -154,8 +156,12 @@ def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
         yield "  Pause", f"median {duration(primary.pause_p50_ns)}, 99th percentile {duration(primary.pause_p99_ns)}"
     if primary.latency_ns is not None and primary.latency_limit:
         yield "  Latency", f"{duration(primary.latency_ns)}, limited by {LATENCY_LIMITS[primary.latency_limit]}"
-    if primary.overhead is not None and primary.overhead_limit is not None:
-        yield "  Overhead", f"{primary.overhead:.0%} of a CPU, limit {primary.overhead_limit:.0%}"
+    if primary.overhead is not None:
+        limit = "" if primary.overhead_limit is None else f", limit {primary.overhead_limit:.0%}"
+        paused = f"; paused for {format_share(primary.pause_share)} of the time" if primary.pause_share else ""
+        yield "  Overhead", f"{format_share(primary.overhead)} of a CPU{limit}{paused}"
+    if throttle := primary.throttle:
+        yield "  Throttle", f"{format_share(throttle.share)} ({throttle.cause})"
     size = "" if primary.output_buffered_bytes is None else f", {primary.output_buffered_bytes:,} bytes buffered"
     yield "  Output", f"waiting for {duration(primary.output_waiting_ns)}{size}"
     if disks := primary.disks:
@@ -226,7 +232,9 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
     if primary := guest.primary:
         yield from (f"UNSAFE: {problem}" for problem in primary.unsafe)
         yield from output_notes(primary)
-        if primary.latency_limit is LatencyLimit.PAUSE:
+        if primary.throttle:
+            yield f"{primary.throttle.note} See `checkpointd runbook CheckpointdGuestThrottled`."
+        elif primary.latency_limit is LatencyLimit.PAUSE:
             yield (
                 "Pauses exceed half of the interval. Checkpoints are postponed, so that the guest keeps half of its "
                 "time. See `checkpointd runbook CheckpointdLongPauses`."

@@ -25,6 +25,7 @@ from checkpointd.cluster.reports import (
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.units import format_share
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
@@ -263,6 +264,8 @@ def sync_progress(primary: PrimaryStatus) -> str:
         parts.append(f"disks {disks.percent_in_sync}%")
     if primary.ram_pages:
         parts.append(f"memory {min(100, 100 * primary.copied_pages // primary.ram_pages)}%")
+    if primary.throttle:
+        parts.append(f"guest throttled by {format_share(primary.throttle.share)}")
     return ", ".join(parts)
 
 

@@ -32,12 +32,15 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, State
 from checkpointd import __version__
 from checkpointd.daemon.states import RoleState, SecondaryState
 from checkpointd.daemon.status import (
+    Bottleneck,
     ColoStatus,
     LatencyLimit,
     PrimaryStatus,
     ReplicaDiskStatus,
     ReplicaStatus,
     ScrubStatus,
+    ThrottleCause,
+    ThrottleStatus,
 )
 from checkpointd.daemon.status_snapshot import ProtectionTimer, Status, StatusSnapshot
 from checkpointd.util.fitness import NO_EVIDENCE
@@ -369,6 +372,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         text = "1 if both ports of the secondary reply at this address; absent if it has only one."
         yield _family_of(GaugeMetricFamily, "link_up", text, "address", links)
         yield from self._collect_scheduling(status)
+        yield from self._collect_throttle(status.throttle if status else None)
         yield from self._collect_colo(status.colo if status else None)
 
     def _collect_scheduling(self, status: PrimaryStatus | None) -> Iterator[Metric]:
@@ -377,8 +381,21 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             GaugeMetricFamily, "latency_limit", "1 for what determines the wait of output.", "limit", limits
         )
         used, allowed = (status.overhead, status.overhead_limit) if status else (None, None)
-        yield _gauge_of("overhead_ratio", "The guest's use of --max-overhead, in CPUs; 0 with --interval.", used or 0)
+        yield _gauge_of("overhead_ratio", "The guest's pauses and its primary's CPU time, in CPUs.", used or 0)
         yield _gauge_of("overhead_limit_ratio", "The guest's part of --max-overhead; 0 with --interval.", allowed or 0)
+
+    def _collect_throttle(self, throttle: ThrottleStatus | None) -> Iterator[Metric]:
+        # Every label value is always present, so that an average over time includes the time without a throttle.
+        shares = {str(each): throttle.share if throttle and each is throttle.cause else 0 for each in ThrottleCause}
+        text = "Share of the time for which the throttle keeps the guest suspended."
+        yield _family_of(GaugeMetricFamily, "throttle_ratio", text, "cause", shares)
+        rates = {
+            str(each): throttle.bytes_per_s if throttle and each is throttle.bottleneck else 0 for each in Bottleneck
+        }
+        text = "Dirty data that replication sustains, under its slowest stage; 0 without a throttle."
+        yield _family_of(GaugeMetricFamily, "throttle_bytes_per_second", text, "bottleneck", rates)
+        text = "1 if --max-throttle prevents a sufficient throttle."
+        yield _gauge_of("throttle_at_limit", text, throttle is not None and throttle.at_limit)
 
     def _collect_colo(self, status: ColoStatus | None) -> Iterator[Metric]:
         colo = status or ColoStatus()

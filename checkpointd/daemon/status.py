@@ -14,7 +14,7 @@ from typing import Final, Literal, cast
 from checkpointd.daemon.drill import DrillResult
 from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
-from checkpointd.daemon.units import MINUTE, SECOND, format_duration
+from checkpointd.daemon.units import MINUTE, SECOND, format_duration, format_rate, format_share
 from checkpointd.util import failpoints
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
@@ -172,7 +172,7 @@ class SyncStatus:
         unit = MINUTE if self.eta_ns > 10 * MINUTE else SECOND
         remaining = format_duration(-(-self.eta_ns // unit) * unit)
         limit = f" (--sync-rate allows {self.rate_limit / 2**20:.1f})" if self.rate_limit else ""
-        return f"{remaining} left at {self.bytes_per_s / 2**20:.1f}MiB/s{limit}."
+        return f"{remaining} left at {format_rate(self.bytes_per_s)}{limit}."
 
 
 def queued_note(ahead: int, host: str) -> str:
@@ -245,6 +245,17 @@ class ThrottleStatus:
     bytes_per_s: int  # the dirty data that replication sustains, before compression
     at_limit: bool  # whether `--max-throttle` keeps the throttle from being sufficient
 
+    @property
+    def note(self) -> str:
+        """The throttle and its cause, as sentences."""
+        what = "its disks" if self.cause is ThrottleCause.DISKS else "memory"
+        sync = " so that its sync completes" if self.cause is ThrottleCause.SYNC else ""
+        limit = " --max-throttle prevents a sufficient throttle, so protection is at risk." if self.at_limit else ""
+        return (
+            f"Throttled by {format_share(self.share)}{sync}. It writes to {what} faster than the "
+            f"{format_rate(self.bytes_per_s)} that the {self.bottleneck} sustains.{limit}"
+        )
+
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -291,9 +302,10 @@ class PrimaryStatus(GuestStatus):
     early_epochs: Mapping[str, int] = field(default_factory=dict)  # epochs started before the interval, by trigger
     latency_ns: int | None = None  # mean wait of the packets released in the last 5 s; null if there were none
     latency_limit: LatencyLimit | None = None  # what has mostly determined that wait; see the guide to operations
-    overhead: float | None = None  # the guest's use of `--max-overhead`, where 1 is one CPU; null with `--interval`
-    overhead_limit: float | None = None  # its part of `--max-overhead`, given the use by the host's other guests
+    overhead: float | None = None  # the pauses and the primary's CPU time of the last seconds, where 1 is one CPU
+    overhead_limit: float | None = None  # its part of `--max-overhead`, given the other guests; null with `--interval`
     throttle: ThrottleStatus | None = None  # null unless the guest was throttled in the last seconds
+    pause_share: float | None = None  # the part of the last seconds that the guest has spent in checkpoints' pauses
     pause_p50_ns: int | None = None  # median time from a checkpoint's suspend request to the resume
     pause_p99_ns: int | None = None  # 99th percentile of that time
     dirty_pages: int | None = None  # pages changed in the last epoch

@@ -119,3 +119,14 @@ def format_size(size: int) -> str:
         if size and size % SIZE_UNITS[unit] == 0:
             return f"{size // SIZE_UNITS[unit]}{unit}"
     return f"{size}B"
+
+
+def format_rate(bytes_per_s: float) -> str:
+    return f"{bytes_per_s / 2**20:.1f}MiB/s"
+
+
+def format_share(share: float) -> str:
+    """Format a measured fraction as a percentage. It is never rounded to 0% or up to 100%."""
+    if 0 < share < 0.01:
+        return "<1%"
+    return ">99%" if 0.99 < share < 1 else f"{share:.0%}"

@@ -474,6 +474,20 @@ groups:
             Clients see packet loss. Run `checkpointd status` on the guest's host. If the guest is protected, increase
             --output-buffer.
 
+      - alert: CheckpointdGuestThrottled
+        # Averaged, so that a burst does not raise it and a short break does not reset it.
+        expr: >-
+          max by (domain, uuid, cause) (avg_over_time(checkpointd_throttle_ratio[5m]) and checkpointd_throttle_ratio)
+          > 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-is-throttled"
+          summary: "{{ $labels.domain }} is throttled by {{ $value | humanizePercentage }} (cause: {{ $labels.cause }})"
+          description: >-
+            The guest writes faster than it can be replicated, so it is slowed down. Run `checkpointd status
+            {{ $labels.domain }}` to see whether the link or the secondary is the bottleneck.
+
       - alert: CheckpointdLongPauses
         # Limited to guests with a running primary, because a rate outlasts its series by minutes.
         expr: >-

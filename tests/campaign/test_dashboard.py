@@ -25,7 +25,8 @@ THINK = 0.02  # s between a reply and the client's next request
 # The alerts that a failover must raise, with their deadlines in s. No other alert may fire.
 EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdAgentDown": 30}
 # Panels that are empty on a healthy system, and after the loss of the primaries.
-EMPTY_WHEN_HEALTHY = {"Alerts", "Failover duration"}
+THROTTLE_PANELS = {"Throttle", "Bottleneck of throttled guests"}
+EMPTY_WHEN_HEALTHY = {"Alerts", "Failover duration", *THROTTLE_PANELS}
 EMPTY_AFTER_FAILOVER = {
     "Buffered output",
     "Output buffer usage",
@@ -34,6 +35,7 @@ EMPTY_AFTER_FAILOVER = {
     "Client latency",
     "Latency is limited by",
     "Replica age",
+    *THROTTLE_PANELS,
 }
 
 

@@ -27,6 +27,7 @@ from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.registry import Registration
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
+    Bottleneck,
     LatencyLimit,
     PrimaryDiskStatus,
     PrimaryStatus,
@@ -34,6 +35,8 @@ from checkpointd.daemon.status import (
     ReplicaStatus,
     SecondaryStatus,
     SyncStatus,
+    ThrottleCause,
+    ThrottleStatus,
     unsafe_settings,
 )
 from checkpointd.ha import requests
@@ -392,6 +395,29 @@ def test_latency_is_shown_with_its_limit(fake: FakeDaemons, run: Run, limit: Lat
     assert "  Latency:      12ms, limited by " in details
     assert "  Overhead:     30% of a CPU, limit 75%" in details
     assert ("the guest keeps half of its time" in unwrapped(details)) == (limit is LatencyLimit.PAUSE)
+
+
+def test_overhead_is_shown_with_a_fixed_interval_and_never_rounded_to_zero(fake: FakeDaemons, run: Run) -> None:
+    fake.primary(overhead=0.004, pause_share=0.002)
+    assert "  Overhead:     <1% of a CPU; paused for <1% of the time" in run("kv")[1]
+
+
+@pytest.mark.parametrize(("cause", "at_limit"), list(zip(ThrottleCause, (False, True, False), strict=True)))
+def test_throttled_guest_is_healthy_and_shown_with_the_cause(
+    fake: FakeDaemons, run: Run, cause: ThrottleCause, at_limit: bool
+) -> None:
+    throttle = ThrottleStatus(
+        share=0.6, cause=cause, bottleneck=Bottleneck.LINK, bytes_per_s=1 << 20, at_limit=at_limit
+    )
+    fake.primary(throttle=throttle, latency_limit=LatencyLimit.PAUSE)
+    assert "(throttle 60%)" in run()[1]
+    assert f"  Throttle:     60% ({cause})" in run("kv")[1]
+    for code, text, *_ in (run(), run("kv")):
+        assert code == 0
+        assert "HEALTHY" in text
+        assert "the 1.0MiB/s that the link sustains" in unwrapped(text)
+        assert ("at risk" in unwrapped(text)) == at_limit
+        assert "half of its time" not in unwrapped(text)
 
 
 def test_buffered_and_dropped_packets_are_noted(fake: FakeDaemons, run: Run) -> None:

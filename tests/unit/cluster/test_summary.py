@@ -25,6 +25,7 @@ from checkpointd.cluster.reports import (
 from checkpointd.cluster.summary import EtcdSummary, summarize
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
+    Bottleneck,
     ColoStatus,
     GuestStatus,
     LatencyLimit,
@@ -33,6 +34,8 @@ from checkpointd.daemon.status import (
     ReplicaStatus,
     SecondaryVmStatus,
     SyncStatus,
+    ThrottleCause,
+    ThrottleStatus,
 )
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
@@ -245,6 +248,16 @@ def test_page_during_first_copy_shows_progress() -> None:
     status = primary(ram_pages=1000, copied_pages=250, disks=PrimaryDiskStatus(bytes=100, out_of_sync_bytes=60))
     cluster = summary(engine(EngineState.SYNCING), statuses=(replace(status, state=PrimaryState.SYNCING),))
     assert "web: Copying to beta: disks 40%, memory 25%." in page(cluster)
+
+
+def test_throttle_is_in_the_progress_of_a_sync_and_leaves_a_guest_protected() -> None:
+    throttle = ThrottleStatus(
+        share=0.6, cause=ThrottleCause.SYNC, bottleneck=Bottleneck.LINK, bytes_per_s=1, at_limit=False
+    )
+    status = primary(ram_pages=1000, copied_pages=1000, throttle=throttle)
+    cluster = summary(engine(EngineState.SYNCING), statuses=(replace(status, state=PrimaryState.SYNCING),))
+    assert "web: Copying to beta: memory 100%, guest throttled by 60%." in page(cluster)
+    assert "Health: HEALTHY" in page(summary(statuses=(status,)))
 
 
 @pytest.mark.parametrize("report", [PROTECTING, engine(EngineState.SYNCING)], ids=["current report", "old report"])

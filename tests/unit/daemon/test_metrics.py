@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
 from checkpointd.daemon.states import GUEST_STATES
-from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
+from checkpointd.daemon.status import Bottleneck, PrimaryStatus, ReplicaStatus, ThrottleCause, ThrottleStatus
 from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
@@ -158,6 +158,18 @@ def test_state_sets_exactly_one_sample(primary: PrimaryMetrics) -> None:
     assert found['checkpointd_state{checkpointd_state="connecting"}'] == 0
 
 
+def test_throttle_is_exported_under_its_cause_and_bottleneck(primary: PrimaryMetrics) -> None:
+    throttle = ThrottleStatus(
+        share=0.6, cause=ThrottleCause.DISKS, bottleneck=Bottleneck.SECONDARY, bytes_per_s=7, at_limit=True
+    )
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=1, throttle=throttle))
+    assert {name: value for name, value in values(primary.registry).items() if "throttle" in name and value} == {
+        'checkpointd_throttle_ratio{cause="disks"}': 0.6,
+        'checkpointd_throttle_bytes_per_second{bottleneck="secondary"}': 7,
+        "checkpointd_throttle_at_limit": 1,
+    }
+
+
 def test_scrape_reads_one_snapshot_before_any_counter(primary: PrimaryMetrics) -> None:
     """A transition is counted, and then published, just as the snapshot is read."""
     primary.follow_snapshot(primary.switchover_failed)
@@ -197,6 +209,7 @@ def test_names_follow_prometheus_conventions(primary: PrimaryMetrics) -> None:
                     "cause",
                     "state",
                     "limit",
+                    "bottleneck",
                 }
 
 

@@ -10,9 +10,10 @@ from checkpointd.cli.status_page import output_notes
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import LatencyLimit, PrimaryStatus
+from checkpointd.daemon.units import MILLISECOND, SECOND
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.service import stats_interval
-from checkpointd.primary.stats import OutputDelay, PrimaryStats, RecentLatency
+from checkpointd.primary.stats import OutputDelay, PrimaryStats, RecentLatency, RecentOverhead
 
 
 def test_released_returns_closing_time_of_each_epoch() -> None:
@@ -95,3 +96,20 @@ def test_single_packet_of_an_idle_guest_stays_far_from_the_output_delay_limit(li
     delay.closed(1, period_ns)
     delay.released(1)
     assert delay.waiting(2 * period_ns) < limit_ns / 4
+
+
+@pytest.mark.parametrize("interval_ns", [100 * MILLISECOND, SECOND, 60 * SECOND])
+def test_overhead_includes_pauses_without_output_at_any_interval(interval_ns: int) -> None:
+    clock = Mock(return_value=0)
+    stats = PrimaryStats(Mock(), 1, clock=clock)
+    for pause_ns in [MILLISECOND] * 100 + [57 * MILLISECOND] * 100:
+        clock.return_value += interval_ns
+        stats.paused(Mock(pause_ns=pause_ns))
+    status = stats.add_to(PrimaryStatus(uuid="", state=PrimaryState.PROTECTED, since=0))
+    assert status.pause_share == pytest.approx(57 * MILLISECOND / interval_ns)
+    assert (status.overhead or 0) >= 57 * MILLISECOND / interval_ns
+
+
+def test_overhead_includes_cpu_time_without_any_checkpoint() -> None:
+    overhead = RecentOverhead(0, iter([SECOND, 2 * SECOND]).__next__)
+    assert overhead.read(4 * SECOND) == (0, 0.25)

@@ -237,6 +237,12 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         pauses(15, 5) | series("interval_seconds", PRIMARY, (15, 1), (5, None)),
         {4: set(), 10: {"LongPauses"}, 14: {"LongPauses"}, 15: set(), 17: set()},
     ),
+    "a throttle for a burst, then one with a break, until the engine exits": (
+        series(
+            "throttle_ratio", {**PRIMARY, "cause": "memory"}, (3, 0.9), (7, 0), (6, 0.6), (1, 0), (8, 0.6), (2, None)
+        ),
+        {6: set(), 11: set(), 23: {"GuestThrottled"}, 25: set()},
+    ),
     "a daemon hangs": (
         healthy(10) | series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (5, 1), (5, 0)),
         {5: set(), 7: {"DaemonUnresponsive"}},
