@@ -18,6 +18,7 @@ from deploy.demos.rig import Daemon, Rig
 
 DOMID = 4
 SYNC_TIMEOUT = 600.0  # s; how long a first copy may take: 8 GiB on a slow machine
+RETRY = 5.0  # s; longer than a reply is buffered
 POLL_INTERVAL = 0.2  # s
 
 
@@ -39,10 +40,17 @@ class BenchGuest(Closing):
             self.close()
             raise
 
-    def client(self, retry: float = 5.0) -> KvClient:
+    def client(self, retry: float = RETRY) -> KvClient:
         """Make a client that repeats a request after `retry` s; by default that happens only when a packet is lost."""
         self._clients += 1
         return KvClient(self.transport(), f"bench{self._clients}", retry=retry)
+
+    def neighbour(self, domid: int) -> KvClient:
+        """Start a small, idle guest on the same host, and return its client."""
+        self.rig.guest_is_up(self.rig.guest(domid, "--memory", "16MiB"))
+        info = EmbeddedHypervisor("primary", self.rig.run_dir).find(domid=domid)
+        self._transports.append(UdpTransport(str(info.config["address"])))
+        return KvClient(self._transports[-1], "bench", retry=RETRY)
 
     def transport(self) -> UdpTransport:
         """Open a socket to the guest, until close()."""

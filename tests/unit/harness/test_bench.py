@@ -96,7 +96,7 @@ def test_plain_copies_copy_the_requested_pages() -> None:
 # These scenarios start many processes even at their smallest size.
 EXPENSIVE = (
     *CLUSTER_NAMES,
-    *("colo", "compression", "full_sync", "many_guests", "protected_pause", "services", "slowdown"),
+    *("busy_guest", "colo", "compression", "full_sync", "many_guests", "protected_pause", "services", "slowdown"),
 )
 
 
@@ -105,7 +105,7 @@ EXPENSIVE = (
     "name", [pytest.param(name, marks=[pytest.mark.campaign] * (name in EXPENSIVE)) for name in NAMES]
 )
 def test_each_scenario_runs(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    if name in ("network", "services") and (why := skip_reason()):
+    if name in ("busy_guest", "network", "services") and (why := skip_reason()):
         pytest.skip(why)
     if name == "device_model" and (why := device_model.missing()):
         pytest.skip(why)
