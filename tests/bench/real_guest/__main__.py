@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import groupby
 from pathlib import Path
 
@@ -40,7 +40,8 @@ def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
                         trial = bench.measure(case)
                         results.add(output, trial)
                         pending.remove(case)
-                        log(f"{method}, {case.load}, {case.clients} clients: {results.summary(trial) or 'measured'}")
+                        summary = isinstance(trial, results.Trial) and results.summary(trial)
+                        log(f"{method}, {case.load}, {case.clients} clients: {summary or 'measured'}")
         except LabError as error:
             failures += 1
             if failures > FAILURES_MAX:
@@ -49,14 +50,20 @@ def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
     return failures
 
 
-def record(found: dict[Case, results.Trial], failures: int) -> None:
-    """Replace the tables and the plot of the performance report."""
-    commits = " and ".join(dict.fromkeys(trial.commit for trial in found.values()))
-    qemu = "patched" if emulator.patched(Place.open()) else "unpatched"
-    origin = f"Commit {commits}. Failed trials: {failures}. Emulated by the {qemu} QEMU on\n{report.machine()}."
-    report.write_section("real_guest", f"{origin}\n\n{results.client_table(found)}")
-    report.write_section("real_guest_cost", results.cost_table(found))
-    results.draw(found, PLOT)
+def record(output: Path, failures: int) -> None:
+    """Replace those tables and plots of the performance report for which `output` has trials."""
+
+    def origin(commits: Iterable[str]) -> str:
+        names = " and ".join(dict.fromkeys(commits))
+        qemu = "patched" if emulator.patched(Place.open()) else "unpatched"
+        return f"Commit {names}. Failed trials: {failures}. Emulated by the {qemu} QEMU on\n{report.machine()}.\n\n"
+
+    if found := results.read(output):
+        report.write_section("real_guest", origin(one.commit for one in found.values()) + results.client_table(found))
+        report.write_section("real_guest_cost", results.cost_table(found))
+        results.draw(found, PLOT)
+    if busy := results.read_workloads(output):
+        report.write_section("workloads", origin(one.commit for one in busy.values()) + results.workload_table(busy))
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -64,7 +71,7 @@ def main(arguments: Sequence[str]) -> int:
     only = "measure only these (default: all)"
     parser.add_argument("--guest", action="append", choices=plan.GUESTS, help=only)
     parser.add_argument("--method", action="append", choices=plan.METHODS, help=only)
-    parser.add_argument("--load", action="append", choices=plan.CLIENTS, help=only)
+    parser.add_argument("--load", action="append", choices=[*plan.CLIENTS, *plan.WORKLOADS], help=only)
     parser.add_argument("--clients", action="append", type=int, metavar="N", help=only)
     into = "directory for plot.png and results.json, which keeps the earlier trials that are not repeated"
     parser.add_argument("--into", type=Path, default=ROOT / ".state/real-guest", help=into)
@@ -89,11 +96,12 @@ def main(arguments: Sequence[str]) -> int:
         return 1
     found = results.read(args.into / "results.json")
     results.draw(found, args.into / "plot.png")
-    tables = results.client_table(found), results.cost_table(found), results.differences(earlier, found)
+    workloads = results.workload_table(results.read_workloads(args.into / "results.json"))
+    tables = results.client_table(found), results.cost_table(found), workloads, results.differences(earlier, found)
     sys.stdout.write("\n".join(tables))
     log(f"wrote results.json and plot.png in {args.into}; failed trials: {failures}")
     if args.record:
-        record(found, failures)
+        record(args.into / "results.json", failures)
     return 0
 
 

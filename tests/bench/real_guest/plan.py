@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from tests.support.lab.database import DATABASE
 
-PVH, HVM, MINIMAL_HVM = "PVH", "HVM", "minimal HVM"
+PVH, HVM, MINIMAL_HVM, BUSY = "PVH", "HVM", "minimal HVM", "busy"
 GUESTS = {
     PVH: DATABASE,
     HVM: replace(DATABASE, hvm=True),
@@ -18,6 +18,7 @@ GUESTS = {
         vif=f"{DATABASE.vif},type=vif",
         parameters="i8042.nokbd i8042.noaux",
     ),
+    BUSY: replace(DATABASE, settings="memory = 320"),  # runs WORKLOADS; `xz -6` alone needs 94 MiB
 }
 METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms", "COLO"
 IDLE, INSIDE = "idle", "pgbench inside"
@@ -31,6 +32,13 @@ CLIENTS = {
 }
 LOADS = [(load, clients) for load, counts in CLIENTS.items() for clients in counts]
 COST_LOADS = [(IDLE, 0), (INSIDE, 4), (TRANSACTION, 4)]  # for which the cost of a checkpoint is reported
+# The programs of the script `workload`, each with the unit of its rate, and the work that makes one such unit.
+WORKLOADS = {
+    "xz": ("KiB/s", 1 << 10),
+    "Node.js": ("strings/ms", 1000),
+    "1,000 threads": ("requests/s", 1),
+    "file copy": ("MiB/s", 1 << 20),
+}
 
 
 class Case(NamedTuple):
@@ -44,4 +52,5 @@ class Case(NamedTuple):
 CASES = [
     *(Case(PVH, method, *load) for method in METHODS for load in LOADS),
     *(Case(guest, method, *load) for guest in (HVM, MINIMAL_HVM) for method in (DEFAULT, FIXED) for load in COST_LOADS),
+    *(Case(BUSY, method, load, 1) for method in (UNPROTECTED, DEFAULT) for load in WORKLOADS),
 ]

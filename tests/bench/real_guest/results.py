@@ -6,8 +6,24 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
+from statistics import median
+from typing import Any
 
-from tests.bench.real_guest.plan import CASES, COLO, COST_LOADS, IDLE, INSIDE, LOADS, METHODS, PVH, UNPROTECTED, Case
+from tests.bench.real_guest.plan import (
+    BUSY,
+    CASES,
+    COLO,
+    COST_LOADS,
+    DEFAULT,
+    IDLE,
+    INSIDE,
+    LOADS,
+    METHODS,
+    PVH,
+    UNPROTECTED,
+    WORKLOADS,
+    Case,
+)
 
 MIN_EPOCHS = 5  # in a trial, for results per epoch; with fewer they depend on where the window begins
 MIN_SHARE = 0.005  # of the processor, for a comparison of two runs; the table shows less as 0%
@@ -50,17 +66,44 @@ class Trial:
         return None if self.case.method == COLO else self.per_epoch(self.dom0_share * self.seconds)
 
 
+@dataclass(frozen=True, slots=True)
+class WorkloadTrial:
+    """One measurement of a case of the guest BUSY."""
+
+    case: Case
+    commit: str
+    replies: list[list[float]]  # see waiting_client.py
+    throttle: float  # `throttle.share` of the primary's status, at the end
+    protected: bool  # throughout
+
+    @property
+    def work(self) -> float:
+        return self.replies[-1][2]
+
+    def rate(self, work: float) -> float:
+        """Return the work per second until `work` was done, or else until the end."""
+        seconds, _, done = next((reply for reply in self.replies if reply[2] >= work), self.replies[-1])
+        return done / seconds
+
+
+def _rows(path: Path) -> dict[Case, dict[str, Any]]:
+    return {Case(*row["case"]): row for row in json.loads(path.read_bytes())} if path.exists() else {}
+
+
 def read(path: Path) -> dict[Case, Trial]:
-    """Return the trials in a file of add(); none if it does not exist."""
-    rows = json.loads(path.read_bytes()) if path.exists() else []
-    trials = [Trial(**{**row, "case": Case(*row["case"])}) for row in rows]
-    return {trial.case: trial for trial in trials}
+    """Return the database's trials in a file of add(); none if it does not exist."""
+    return {case: Trial(**{**row, "case": case}) for case, row in _rows(path).items() if case.guest != BUSY}
 
 
-def add(path: Path, trial: Trial) -> None:
+def read_workloads(path: Path) -> dict[Case, WorkloadTrial]:
+    """Return the other trials of that file."""
+    return {case: WorkloadTrial(**{**row, "case": case}) for case, row in _rows(path).items() if case.guest == BUSY}
+
+
+def add(path: Path, trial: Trial | WorkloadTrial) -> None:
     """Store a trial in a JSON file, in place of any earlier one of its case."""
-    trials = {**read(path), trial.case: trial}
-    path.write_text(json.dumps([asdict(trials[case]) for case in CASES if case in trials], indent=1))
+    rows = {**_rows(path), trial.case: asdict(trial)}
+    path.write_text(json.dumps([rows[case] for case in CASES if case in rows], indent=1))
 
 
 def _number(value: float) -> str:
@@ -113,6 +156,30 @@ def cost_table(trials: dict[Case, Trial]) -> str:
         *("dom0 CPU per epoch, ms", "dom0 CPU", "guest CPU"),
     )
     return _markdown(("load", "guest", "method"), numbers, rows)
+
+
+def workload_table(trials: dict[Case, WorkloadTrial]) -> str:
+    """Return what protection costs each workload and its client, in Markdown.
+
+    A program's speed changes as it runs, so the unprotected rate is that for the same work.
+    """
+    rows = []
+    for load, (unit, scale) in WORKLOADS.items():
+        free, trial = (trials.get(Case(BUSY, method, load, 1)) for method in (UNPROTECTED, DEFAULT))
+        if not (free and trial):
+            continue
+        free_waits, waits = ([wait for _, wait, _ in one.replies] for one in (free, trial))
+        free_rate, rate = free.rate(max(trial.work, 1)), trial.work / trial.replies[-1][0]
+        rows.append(
+            [
+                *(load, "throughout" if trial.protected else "**interrupted**", str(len(waits))),
+                *(_number(wait * 1000) for wait in (median(free_waits), median(waits), max(waits))),
+                f"{_number(rate / scale)} of {_number(free_rate / scale)} {unit}",
+                *(f"{share:.0%}" for share in (rate / free_rate, trial.throttle)),
+            ]
+        )
+    numbers = ("replies", "median wait unprotected, ms", "median wait, ms", "longest, ms", "work", "kept", "throttle")
+    return _markdown(("workload", "protected"), numbers, rows)
 
 
 def differences(earlier: dict[Case, Trial], later: dict[Case, Trial]) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import os
+import json
 import re
 import shlex
 import shutil
@@ -19,9 +19,9 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.bench import clients
-from tests.bench.real_guest import meter, plan
-from tests.bench.real_guest.plan import COLO, DEFAULT, FIXED, INSIDE, UNPROTECTED, Case
-from tests.bench.real_guest.results import Trial
+from tests.bench.real_guest import meter, plan, waiting_client
+from tests.bench.real_guest.plan import BUSY, COLO, DEFAULT, FIXED, INSIDE, UNPROTECTED, Case
+from tests.bench.real_guest.results import Trial, WorkloadTrial
 from tests.support.docs import report
 from tests.support.lab import daemons, database, machine, provision
 from tests.support.lab.database import DRIVE, UUID
@@ -46,9 +46,15 @@ WINDOWS = {
 OPTIONS = {DEFAULT: (), FIXED: ("--interval=100ms",), COLO: ("--mode=colo", "--max-interval=3s")}
 UNSET = ("--interval=", "--mode=", "--max-interval=")  # for `checkpointd reload`
 SETTLE_EPOCHS = 20  # before the first trial. Around its 16th, a primary sends one uncompressed, to measure the link.
-DISK_BYTES = 512 << 20  # the lab's image, and space for pgbench's tables and WAL
+# s of virtual time for a workload, by method. The throttle in the status covers the last 2 s.
+WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 3.0}
+WORKLOAD_PORT = 7000
+WORKLOAD_SERVER = f"setsid busybox nc -ll -p {WORKLOAD_PORT} -e /usr/local/bin/workload </dev/null >/dev/console 2>&1 &"
+PACKAGES = "postgresql-15,nginx-light,openssh-server,busybox-static,nodejs,xz-utils"
+DISK_BYTES = 704 << 20  # half is free, for pgbench's tables and WAL, or for the file copy
 WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
 METRICS_PORT = 11000
+FETCH_METRICS = f"busybox wget -q -O - http://127.0.0.1:{METRICS_PORT}/metrics"
 CRASH = re.compile(r".*(?:Kernel panic|Triple fault).*")  # on the guest's console, or in Xen's log
 CRASH_POLL = 1.0  # s; a trial takes sixty times as long
 
@@ -59,7 +65,7 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
     if any(Machine(place, name).record for name in HOSTS):
         raise LabError("the benchmark needs new hosts, and the lab is running. Run `deploy/lab down`.")
     clients.install()
-    image = database.ensure(place, log)
+    image = database.ensure(place, log, "benchmark", PACKAGES, DISK_BYTES)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place.path)))
         stack.callback(machine.down, place)
@@ -78,14 +84,15 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
 
 
 def _make_drive(image: Path, drive: Path) -> None:
-    """Copy the guest's file system, enlarge it, and add the programs that measure."""
-    probe = drive.with_name("probe")
-    run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-o", probe, HERE / "probe.c")
+    """Copy the guest's file system, and add the benchmark's programs."""
+    programs = [HERE / name for name in ("measure", "workload", "service.js")]
+    for source in HERE.glob("*.c"):
+        programs.append(drive.with_name(source.stem))
+        run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-pthread", "-o", programs[-1], source)
     shutil.copyfile(image, drive)
-    os.truncate(drive, DISK_BYTES)
-    run("resize2fs", "-f", drive)
-    for program, mode in ((probe, "0104755"), (HERE / "measure", "0100755")):  # SCHED_FIFO requires root
+    for program in programs:
         path = f"/usr/local/bin/{program.name}"
+        mode = "0104755" if program.name == "probe" else "0100755"  # SCHED_FIFO requires root
         for command in (f'write "{program}" {path}', f"set_inode_field {path} mode {mode}"):
             run("debugfs", "-w", "-R", command, drive)
 
@@ -110,11 +117,12 @@ class Hosts:
                 secondary = pool.submit(_start_secondary, rig)
                 guest = database.boot(rig, rig.a, plan.GUESTS[kind])
                 interrupts = stack.enter_context(_crash_watch(guest))
-                with self.wire.start(*database.ssh(self.a.place), clients.PREPARE.read_text()) as prepare:
+                script = WORKLOAD_SERVER if kind == BUSY else clients.PREPARE.read_text()
+                with self.wire.start(*database.ssh(self.a.place), script) as prepare:
                     interrupts.append(prepare.kill)
                     output = prepare.communicate()[0]
                 if prepare.returncode:
-                    raise LabError(f"cannot create the guest's tables: {output}")
+                    raise LabError(f"cannot prepare the guest: {output}")
                 secondary.result()
             psql = stack.enter_context(self.wire.start(*PSQL))
             stack.callback(psql.kill)
@@ -130,7 +138,8 @@ class Hosts:
 
 def _start_secondary(rig: Rig) -> None:
     rig.assign(UUID, DRIVE, discard=True)
-    rig.secondary()
+    # This fence always fails, so a heartbeat timeout costs one trial, and not host a.
+    daemons.start(rig.b, "secondary", "secondary", f"--listen={rig.b.address}", "--fence-command=false")
 
 
 @contextmanager
@@ -182,7 +191,8 @@ class Bench:
             self.rig.a.ssh(shlex.join(["checkpointd", "reload", self.guest.guest.name, *UNSET, *OPTIONS[method]]))
         else:
             metrics = f"--metrics=127.0.0.1:{METRICS_PORT}"
-            self.primary = self.rig.primary(self.guest, metrics, *OPTIONS[method], interval=None)
+            target = f"--domid={self.guest.domid}", f"--secondary={self.rig.b.address}"
+            self.primary = daemons.start(self.rig.a, "primary", "primary", *target, metrics, *OPTIONS[method])
             self._wait_for_log("-> protected")
             for _ in range(SETTLE_EPOCHS):
                 self._sql("SELECT")
@@ -197,8 +207,23 @@ class Bench:
             self.interrupts.append(log.close)
             log.wait_for(text, PROTECT_LIMIT)
 
-    def measure(self, case: Case) -> Trial:
+    def measure(self, case: Case) -> Trial | WorkloadTrial:
         """Run a load under the current method, and measure it."""
+        return self._measure_workload(case) if case.guest == BUSY else self._measure_database(case)
+
+    def _measure_workload(self, case: Case) -> WorkloadTrial:
+        state, window = self._report()[0], WORKLOAD_WINDOWS[case.method]
+        arguments = ADDRESS, str(WORKLOAD_PORT), case.load, str(window), FETCH_METRICS if self.primary else ":"
+        command = f"{daemons.python_program(waiting_client)} {shlex.join(arguments)}"
+        try:
+            replies, metrics = self.rig.a.ssh(command, timeout=WINDOW_LIMIT).out.split("\n", 1)
+        except subprocess.TimeoutExpired:
+            raise LabError(f"the workload {case.load} has not ended within {WINDOW_LIMIT:.0f} s") from None
+        throttle = _totals(metrics)["checkpointd_throttle_ratio"] if self.primary else 0.0
+        protected = "-> protected" in state and self._report()[0] == state
+        return WorkloadTrial(case, self.hosts.commit, json.loads(replies), throttle, protected)
+
+    def _measure_database(self, case: Case) -> Trial:
         console, (warm_up, window) = self.guest.console, WINDOWS[case.method]
         state, *paused_before = self._report()
         with self._clients_outside(case) as outside:
@@ -255,10 +280,9 @@ class Bench:
         if not self.primary:
             return "", 0, 0
         state, text = self.rig.a.ssh(
-            f"grep -E 'protected ->|-> protected' {self.primary.log} | tail -n 1;"
-            f" busybox wget -q -O - http://127.0.0.1:{METRICS_PORT}/metrics"
+            f"grep -E 'protected ->|-> protected' {self.primary.log} | tail -n 1; {FETCH_METRICS}"
         ).out.split("\n", 1)
-        values = {one.name: one.value for family in text_string_to_metric_families(text) for one in family.samples}
+        values = _totals(text)
         return state, values["checkpointd_epoch_pause_seconds_sum"], values["checkpointd_epoch_pause_seconds_count"]
 
     def _sql(self, statement: str) -> None:
@@ -272,6 +296,15 @@ class Bench:
             if not line:
                 raise LabError(f"psql has exited: {output}")
             output += line
+
+
+def _totals(metrics: str) -> dict[str, float]:
+    """Return each metric of a scrape, summed over its labels."""
+    totals: dict[str, float] = {}
+    for family in text_string_to_metric_families(metrics):
+        for sample in family.samples:
+            totals[sample.name] = totals.get(sample.name, 0.0) + sample.value
+    return totals
 
 
 @contextmanager

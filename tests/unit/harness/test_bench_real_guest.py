@@ -13,8 +13,8 @@ import pytest
 from tests.bench.clients import progress
 from tests.bench.real_guest import results
 from tests.bench.real_guest.__main__ import FAILURES_MAX, measure
-from tests.bench.real_guest.plan import CASES, COLO, DEFAULT, FIXED, GUESTS, HTTPS, INSIDE, PVH, UNPROTECTED, Case
-from tests.bench.real_guest.results import Trial, client_table, cost_table, differences
+from tests.bench.real_guest.plan import BUSY, CASES, COLO, DEFAULT, FIXED, GUESTS, HTTPS, INSIDE, PVH, UNPROTECTED, Case
+from tests.bench.real_guest.results import Trial, WorkloadTrial, client_table, cost_table, differences
 from tests.support.lab.paths import LabError
 
 FREE = Trial(Case(PVH, UNPROTECTED, INSIDE, 4), "abc", 5.0, 800, 0, 0.0, 0.0, dom0_share=0.1, guest_share=0.9)
@@ -29,6 +29,16 @@ def test_cost_table_relates_each_method_to_the_unprotected_guest() -> None:
     assert cost_table(by_case(FREE, PROTECTED)).splitlines()[2:] == [
         "| pgbench inside | PVH | unprotected | 0.0 | 800 | 100% |  |  |  | 10% | 90% |",
         "| pgbench inside | PVH | 100 ms | 10.0 | 200 | 25% | 30.0 | 15.0 | 40.0 | 40% | 60% |",
+    ]
+
+
+def test_workload_table_compares_the_rates_for_the_same_work() -> None:
+    free = WorkloadTrial(
+        Case(BUSY, UNPROTECTED, "xz", 1), "abc", [[1, 0.002, 8192], [2, 0.002, 9000]], 0.0, protected=False
+    )
+    slow = replace(free, case=Case(BUSY, DEFAULT, "xz", 1), replies=[[1, 0.1, 10], [4, 0.3, 8192]], throttle=0.6)
+    assert results.workload_table({one.case: one for one in (free, slow)}).splitlines()[2:] == [
+        "| xz | **interrupted** | 2 | 2.0 | 200 | 300 | 2.0 of 8.0 KiB/s | 25% | 60% |"
     ]
 
 
@@ -65,13 +75,13 @@ def test_stored_trial_replaces_only_that_of_its_case(tmp_path: Path) -> None:
 def fake_hosts(crashes: Callable[[int], bool]) -> Mock:
     """`crashes` gets the number of each attempt at a trial."""
 
-    def trial(case: Case) -> Trial:
+    def trial(case: Case) -> Trial | WorkloadTrial:
         hosts.guest.assert_called_with(case.guest)
         bench.protect.assert_called_with(case.method)
         if crashes(bench.measure.call_count):
             bench.protect.reset_mock()
             raise LabError("the guest has crashed")
-        return replace(FREE, case=case)
+        return WorkloadTrial(case, "abc", [], 0.0, protected=True) if case.guest == BUSY else replace(FREE, case=case)
 
     bench = Mock(measure=Mock(side_effect=trial))
     hosts = Mock(guest=Mock(return_value=nullcontext(bench)))
@@ -81,7 +91,7 @@ def fake_hosts(crashes: Callable[[int], bool]) -> Mock:
 def test_run_repeats_a_failed_trial_with_a_new_guest(tmp_path: Path) -> None:
     hosts = fake_hosts(lambda attempt: attempt == 20)
     assert measure(hosts, CASES, tmp_path / "results.json") == 1
-    assert list(results.read(tmp_path / "results.json")) == CASES
+    assert [*results.read(tmp_path / "results.json"), *results.read_workloads(tmp_path / "results.json")] == CASES
     assert hosts.guest.call_count == len(GUESTS) + 1
 
 
