@@ -131,9 +131,9 @@ class GuestTable:
     def _new_driver(
         self, record: Ownership, name: str = "", last: StateChange | None = None, worker: ReplicaWorker | None = None
     ) -> GuestDriver:
-        budget, failover_log = self._host.budget.account(), FailoverLog(self._records)
+        buffer, failover_log = self._host.buffer.account(), FailoverLog(self._records)
         worker = worker or ReplicaWorker(
-            budget,
+            buffer,
             self._hypervisor.restorer(failover_log),
             failover_log,
             record.uuid,
@@ -141,11 +141,12 @@ class GuestTable:
                 record.uuid,
                 self._records.host_dir,
                 self._options.disk_journal,
-                budget,
+                buffer.writes,
                 self._hypervisor.volumes,
                 undo_limit=self._options.disk_undo_log,
             ),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
+            spill_dir=self._options.state_dir,
             exporter=self._exporter,
             clock=self._clock,
         )

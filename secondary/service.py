@@ -31,6 +31,7 @@ from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+from checkpointd.hypervisor.capacity import total_memory
 from checkpointd.secondary import preflight
 from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -51,7 +52,7 @@ from checkpointd.secondary.guests import GuestTable
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import supervisor_refusal
-from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, StateError
@@ -126,7 +127,7 @@ class SecondaryService:
         self._records = RecordWriter(hypervisor.records(options.state_dir))
         self._metrics = metrics
         self._clock = clock
-        self._budget = Budget(options.receive_buffer)
+        self._buffer = ReceiveBuffer.of_host(options, total_memory())
         self.syncs = SyncQueue(options.sync_rate)
         self._domains = LocalDomains(hypervisor, clock)
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses)
@@ -166,7 +167,7 @@ class SecondaryService:
             records=self._records,
             state_directory=self._state_probe.evidence,
             server=self._server,
-            budget=self._budget,
+            buffer=self._buffer,
             syncs=self.syncs,
             make_fence=make_fence or partial(create_fence, options, hypervisor),
             identity=identify(),
@@ -217,8 +218,8 @@ class SecondaryService:
         return SecondaryStatus(
             domains=tuple(self._guests.statuses()),
             unsafe=unsafe_settings(self._options.unsafe),
-            receive_buffer=self._budget.limit,
-            receive_buffer_used=self._budget.used,
+            receive_buffer=self._buffer.maximum(len(self._guests.drivers)),
+            receive_buffer_used=self._buffer.used,
             dropped=dict(self._dropped),
             stopping=self._stopping,
             state_problem=self._state_probe.evidence().problem,
@@ -478,5 +479,5 @@ class SecondaryService:
                 self._on_hello(peer, hello)
         self._guests.tick()
         self._drills.tick()
-        self._metrics.receive_buffer(self._budget.used)
+        self._metrics.receive_buffer(self._buffer.used)
         self._metrics.auth_failures(self._server.denied)

@@ -22,7 +22,7 @@ guest has stopped on its primary and is not running here yet, the secondary comp
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--listen ADDRESS] [option ...]"
-    options.add_arguments(parser, SecondaryOptions, ("listen", "peer_timeout", "fence_command", "receive_buffer"))
+    options.add_arguments(parser, SecondaryOptions, ("listen", "peer_timeout", "fence_command"))
     declare(parser, Kind.SERVICE)
 
 

@@ -419,7 +419,13 @@ class SecondaryOptions(CommonOptions):
         "also export each committed replica to a file in this directory, for `checkpointd stream`",
         advanced=True,
     )
-    receive_buffer: int = setting(size("4MiB", "1TiB"), "512MiB", "memory for incoming epochs, shared by all guests")
+    receive_buffer: int | None = setting(
+        size("4MiB", "1TiB"),
+        "",
+        "memory for the arriving parts of large epochs, shared by all guests; as much again holds data until its "
+        "commit; by default an eighth of the host's memory, from 256MiB to 2GiB",
+        advanced=True,
+    )
     sync_rate: int | None = setting(
         size("1MiB", "64GiB"),
         "",

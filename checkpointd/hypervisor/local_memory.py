@@ -36,12 +36,16 @@ class LocalMemory:
         """Allocate `count` pages from pfn `first`, so that a write to them cannot fail. Raises OSError."""
         os.posix_fallocate(self.fd, first * PAGE_SIZE, count * PAGE_SIZE)
 
+    def free(self, first: int, count: int) -> None:
+        """Free `count` pages from pfn `first`, which are then zero."""
+        self._map.madvise(mmap.MADV_REMOVE, first * PAGE_SIZE, count * PAGE_SIZE)
+
     def reserve(self, extent: int) -> None:
         first = extent * EXTENT_PAGES
         self.allocate(first, min(EXTENT_PAGES, self._nr_pfns - first))
 
     def release(self, extent: int) -> None:
-        self._map.madvise(mmap.MADV_REMOVE, extent * EXTENT_PAGES * PAGE_SIZE, EXTENT_PAGES * PAGE_SIZE)
+        self.free(extent * EXTENT_PAGES, EXTENT_PAGES)
 
     def close(self) -> None:
         if not self._map.closed:

@@ -26,7 +26,7 @@ from checkpointd.native.checkpoint import (
     resume_late,
 )
 from checkpointd.native.checksums import PageChecksums
-from checkpointd.native.delta import DeltaResult, PageCache, body_size, decode_delta
+from checkpointd.native.delta import DeltaResult, PageCache, base_pfns, body_size, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (
     check_record,
@@ -59,6 +59,7 @@ __all__ = [
     "PageCache",
     "PageChecksums",
     "address_of",
+    "base_pfns",
     "body_size",
     "check_record",
     "check_up_to_date",

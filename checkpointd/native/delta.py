@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import errno
 import mmap
+import struct
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
     from checkpointd.native.arena import Arena
     from checkpointd.native.bitmap import Bitmap
+
+_PFN_MASK = (1 << 52) - 1  # CK_PFN_MASK; the upper bits of a pfn word have its type
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +113,18 @@ class PageCache:
             ffi.release(self._base)
             self._base = None
             self._memory.close()
+
+
+def base_pfns(body: ReadableBuffer) -> list[int]:
+    """Return the pfns of the pages that decode_delta() reads for `body`. They are not verified, and a truncated body
+    has none.
+    """
+    try:
+        (count,) = struct.unpack_from("<8xI", body)
+        *words, bits = struct.unpack_from(f"<16x{count}Q{(count + 7) // 8}s", body)
+    except struct.error:
+        return []
+    return [word & _PFN_MASK for at, word in enumerate(words) if bits[at // 8] >> at % 8 & 1]
 
 
 def decode_delta(

@@ -174,6 +174,7 @@ ProblemCode: TypeAlias = (
         "shared-link", "link-unknown", "no-secondary", "no-keys", "suspend-not-advertised", "possible-network-disk",
         "map-count-limit", "policer-burst", "outdated-driver", "autostart", "no-peer-fence", "fence-untested",
         "clock-skew", "untestable-requirement", "cpu-unknown", "version-unknown", "peer-memory-tight",
+        "peer-spill-space-low",
         "bridge-runs-stp",
     ], "Check reports a warning"]
     | Annotated[Literal[

@@ -329,7 +329,7 @@ class GuestDriver:
                 self._owner_ready = message.ready
                 self._liveness.on_heartbeat(message, f"{self.label} at {self._reporter.address}")
             case messages.Query(epoch, part):
-                self._handle(self._receiver.query(epoch, part))
+                self._receiver.query(epoch, part)
             case messages.ContentReply(content) if self._content_request and has_live_session(self.machine):
                 self._content_request = None
                 self._jobs.replica.submit(self._open_disks, self._hello, peer.address, content)
@@ -680,7 +680,7 @@ class GuestDriver:
                 step.last_epoch,
                 step.replica_epoch,
                 self._receiver.has_pages,
-                self._host.budget.limit,
+                self._host.buffer.parts.limit,
                 self._host.identity,
                 self._worker.disks.synced_disks,
                 self._host.timeouts.peer_ns,
@@ -823,7 +823,7 @@ class GuestDriver:
             self._monitor.close,
             self._network_monitor.close,
             self._receiver.reset,
-            self._worker.budget.release_all,
+            self._worker.buffer.release_all,
         ):
             try:
                 step()

@@ -20,7 +20,7 @@ from checkpointd.secondary.guest.agent_contact import AgentContact
 from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.secondary.guest.record_writer import RecordWriter
-from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
@@ -40,7 +40,7 @@ class Host:
     records: RecordWriter
     state_directory: EvidenceSource
     server: ReplicationServer
-    budget: Budget
+    buffer: ReceiveBuffer
     syncs: SyncQueue
     make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)
     identity: HostIdentity  # of this process

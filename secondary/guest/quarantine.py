@@ -196,5 +196,5 @@ class Quarantine:
         try:
             self._driver.worker.close()
         finally:
-            self._driver.worker.budget.release_all()
+            self._driver.worker.buffer.release_all()
             self._phase = _Phase.CLOSED

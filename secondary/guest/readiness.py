@@ -7,6 +7,7 @@ any host, so its text refers to "the secondary".
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -21,11 +22,15 @@ from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, Capacity, Hypervisor
 from checkpointd.hypervisor.capacity import COMPARATOR_MEMORY, PER_PFN, available_memory, total_memory
 from checkpointd.native import checksums
+from checkpointd.secondary.receive.budget import ReceiveBuffer
+from checkpointd.secondary.replica import spill
 from checkpointd.util.check_result import MIB, CheckResult, first_refusal, mib, ok, refused, unknown, warning
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import HypervisorError, RefusedError, problem_of
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_this_boot
+
+log = logging.getLogger(__name__)
 
 # Xen's overhead for a domain: HAP page tables as libxl sizes them, 1 MiB per vCPU and 8 KiB per MiB (libs/light: paging
 # memory), and a rounded-up allowance for the domain itself.
@@ -52,6 +57,7 @@ class HostFacts:
     # Gathering the following may block.
     emulator: str | None = None  # the version of QEMU; "": unknown
     journal_dir_free: int | None = None  # None also if no journal has to be created
+    state_dir_free: int | None = None
 
 
 # -------------------------------------------------------------------- the rules
@@ -81,6 +87,7 @@ def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterato
     if host.obstacle:
         yield _refused("restore", host.obstacle)
     yield from (_refused("disk space", problem) for problem in _disk_shortages(guest, host))
+    yield from _spill_space(guest, host)
 
 
 def _refused(name: str, problem: Problem) -> CheckResult:
@@ -122,7 +129,8 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
         hint = f"Run `sysctl vm.max_map_count={count}` there, and add the setting to /etc/sysctl.d."
         return _refused("memory", Problem("insufficient-memory", message, hint))
 
-    buffers = options.receive_buffer
+    buffers = ReceiveBuffer.of_host(options, host.memory_total).maximum(1 + len(others))
+    buffers += mapped // PAGE_SIZE * spill.INDEX_BYTES
     vm = _secondary_vm_memory(guest, options) if colo else 0
     if needed + buffers + vm <= free:
         return ok("peer memory", message)
@@ -131,8 +139,8 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
         "peer-memory-tight",
         f"{message} The secondary may run out of memory under load: its buffers can take {mib(buffers)}"
         + (f", and COLO mode {mib(vm)}." if colo else "."),
-        f"Add {mib(needed + buffers + vm - free)} to that host (with Xen, to dom0), or reduce its --receive-buffer"
-        + (" or --disk-journal." if colo else "."),
+        f"Add {mib(needed + buffers + vm - free)} to that host (with Xen, to dom0)"
+        + (", or reduce its --disk-journal." if colo else "."),
     )
 
 
@@ -239,6 +247,24 @@ def _disk_shortages(guest: DomainInfo, host: HostFacts) -> Iterator[Problem]:
         yield Problem("no-journal-space", message, "Free some space there, or reduce --disk-journal.")
 
 
+def _spill_space(guest: DomainInfo, host: HostFacts) -> Iterator[CheckResult]:
+    """Warn unless all guests could change all of their memory in one epoch, as they may during an outage."""
+    options, free = host.options, host.state_dir_free
+    others = sum(each.reserved_bytes for uuid, each in host.replicas.items() if uuid != guest.uuid)
+    ram = guest.ram_pages * PAGE_SIZE + others
+    if free is None or ram <= ReceiveBuffer.of_host(options, host.memory_total).precopy.limit:
+        return
+    needed = ram + spill.RESERVE + (0 if host.journal_dir_free is None else 2 * options.disk_journal)
+    if needed > free:
+        yield warning(
+            "peer disk space",
+            "peer-spill-space-low",
+            f"The largest epochs of the secondary's guests need {mib(needed)} in {options.state_dir}, and "
+            f"{free >> 20} MiB are free. A guest is unprotected during an epoch that does not fit.",
+            f"Add {mib(needed - free)} to that file system.",
+        )
+
+
 # -------------------------------------------------------------------- the facts
 
 
@@ -254,6 +280,7 @@ class ReadinessCheck:
         self._replicas = replicas
         self._memory_total = total_memory()
         self._most_available = available_memory()
+        self._spill_warning_logged = False
 
     def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
         """Apply all rules. Takes about a second, and blocks while a file system does."""
@@ -266,8 +293,13 @@ class ReadinessCheck:
         return list(assess(guest, facts, colo=colo))
 
     def problem(self, guest: DomainInfo) -> Problem | None:
-        """Return the first refusal among the results()."""
-        return first_refusal(self.results(guest))
+        """Return the first refusal among the results(). Logs the first lack of space for spill files."""
+        results = self.results(guest)
+        for each in results:
+            if each.code == "peer-spill-space-low" and not self._spill_warning_logged:
+                self._spill_warning_logged = True
+                log.warning("%s %s", each.message, each.hint)
+        return first_refusal(results)
 
     def problem_without_blocking(self, guest: DomainInfo, *, admitted: bool = False) -> Problem | None:
         """Like problem(), but skip the rules that need a file system or another process.
@@ -338,7 +370,7 @@ class ReadinessCheck:
             elif own.committed_epoch is not None and not os.access(f"{journal.parent}/", os.W_OK):
                 message = f"{journal.parent} is not a writable directory, so a failover could not record its progress."
                 obstacle = obstacle or Problem("record-unwritable", message, "Check its file system.")
-        return replace(facts, obstacle=obstacle)
+        return replace(facts, obstacle=obstacle, state_dir_free=_free_space(options.state_dir))
 
     def _check_volumes(self, guest: DomainInfo) -> Problem | None:
         try:
@@ -350,8 +382,8 @@ class ReadinessCheck:
 
 
 def _free_space(path: Path) -> int:
-    """Return the bytes that are available for a new file, whose directories need not exist yet."""
-    for directory in path.parents:
+    """Return the bytes that are available at a path, which need not exist yet."""
+    for directory in (path, *path.parents):
         with suppress(OSError):
             return shutil.disk_usage(directory).free
     return 0

@@ -131,7 +131,7 @@ class EpochReceiver:
         self._machine = machine
         self._worker = worker
         self._jobs = jobs
-        self._budget = worker.budget
+        self._budget = worker.buffer.parts
         self._metrics = metrics
         self._connections = connections
         self._prefetch: Prefetcher | None = None  # of the session
@@ -175,16 +175,10 @@ class EpochReceiver:
             self._prefetch.fill()
         return ev.EpochAborted() if aborted else None
 
-    def query(self, epoch: int, part: int) -> ev.OutOfSpace | None:
+    def query(self, epoch: int, part: int) -> None:
         """Answer the primary's QUERY with the missing frames of a part."""
-        if not self._machine.accepts_epochs or self.assembler is None:
-            return None
-        self._reply(self.assembler.query(epoch, part))
-        session = self._machine.session.number
-        if self.assembler.is_stuck and session is not None:
-            used = f"{self._budget.used} of {self._budget.limit}"
-            return ev.OutOfSpace(session, f"{used} bytes of --receive-buffer have been in use for seconds")
-        return None
+        if self._machine.accepts_epochs and self.assembler:
+            self._reply(self.assembler.query(epoch, part))
 
     def request_space(self) -> ev.OutOfSpace | ev.MemoryUnavailable | None:
         """Return the event that drops the replica because of a blocked part. Call this only after a message of the

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
+from pathlib import Path
 
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
@@ -33,9 +34,10 @@ from checkpointd.secondary.machine.events import (
     StartFailed,
 )
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
-from checkpointd.secondary.receive.budget import Budget
+from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, CompressedPages, Part
 from checkpointd.secondary.replica.export import ImageExporter
+from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
@@ -68,19 +70,21 @@ class ReplicaWorker:
 
     def __init__(
         self,
-        budget: Budget,
+        buffer: ReceiveBuffer,
         restorer: Restorer,
         failover_log: FailoverLog,
         uuid: str,
         disks: GuestDisks,
         overwrite_check: OverwriteCheck,
         *,
+        spill_dir: Path,
         exporter: ImageExporter | None,
         clock: Callable[[], int] = MONOTONIC,
     ) -> None:
         self.disks = disks
         self._overwrite_check = overwrite_check
-        self.budget = budget
+        self.buffer = buffer
+        self._space = PrecopySpace(buffer.precopy, spill_dir, buffer.parts.progressed)
         self._restorer = restorer
         self._failover_log = failover_log
         self._uuid = uuid
@@ -164,7 +168,7 @@ class ReplicaWorker:
         info = description.info
         if self._replica is None:
             memory = self._restorer.open_memory(info, description.static_records)
-            self._replica, self._committed = Replica(self._uuid, info.nr_pfns, self.budget, memory), description
+            self._replica, self._committed = Replica(self._uuid, info.nr_pfns, self._space, memory), description
             self._replica.max_pages = info.max_pages
         elif self._replica.epoch is None:
             self._describe(description)

@@ -21,8 +21,6 @@ from checkpointd.wire.messages import EVERYTHING, RANGES_MAX, Ack, Missing
 FRAME_OVERHEAD = 512
 # MISSING ranges that name no frame. The primary then sends only PART_END, which it always includes.
 PART_END_ONLY = ((U32_MAX, U32_MAX),)
-# A starved part counts as stuck after this many queries (one every 0.5 s). Other parts have been served by then.
-MAX_DEFERRALS = 10
 
 
 class PartBuffer:
@@ -35,7 +33,6 @@ class PartBuffer:
         self.end: PartEnd | None = None  # None until PART_END arrives
         self.complete = False  # set by join(); the Part then owns the frames and the memory
         self.starved = False  # a frame was dropped for memory; none is kept until claim_rest() succeeds
-        self.deferrals = 0  # queries since then that found no memory
         self.to_prefetch: deque[Any] = deque()  # content that the replica thread has not prepared yet
         self.memory = Reservation(budget)
         self._size = 0  # bytes that the frames take
@@ -70,14 +67,13 @@ class PartBuffer:
         """Reserve memory for all of a starved part. Return False if it has to keep waiting."""
         assert self.end is not None, "its length is known"
         self.starved = not self.memory.claim(_size(self.end), urgent=urgent)
-        if not self.starved:
-            self.deferrals = 0
         return not self.starved
 
     def defer(self) -> None:
-        """Drop all frames and free their memory for other parts. The primary sends the frames again."""
-        self._clear()
-        self.memory.resize(0)
+        """Drop all frames if that frees memory for other parts. The primary sends the frames again."""
+        if self.memory.is_charged:
+            self._clear()
+            self.memory.resize(0)
 
     def join(self) -> Part | None:
         """Return the Part once all frames have arrived. It then owns the memory. Raises FrameError."""
@@ -157,6 +153,8 @@ class EpochAssembler:
         self._urgent = urgent
         self._current = PartBuffer(first_epoch, 0, budget)
         self._last: Ack | None = None  # of the last epoch that was acked
+        self._steps = budget.steps  # at the last query
+        self._shared_steps: int | None = None  # the same
         self.discarded = 0  # aborted epochs
 
     @property
@@ -196,22 +194,25 @@ class EpochAssembler:
         return buffer.join()
 
     def query(self, epoch: int, part: int) -> Missing | Ack | None:
-        """Return the reply to QUERY: the part's missing frames, or its ack. None: it is complete, and the ack
-        follows.
+        """Return the reply to QUERY: the part's missing frames, or its ack. None: the part waits.
+
+        Missing without ranges restarts the primary's timeouts. While output may be waiting, it is returned only if
+        the work for which the part waits has advanced since the last query, so that hung storage does cause a timeout.
         """
-        buffer = self._current
+        buffer, budget, deferred = self._current, self._budget, Missing(epoch, part, ())
+        advanced, others_advanced = budget.steps != self._steps, budget.shared_steps != self._shared_steps
+        self._steps, self._shared_steps = budget.steps, budget.shared_steps
         if (epoch, part) < self.current:
             return self._acked_before(epoch, part)
         if (epoch, part) != self.current:
             return Missing(epoch, part, EVERYTHING)
         if buffer.complete:
-            return None
+            return deferred if advanced else None
         if buffer.starved and buffer.end is None:
             return Missing(epoch, part, PART_END_ONLY)  # its size is not known
         if buffer.starved and not buffer.claim_rest(urgent=self._urgent()):
-            buffer.deferrals += 1
             buffer.defer()
-            return Missing(epoch, part, ())
+            return deferred if advanced or others_advanced or not self._urgent() else None
         return Missing(epoch, part, buffer.gaps())
 
     def tick(self) -> Missing | None:
@@ -219,17 +220,9 @@ class EpochAssembler:
         buffer = self._current
         if buffer.starved and buffer.end and buffer.claim_rest(urgent=self._urgent()):
             return Missing(buffer.epoch, buffer.number, buffer.gaps())
-        if buffer.starved and buffer.memory.is_behind_urgent:
-            buffer.defer()  # immediately, because the urgent part may delay a guest's output
+        if buffer.starved and buffer.memory.is_behind:
+            buffer.defer()  # immediately, because the part ahead may delay a guest's output
         return None
-
-    @property
-    def is_stuck(self) -> bool:
-        """Whether the current part has starved for too long, possibly for the memory of this epoch's pre-copy parts.
-        The limit grows with its place in the queue, because what the first part frees may suffice for all.
-        """
-        buffer = self._current
-        return buffer.number > 0 and self._urgent() and buffer.deferrals >= MAX_DEFERRALS + buffer.memory.place
 
     def next_to_prefetch(self) -> tuple[int, Any] | None:
         """Return the epoch and content of the next frame to prefetch, if any. Each frame is returned once."""

@@ -1,110 +1,191 @@
-"""Accounts for the memory of incoming epochs, which all guests share (--receive-buffer, invariant 6)."""
+"""Accounts for the memory of incoming epochs (docs/design/secondary.md, "The receive buffer"; invariant 6)."""
 
 from __future__ import annotations
 
+import itertools
 import threading
+from typing import Final, NamedTuple
+
+from checkpointd.daemon.config import SecondaryOptions
+
+# The default of --receive-buffer is this fraction of the host's memory, within the two limits that follow.
+HOST_SHARE: Final = 8
+DEFAULT_MIN: Final = 256 << 20  # bytes; holds the largest part of a default primary: a full arena and write log
+DEFAULT_MAX: Final = 2 << 30  # bytes; holds such a part for each of ten guests
+# A guest's allowance is this fraction of a limit, up to ALLOWANCE_MAX.
+ALLOWANCE_SHARE: Final = 8
+ALLOWANCE_MAX: Final = 32 << 20  # bytes; two epochs of 100 ms at 1 Gb/s: one arrives while the other is committed
+# Later parts of protected guests that may overtake a part of a full sync. Without a limit, that might never complete.
+MAX_OVERTAKES: Final = 16
 
 
-class _Pool:
-    def __init__(self, limit: int) -> None:
-        self.limit = limit
-        self.used = 0
-        self.lock = threading.Lock()
-        self.waiting: dict[Reservation, bool] = {}  # the queue, in order; True: urgent
-
-
-class Budget:
-    """Limits the total bytes of all reservations. Thread-safe.
-
-    A part without memory joins a queue and holds nothing meanwhile, so that two parts cannot deadlock. At the head of
-    the queue it is reserved in full, so that it is retransmitted only once. Parts of guests with a replica are urgent
-    and bypass the queue: output may be waiting for them, and their pre-copy parts are freed only by the commit.
+class ReceiveBuffer(NamedTuple):
+    """The budgets of a host, or of one guest. They are separate, because what an epoch retains until its commit must
+    never take the memory that its next part needs.
     """
 
-    def __init__(self, limit: int) -> None:
-        # Only for Reservation:
-        self.pool = _Pool(limit)
-        self.reservations: set[Reservation] = set()  # made through this object, and not released
+    parts: Budget  # from their first frame until their admission or, for a final part, its commit
+    precopy: Budget  # pages of admitted pre-copy parts; more go to a spill file
+    writes: Budget  # admitted disk writes that are not stored yet
 
-    @property
-    def limit(self) -> int:
-        """In bytes, for all accounts together."""
-        return self.pool.limit
+    @classmethod
+    def of_host(cls, options: SecondaryOptions, memory_total: int) -> ReceiveBuffer:
+        """`memory_total`: in bytes; on Xen, that of dom0. Allocates nothing."""
+        size = options.receive_buffer or min(max(memory_total // HOST_SHARE, DEFAULT_MIN), DEFAULT_MAX)
+        allowance = min(size // ALLOWANCE_SHARE, ALLOWANCE_MAX)
+        return cls(Budget(size, allowance), Budget(size // 2), Budget(size // 2, allowance // 2))
+
+    def maximum(self, guests: int) -> int:
+        """Return the most bytes that so many guests can reserve. One that fills a limit has no allowance beside it."""
+        return sum(each.limit + max(0, guests - 1) * each.allowance for each in self)
 
     @property
     def used(self) -> int:
-        """The bytes of all reservations."""
+        """The bytes that all guests have reserved."""
+        return sum(each.used for each in self)
+
+    def account(self) -> ReceiveBuffer:
+        """Return the budgets for one guest."""
+        return ReceiveBuffer(*(each.account() for each in self))
+
+    def release_all(self) -> None:
+        """Release the reservations of this guest, whose owners have failed."""
+        for budget in self:
+            for reservation in list(budget.reservations):
+                reservation.release()
+
+
+class _Pool:
+    def __init__(self) -> None:
+        self.used = 0  # bytes
+        self.charged = 0  # bytes of the accounts that exceed their allowance
+        self.steps = 0  # see Budget.shared_steps
+        self.lock = threading.Lock()
+        self.tickets = itertools.count(step=2)  # the odd numbers are for parts that are not urgent
+        self.waiting: dict[Reservation, int] = {}  # the queue; the lowest ticket is first
+
+
+class Budget:
+    """One guest's account of a shared limit. Thread-safe.
+
+    An account that stays within its allowance is never refused, and is not charged to the limit. So a quiet guest is
+    independent of busy ones. The others are charged in full.
+
+    A part without memory joins a queue, and gives up what it is charged for, so that two parts cannot deadlock. At the
+    head of the queue it is reserved in full, so that it is retransmitted only once.
+    """
+
+    def __init__(self, limit: int, allowance: int = 0) -> None:
+        """Both are in bytes: `limit` for all accounts together, and `allowance` for each."""
+        self.limit = limit
+        self.allowance = allowance
+        self.steps = 0  # calls of progressed()
+        # Only for this module:
+        self.pool = _Pool()
+        self.reservations: set[Reservation] = set()  # made through this object, and not released
+        self.charged = 0  # bytes
+
+    @property
+    def used(self) -> int:
+        """The bytes of the reservations of all accounts."""
         return self.pool.used
 
+    @property
+    def shared_steps(self) -> int:
+        """Increases while any account that is charged receives frames or makes progress, and so will free memory."""
+        return self.pool.steps
+
+    def progressed(self) -> None:
+        """Count a step of long work for which this guest's parts wait, such as the commit of a large epoch."""
+        with self.pool.lock:
+            self.steps += 1
+            self.pool.steps += bool(self.charged)
+
     def account(self) -> Budget:
-        """Return a budget for one guest. It shares the limit and the queue, but has its own release_all()."""
-        account = Budget(self.limit)
+        """Return the budget for another guest. It shares the limit and the queue."""
+        account = Budget(self.limit, self.allowance)
         account.pool = self.pool
         return account
 
-    def release_all(self) -> None:
-        """Release the reservations of this account, whose owners have failed."""
-        for reservation in list(self.reservations):
-            reservation.release()
-
 
 class Reservation:
-    """The memory of one part, or of a pre-copy buffer. Its owner releases it."""
+    """The memory of one part, of a pre-copy buffer, or of disk writes. Its owner releases it."""
 
     def __init__(self, budget: Budget) -> None:
         self.size = 0  # bytes
-        self._budget = budget.pool
-        self._account = budget.reservations
+        self._budget = budget
+        self._pool = budget.pool
+        self._allowance = budget.allowance
+        self._ticket: int | None = None  # taken at the first claim beyond the allowance
 
     def resize(self, size: int) -> bool:
         """Set the reservation to `size` bytes. Return False, and change nothing, if that exceeds the budget."""
-        with self._budget.lock:
-            self._account.add(self)
+        with self._pool.lock:
+            self._budget.reservations.add(self)
             return self._resize(size)
 
     def claim(self, size: int, *, urgent: bool) -> bool:
         """Reserve at least `size` bytes in total. Return False if that exceeds the budget, or if others are queued
         ahead. The reservation then stays queued until a later call succeeds.
+
+        `urgent`: the guest has a replica, so output may be waiting. Only then does its allowance apply.
         """
-        waiting = self._budget.waiting
-        with self._budget.lock:
-            self._account.add(self)
-            waiting[self] = urgent
-            behind = not urgent and (any(waiting.values()) or next(iter(waiting)) is not self)
-            if size > self.size and (behind or not self._resize(size)):
-                return False
-            del waiting[self]
+        pool = self._pool
+        with pool.lock:
+            self._budget.reservations.add(self)
+            self._allowance = self._budget.allowance if urgent else 0
+            pool.waiting.pop(self, None)
+            if size > self.size:
+                if self._charge(size):
+                    if self._ticket is None:
+                        self._ticket = next(pool.tickets) + (0 if urgent else 2 * MAX_OVERTAKES + 1)
+                    pool.waiting[self] = self._ticket
+                if self._is_behind() or not self._resize(size):
+                    return False
+                pool.waiting.pop(self, None)
+            pool.steps += bool(self._budget.charged)
             return True
 
     def release(self) -> None:
         """Free the memory and leave the queue. Idempotent."""
-        with self._budget.lock:
-            self._budget.waiting.pop(self, None)
+        with self._pool.lock:
+            self._pool.waiting.pop(self, None)
             self._resize(0)
-            self._account.discard(self)
+            self._budget.reservations.discard(self)
 
     @property
-    def place(self) -> int:
-        """How many reservations wait before this one."""
-        with self._budget.lock:
-            return [*self._budget.waiting].index(self) if self in self._budget.waiting else 0
+    def is_charged(self) -> bool:
+        """Whether its memory counts against the shared limit."""
+        return self._budget.charged > 0
 
     @property
     def is_wanted(self) -> bool:
         """Whether others wait for memory."""
-        with self._budget.lock:
-            return any(other is not self for other in self._budget.waiting)
+        with self._pool.lock:
+            return any(other is not self for other in self._pool.waiting)
 
     @property
-    def is_behind_urgent(self) -> bool:
-        """Whether this reservation waits and is not urgent, while another one is."""
-        with self._budget.lock:
-            return not self._budget.waiting.get(self, True) and any(self._budget.waiting.values())
+    def is_behind(self) -> bool:
+        """Whether this reservation is queued behind another one."""
+        with self._pool.lock:
+            return self._is_behind()
+
+    def _is_behind(self) -> bool:
+        waiting = self._pool.waiting
+        return self in waiting and waiting[self] > min(waiting.values())
+
+    def _charge(self, size: int) -> int:
+        """Return the bytes that the account is charged if this reservation has `size` bytes."""
+        total = size + sum(other.size for other in self._budget.reservations if other is not self)
+        return total if total > self._allowance else 0
 
     def _resize(self, size: int) -> bool:
-        budget, more = self._budget, size - self.size
-        if more > 0 and budget.used + more > budget.limit:
+        budget, pool, charge = self._budget, self._pool, self._charge(size)
+        if size <= self.size:
+            charge = min(charge, budget.charged)  # the account's other reservations may have another allowance
+        if pool.charged + charge - budget.charged > budget.limit:
             return False
-        budget.used += more
-        self.size = size
+        pool.used += size - self.size
+        pool.charged += charge - budget.charged
+        self.size, budget.charged = size, charge
         return True

@@ -7,6 +7,9 @@ then be wrong too, so the replica is invalidated.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+
 from checkpointd import native
 from checkpointd.secondary.receive.content import CompressedPages
 from checkpointd.util.errors import CheckpointdError
@@ -14,6 +17,7 @@ from checkpointd.wire.compression import CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BytesLike, Digester, FrameError
 
 Pages = tuple[int, native.Bitmap]  # address of pfn 0, and the populated pages
+DeltaBases = Callable[[BytesLike], AbstractContextManager[Pages]]  # PrecopyBuffer.delta_bases()
 
 
 class DeltaBaseError(CheckpointdError):
@@ -27,9 +31,9 @@ class Decompressor:
         self._codec = ZstdCodec()
 
     def decompress(
-        self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, precopy: Pages | None
+        self, pages: CompressedPages, key: Digester, nr_pfns: int, image: Pages, precopy: DeltaBases | None
     ) -> BytesLike:
-        """Return the frame's PAGE_DATA record. Raises DeltaBaseError."""
+        """Return the frame's PAGE_DATA record. Raises DeltaBaseError, and what `precopy` raises."""
         if pages.record is None:
             assert pages.payload is not None
             pages.record = self._record(pages.payload, key, nr_pfns, image, precopy)
@@ -37,7 +41,7 @@ class Decompressor:
         return pages.record
 
     def _record(
-        self, payload: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, precopy: Pages | None
+        self, payload: CompressedPayload, key: Digester, nr_pfns: int, image: Pages, precopy: DeltaBases | None
     ) -> BytesLike:
         try:
             body = self._codec.body(payload)
@@ -46,7 +50,8 @@ class Decompressor:
         record: BytesLike
         if payload.is_delta:
             record = bytearray(payload.length)
-            fault = native.decode_delta(body, record, nr_pfns, image, precopy)
+            with precopy(body) if precopy else nullcontext() as precopied:
+                fault = native.decode_delta(body, record, nr_pfns, image, precopied)
         else:
             record = body
             fault = native.check_record(record, nr_pfns)

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import errno
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
 
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE, NoSpaceError
@@ -10,65 +15,123 @@ from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica.image import runs
+from checkpointd.secondary.replica.spill import SpillFile
 from checkpointd.util.errors import StateError
 from checkpointd.wire.frames import BytesLike
-from checkpointd.wire.stream.bodies import words_of
+from checkpointd.wire.stream import writer
+from checkpointd.wire.stream.bodies import iter_words, page_data_head, words_of
+from checkpointd.wire.stream.records import PFN_MASK, TYPE_SHIFT, TYPES_WITH_DATA, PageType, RecordType
 
 
 class BufferFullError(StateError):
     """A pre-copy part does not fit beside the replica. Without a committed epoch, it needs no buffer."""
 
 
-class PrecopyBuffer:
-    """The pre-copy parts of one epoch, merged in this process's memory. A zero page takes one bit."""
+class SpillError(NoSpaceError):
+    """The spill file has failed, so acknowledged pre-copy parts may be lost. Only a new session repeats them."""
 
-    def __init__(self, name: str, nr_pfns: int, budget: Budget) -> None:
+
+@dataclass(frozen=True, slots=True)
+class PrecopySpace:
+    """Where one guest's pre-copy parts are kept."""
+
+    budget: Budget
+    directory: Path  # of the spill file
+    progressed: Callable[[], None]  # called after each step of its I/O
+
+
+class PrecopyBuffer:
+    """The pre-copy parts of one epoch, merged. A part goes to this process's memory if the budget allows, and otherwise
+    to a spill file. A zero page takes one bit.
+    """
+
+    def __init__(self, name: str, nr_pfns: int, space: PrecopySpace) -> None:
         """Raises BufferFullError."""
         self._nr_pfns = nr_pfns
-        self._budget = budget
-        self._reserved = Reservation(budget)
-        self._unpopulated: list[bytes] = []  # pfn words
+        self._space = space
+        self._reserved = Reservation(space.budget)
+        self._spill: SpillFile | None = None
         try:
-            self._pages = native.Bitmap(nr_pfns)
-            self._allocated = native.Bitmap(nr_pfns)  # the others are holes of the file, and so zero
-            self.checksums = native.PageChecksums(nr_pfns)
+            self._listed = native.Bitmap(nr_pfns)  # in any part
+            self._pages = native.Bitmap(nr_pfns)  # those of them that are populated
+            self._spilled = native.Bitmap(nr_pfns)  # those of them whose latest content is in the spill file
+            self._allocated = native.Bitmap(nr_pfns)  # in `_memory`; the others are holes there, and so zero
+            self._checksums = native.PageChecksums(nr_pfns)
             self._memory = LocalMemory(f"live-{name}", nr_pfns)
         except (NoSpaceError, MemoryError, OSError) as error:
             raise BufferFullError(f"There is no space for pre-copy parts beside the replica. {error}") from error
 
     def take(self, part: Part) -> None:
-        """Apply a pre-copy part. Raises BufferFullError, and then changes nothing."""
-        self._allocate(part)
+        """Apply a pre-copy part. Raises BufferFullError, and then changes nothing. Raises SpillError, after which the
+        part's pages are undefined until it is applied again.
+        """
+        data = self._bitmap(map(words_of, part[PAGES]))
+        spill = None if self._allocate_memory(data) else self._allocate_spill(data)
         gone, zero = self._bitmap(part[UNPOPULATED]), self._bitmap(part[ZERO])
+        for pfns in (gone, zero, data):
+            self._listed.update(pfns)
+            self._spilled -= pfns
         for words in (zero & self._allocated).pfn_words():
             native.zero_pages(self._memory.address, self._nr_pfns, self._allocated, words)
         self._pages -= gone
         self._pages.update(zero)
         for listed in part[ZERO]:
-            self.checksums.add_zeros(listed)
+            self._checksums.add_zeros(listed)
+        if spill:
+            self._pages -= data  # a record may also list unpopulated pages
+            self._write(spill, part[PAGES])
+            return
         for record in part[PAGES]:
             native.scatter(self._memory.address, self._nr_pfns, self._pages, record)
-            self.checksums.add_record(record)
-        self._unpopulated += [bytes(words) for words in part[UNPOPULATED]]
+            self._checksums.add_record(record)
 
-    def _allocate(self, part: Part) -> None:
-        before = self._reserved.size
-        new = self._bitmap(map(words_of, part[PAGES])) - self._allocated
-        if not self._reserved.resize(before + new.count() * PAGE_SIZE + sum(map(len, part[UNPOPULATED]))):
-            raise BufferFullError(
-                f"The pages of epoch {part.epoch} do not fit beside the replica: "
-                f"{self._budget.used} of {self._budget.limit} bytes of --receive-buffer are in use. If this recurs, "
-                "increase --receive-buffer."
-            )
+    @contextmanager
+    def delta_bases(self, body: BytesLike) -> Iterator[tuple[int, native.Bitmap]]:
+        """Yield the address of pfn 0, and which pages this buffer has. Those to which the delta-encoded `body` refers
+        are readable there meanwhile. Raises SpillError.
+        """
+        pfns = [pfn for pfn in native.base_pfns(body) if pfn in self._spilled] if self._spill else []
         try:
-            for first, count in runs(new):
-                self._memory.allocate(first, count)
-        except OSError as error:
-            self._reserved.resize(before)
-            raise BufferFullError(
-                f"There is no memory for pages beside the replica: {error.strerror}. Free memory on the secondary."
-            ) from error
-        self._allocated.update(new)
+            if self._spill and pfns:
+                with self._spill_errors():
+                    for first, count in runs(pfns):
+                        self._memory.allocate(first, count)
+                    native.scatter(self._memory.address, self._nr_pfns, self._pages, self._read(self._spill, pfns))
+            yield self._memory.address, self._pages
+        finally:
+            for first, count in runs(pfn for pfn in pfns if pfn not in self._allocated):
+                self._memory.free(first, count)
+
+    def merge(self, image: int, populated: native.Bitmap, checksums: native.PageChecksums) -> None:
+        """Apply this buffer to the image at the address `image`, to its bitmap and to its checksums. Raises SpillError,
+        after which the image has only some of the pages.
+        """
+        if self._spill:  # first, because later parts may have replaced some of its pages
+            with self._spill_errors():
+                for pfns in self._spill.batches():
+                    record = self._read(self._spill, pfns)
+                    native.scatter(image, self._nr_pfns, populated, record)
+                    checksums.add_record(record)
+        for words in (self._listed - self._pages).pfn_words():
+            absent = array("Q", [PageType.XTAB << TYPE_SHIFT | pfn for pfn in iter_words(words)])
+            native.drop_pages(image, self._nr_pfns, populated, absent.tobytes())
+        in_memory = self._pages - self._spilled
+        for words in (in_memory - self._allocated).pfn_words():  # reading a hole would allocate it
+            native.zero_pages(image, self._nr_pfns, populated, words)
+            self._space.progressed()  # no budget limits the number of zero pages
+        native.merge(image, self._memory.address, self._nr_pfns, in_memory & self._allocated, populated)
+        checksums.update(self._checksums, in_memory)
+
+    def add_to(self, changed: native.Bitmap) -> None:
+        """Mark the pages that merge() changes."""
+        changed.update(self._listed)
+
+    def close(self) -> None:
+        self._memory.close()
+        self._checksums.close()
+        self._reserved.release()
+        if self._spill:
+            self._spill.close()
 
     def _bitmap(self, lists: Iterable[BytesLike]) -> native.Bitmap:
         pfns = native.Bitmap(self._nr_pfns)
@@ -76,27 +139,60 @@ class PrecopyBuffer:
             native.mark(pfns, words)
         return pfns
 
-    @property
-    def pages(self) -> tuple[int, native.Bitmap]:
-        """The address of pfn 0 in the pre-copy buffer, and which pages it has."""
-        return self._memory.address, self._pages
+    def _allocate_memory(self, pfns: native.Bitmap) -> bool:
+        """Return False if the budget or the host has no memory for these pages."""
+        before, new = self._reserved.size, pfns - self._allocated
+        if not self._reserved.resize(before + new.count() * PAGE_SIZE):
+            return False
+        try:
+            for first, count in runs(new):
+                self._memory.allocate(first, count)
+        except OSError:
+            for first, count in runs(new):
+                self._memory.free(first, count)
+            self._reserved.resize(before)
+            return False
+        self._allocated.update(new)
+        return True
 
-    def merge(self, image: int, populated: native.Bitmap) -> None:
-        """Apply the pre-copy buffer to the image at the address `image`, and to its bitmap `populated`."""
-        # Drop first: a page that was repopulated later is in the pre-copy buffer.
-        for words in self._unpopulated:
-            native.drop_pages(image, self._nr_pfns, populated, words)
-        for words in (self._pages - self._allocated).pfn_words():  # reading a hole would allocate it
-            native.zero_pages(image, self._nr_pfns, populated, words)
-        native.merge(image, self._memory.address, self._nr_pfns, self._pages & self._allocated, populated)
+    # ------------------------------------------------------------ the spill file
 
-    def add_to(self, changed: native.Bitmap) -> None:
-        """Mark the pages that merge() changes."""
-        changed.update(self._pages)
-        for words in self._unpopulated:
-            native.mark(changed, words)
+    def _allocate_spill(self, pfns: native.Bitmap) -> SpillFile:
+        directory = self._space.directory
+        try:
+            self._spill = self._spill or SpillFile(directory, self._nr_pfns, self._space.progressed)
+            self._spill.allocate(iter(pfns))
+        except OSError as error:
+            raise BufferFullError(
+                f"Cannot store a large epoch in {directory}: {error.strerror}. It can need as much space as the "
+                f"guest has memory. See `df {directory}` on the secondary."
+            ) from error
+        return self._spill
 
-    def close(self) -> None:
-        self._memory.close()
-        self.checksums.close()
-        self._reserved.release()
+    def _write(self, spill: SpillFile, records: list[BytesLike]) -> None:
+        with self._spill_errors():
+            for record in records:
+                words = iter_words(words_of(record))
+                pfns = [word & PFN_MASK for word in words if word >> TYPE_SHIFT in TYPES_WITH_DATA]
+                native.mark(self._spilled, array("Q", pfns).tobytes())
+                self._checksums.add_record(record)
+                spill.write(pfns, memoryview(record)[len(record) - len(pfns) * PAGE_SIZE :])
+            spill.flush()  # before the ack
+        self._pages.update(self._spilled)
+
+    def _read(self, spill: SpillFile, pfns: Sequence[int]) -> bytes:
+        """Return these pages of the file as a PAGE_DATA record. Raises OSError, also if a current page is corrupt."""
+        pages = spill.read(pfns)
+        if any(pfn in self._spilled for pfn in self._checksums.mismatches(pfns, pages)):
+            raise OSError(errno.EIO, "A page has a wrong checksum")
+        return writer.record(RecordType.PAGE_DATA, page_data_head(pfns) + pages)
+
+    @contextmanager
+    def _spill_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise SpillError(
+                f"The spill file of a large epoch in {self._space.directory} has failed: {error.strerror}. Check that "
+                "file system on the secondary with `df` and `dmesg`."
+            ) from error

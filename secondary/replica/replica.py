@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import NoSpaceError, ReplicaMemory
-from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import (
     AUDIT,
     COMPRESSED,
@@ -24,7 +23,7 @@ from checkpointd.secondary.receive.content import (
 from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
 from checkpointd.secondary.replica.digests import audit
 from checkpointd.secondary.replica.image import Image, apply_part, words_with_memory
-from checkpointd.secondary.replica.precopy import PrecopyBuffer
+from checkpointd.secondary.replica.precopy import PrecopyBuffer, PrecopySpace, SpillError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -48,14 +47,15 @@ class Replica(Image):
     the state is TORN meanwhile. Pre-copy parts are buffered until then. Before the first commit, they go directly
     to the image.
 
-    Invariant 1: admit() reserves every byte that commit() writes, so that the commit cannot fail.
+    Invariant 1: admit() reserves every byte that commit() writes, so that the commit cannot fail for lack of space.
+    Only a spill file that cannot be read back makes it fail, and the state then stays TORN.
 
     A second thread may follow the committed epochs. It sets `changed` to an empty bitmap, to which each commit adds its
     pages. No commit runs while it holds `lock`. If `changed` is then empty, it has read exactly the committed epoch.
     """
 
-    def __init__(self, uuid: str, nr_pfns: int, budget: Budget, memory: ReplicaMemory) -> None:
-        """`budget` is charged for the pre-copy buffer. Takes ownership of `memory`."""
+    def __init__(self, uuid: str, nr_pfns: int, space: PrecopySpace, memory: ReplicaMemory) -> None:
+        """`space`: for the pre-copy buffer. Takes ownership of `memory`."""
         super().__init__(uuid, nr_pfns, memory)
         self.state = ImageState.SYNCING
         self.epoch: int | None = None  # the committed epoch, if any
@@ -65,9 +65,10 @@ class Replica(Image):
         self.changed_for_snapshot: native.Bitmap | None = None  # the same for a drill, beside a secondary VM
         self.checksums = native.PageChecksums(nr_pfns)  # guarded by `lock`
         self.damage: Problem | None = None  # set by a reader that has found a wrong checksum
-        self._budget = budget
+        self._space = space
         self._decompressor = Decompressor()
         self._precopy: PrecopyBuffer | None = None
+        self._precopy_error: SpillError | None = None  # why admitted parts of the current epoch are lost
         self._current_epoch = 0  # the epoch whose parts were admitted last
 
     @property
@@ -89,7 +90,7 @@ class Replica(Image):
 
     def decompress(self, part: Part, key: Digester) -> None:
         """Decompress a complete part. Call this before admit(), which may change the base pages of its deltas. Raises
-        DeltaBaseError, after which the part is unusable.
+        DeltaBaseError, after which the part is unusable, and SpillError.
         """
         self._begin_epoch(part.epoch)
         frames = part[COMPRESSED]
@@ -104,6 +105,8 @@ class Replica(Image):
         A pre-copy part is copied, and may then be freed. A final part must be kept for commit().
         """
         self._begin_epoch(part.epoch)
+        if self._precopy_error:
+            raise self._precopy_error
         with_data = [words_of(record) for record in part[PAGES]]
         self.reserve([*with_data, *part[ZERO]])
         self.prefault(with_data)
@@ -115,7 +118,7 @@ class Replica(Image):
                 apply_part(part, self.address, self.nr_pfns, self.populated, self.checksums)
             return
         if self._precopy is None:
-            self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._budget)
+            self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._space)
         self._precopy.take(part)
 
     def commit(
@@ -125,7 +128,7 @@ class Replica(Image):
         `lock`, so that a secondary VM never starts from memory and disks of different epochs.
 
         Returns the number of pages audited and the pfns that differ. Raises StateError, and changes nothing, if a part
-        of another epoch was admitted since.
+        of another epoch was admitted since. Raises SpillError.
         """
         if part.epoch != self._current_epoch:
             raise StateError(
@@ -149,15 +152,21 @@ class Replica(Image):
 
     def invalidate_epoch(self) -> None:
         """Invalidate the committed epoch. Its pages and the pre-copy buffer become the base of the current sync."""
+        lost = self._precopy_error
         with self.lock:
             self.state = ImageState.SYNCING
             self.epoch = None
             self.context = self.devices = b""
-            self._merge_precopy()
+            try:
+                self._merge_precopy()
+            except SpillError as error:
+                lost = error
         self.discard_precopy()
+        self._precopy_error = lost
 
     def discard_precopy(self) -> None:
         """Discard the pre-copy parts of the current epoch."""
+        self._precopy_error = None
         if self._precopy:
             self._precopy.close()
             self._precopy = None
@@ -169,8 +178,7 @@ class Replica(Image):
 
     def _merge_precopy(self) -> None:
         if self._precopy:
-            self._precopy.merge(self.address, self.populated)
-            self.checksums.update(self._precopy.checksums, self._precopy.pages[1])
+            self._precopy.merge(self.address, self.populated, self.checksums)
 
     def _begin_epoch(self, epoch: int) -> None:
         """Discard the pre-copy parts of an aborted epoch, if this one is new."""
@@ -179,7 +187,7 @@ class Replica(Image):
             self._current_epoch = epoch
 
     def _decompress(self, pages: CompressedPages, key: Digester) -> BytesLike:
-        precopy = self._precopy.pages if self._precopy else None
+        precopy = self._precopy.delta_bases if self._precopy else None
         with self.lock:
             return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
 

@@ -115,7 +115,7 @@ def test_frames_received_during_fence_are_released(lab: SecondaryLab, complete: 
     lab.secondary.expire_until(fencing.is_set, "the fence")
     frames = engine.frames(2, {1: 5})
     engine.send(frames if complete else frames[:-1])
-    used = lab.secondary.service._budget
+    used = lab.secondary.service._buffer
     until(lambda: used.used, "the frames")
     if complete:
         until(lambda: lab.secondary.service._guests.drivers[INFO.uuid].machine.deferred, "the part")

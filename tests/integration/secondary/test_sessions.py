@@ -241,8 +241,25 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
     until(lambda: lab.secondary.domain()["committed_epoch"] == 3, "commit of 3")
 
 
-def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: SecondaryLab) -> None:
-    """300 pages of pre-copy parts, where --receive-buffer holds 256."""
+@pytest.mark.parametrize("complete", [False, True])
+def test_epoch_beyond_receive_buffer_fails_over_entirely_or_not_at_all(lab: SecondaryLab, complete: bool) -> None:
+    lab.restart_secondary(receive_buffer=1 << 20)
+    engine = lab.engine().protect()
+    for part in range(8):
+        pages = dict.fromkeys(range(100 + part * 100, 200 + part * 100), 5 + part)
+        engine.send(engine.frames(2, pages, part=part, final=complete and part == 7))
+        engine.wait(m.Ack, 2 + part)
+        assert lab.secondary.domain()["state"] == SecondaryState.STANDBY
+    engine.close()
+    lab.secondary.expire(SecondaryState.ACTIVE)
+    ((_, memory, _),) = lab.secondary.hypervisor.started
+    assert [memory[pfn * 4096] for pfn in range(150, 900, 100)] == ([*range(5, 13)] if complete else [0] * 8)
+
+
+def test_large_epoch_without_disk_space_drops_replica_and_continues(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.secondary.replica.spill.RESERVE", 1 << 60)
     lab.restart_secondary(receive_buffer=1 << 20)
     engine = lab.engine().protect()
     for part in range(3):
@@ -250,7 +267,7 @@ def test_sync_too_large_for_precopy_buffer_drops_replica_and_continues(lab: Seco
         engine.send(engine.frames(2, pages, part=part, final=False))
         engine.wait(m.Ack, 2 + part)
     assert lab.secondary.domain()["state"] == SecondaryState.SYNCING
-    assert "--receive-buffer" in problem_text(lab.secondary.domain()["alarm"])
+    assert "Cannot store a large epoch" in problem_text(lab.secondary.domain()["alarm"])
     assert lab.secondary.service.not_ready()
     engine.send(engine.frames(2, {900: 9}, part=3))
     lab.secondary.wait_state(SecondaryState.STANDBY)

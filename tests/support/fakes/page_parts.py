@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import random
 import struct
+import tempfile
+from pathlib import Path
 
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica import Replica
+from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
@@ -62,5 +65,12 @@ def entries(pages: Pages) -> bytes:
     return b"".join(struct.pack("<Q", pfn) + KEY.digest(data) for pfn, data in pages.items())
 
 
+SPILL_DIR = Path(tempfile.gettempdir())
+
+
+def space_of(budget: Budget) -> PrecopySpace:
+    return PrecopySpace(budget, SPILL_DIR, budget.progressed)
+
+
 def local_replica(name: str, nr_pfns: int, budget: Budget) -> Replica:
-    return Replica(name, nr_pfns, budget, LocalMemory(name, nr_pfns))
+    return Replica(name, nr_pfns, space_of(budget), LocalMemory(name, nr_pfns))

@@ -26,6 +26,7 @@ from checkpointd.wire.stream.bodies import TscInfo
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.writer import headers, record
+from tests.support.fakes.page_parts import space_of
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains
 from tests.support.timeouts import LONG
@@ -106,7 +107,7 @@ class Clock:
 
 def guest_of(restorer: XenRestorer, info: DomainInfo = INFO) -> Guest:
     """Return a guest without an epoch, whose replica is in a new domain. The caller closes the replica."""
-    return Guest(Replica(UUID, NR_PFNS, Budget(1 << 24), restorer.open_memory(info, STATIC)))
+    return Guest(Replica(UUID, NR_PFNS, space_of(Budget(1 << 24)), restorer.open_memory(info, STATIC)))
 
 
 def maintain(restorer: XenRestorer, guest: Guest) -> None:

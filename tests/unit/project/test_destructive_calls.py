@@ -93,6 +93,7 @@ REVIEWED = {
         "ha.fencing.shared_result": "open write_bytes",
         "ha.handovers": "put unlink",
         "ha.permits": "unlink write_text",
+        "secondary.replica.spill": "ftruncate pwrite",
         "ha.store": "O_RDWR O_RDWR O_RDWR ftruncate put pwrite unlink unlink",
         "hypervisor.embedded.boot": "truncate",
         "hypervisor.embedded.domain_dir": "O_RDWR rename rename rename write_bytes write_bytes" + 4 * " unlink",

@@ -36,6 +36,7 @@ from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
 from checkpointd.wire.stream.writer import encode
 from tests.support import recorder
+from tests.support.fakes.page_parts import space_of
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks
 
@@ -108,7 +109,9 @@ class Recorded:
         self.activations = FailoverLog(OwnershipStore(notes.parent))
         kind = ReplicaShell if shell else None  # None: the path of HVM guests, with a guest that boots faster
         self.restorer = XenRestorer(self.domains, notes, self.activations, limits=limits, shell=kind)
-        self.replica = Replica(uuid, NR_PFNS, Budget(EPOCH_MEMORY), self.restorer.open_memory(self.info, self.static))
+        self.replica = Replica(
+            uuid, NR_PFNS, space_of(Budget(EPOCH_MEMORY)), self.restorer.open_memory(self.info, self.static)
+        )
         self._commit(first)
 
     def _read(self, file: Path) -> Iterator[Part]:

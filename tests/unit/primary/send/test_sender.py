@@ -450,14 +450,14 @@ def deliver(bench: Bench, assembler: EpochAssembler, send: SendPart, part: Stage
         send = replace(send, ranges=missing.ranges)
 
 
-@pytest.mark.parametrize("seed", range(2))
-def test_replica_equals_guest_despite_losses_aborts_and_ballooning(bench: Bench, seed: int) -> None:
+@pytest.mark.parametrize(("seed", "precopy_pages"), [(0, NR_PFNS), (1, 60)], ids=["in memory", "spilled"])
+def test_replica_equals_guest_despite_losses_aborts_and_ballooning(bench: Bench, seed: int, precopy_pages: int) -> None:
     chance, key, budget = Random(seed), bench.session.key, Budget(64 << 20)
     bench.sender.set_compressor(create_compressor("always", 4 << 20))
     assembler = EpochAssembler(INFO, key, budget, first_epoch=1)
     guest: dict[int, bytes | None] = {}
     pending: set[int] = set()
-    with closing(local_replica(INFO.uuid, NR_PFNS, budget)) as replica:
+    with closing(local_replica(INFO.uuid, NR_PFNS, Budget(precopy_pages * 4096))) as replica:
         for epoch in range(1, 40):
             aborted, parts, unacked = chance.random() < 0.2, chance.randint(1, 3), set[int]()
             for number in range(parts):

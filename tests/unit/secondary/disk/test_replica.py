@@ -167,7 +167,7 @@ def test_admit_full_journal_or_budget_succeeds_after_sync(host: Host) -> None:
         host.disks.admit(3, [written(0, 0, b"y" * (AREA // 2), 3)], final=True, no_replica=False)
     host.disks.sync()
     host.epoch(3, written(0, 0, b"y" * (AREA // 2), 3))
-    host.budget.pool.limit = host.budget.used
+    host.budget.limit = host.budget.used
     with pytest.raises(JournalFullError, match="receive-buffer"):
         host.disks.admit(4, [written(0, 0, b"z" * 512, 4)], final=True, no_replica=False)
     host.disks.sync()

@@ -92,10 +92,16 @@ def test_complete_replica_needs_more_memory_only_if_the_guest_runs_in_it() -> No
     ],
 )
 def test_buffers_and_colo_only_cause_a_warning(buffer: int, colo: bool, disks: dict[str, int], more: int) -> None:
-    guest, enough = replace(GUEST, disks=disks), RAM // 512 + BITMAPS + CHECKSUMS + more * MIB
-    host = replace(HOST, options=replace(HOST.options, receive_buffer=buffer * MIB))
+    guest, enough = replace(GUEST, disks=disks), RAM // 512 + BITMAPS + CHECKSUMS + 12 * GUEST.ram_pages + more * MIB
+    host = replace(HOST, options=replace(HOST.options, receive_buffer=buffer * MIB // 2))
     assert codes(guest, host, colo=colo, memory_free=enough) == []
     assert codes(guest, host, colo=colo, memory_free=enough - 1) == ["peer-memory-tight"]
+
+
+@pytest.mark.parametrize(("host", "ram"), [(HOST, RAM), (with_replica(UUID, 0), RAM), (with_replica("b", 0), 2 * RAM)])
+def test_state_directory_smaller_than_all_guests_causes_a_warning(host: HostFacts, ram: int) -> None:
+    assert codes(host=replace(host, state_dir_free=ram + 256 * MIB)) == []
+    assert codes(host=replace(host, state_dir_free=ram + 256 * MIB - 1)) == ["peer-spill-space-low"]
 
 
 def test_larger_definition_needs_the_difference_to_the_complete_replica() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -18,7 +18,7 @@ from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
-from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
 from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
 from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica.precopy import BufferFullError
@@ -29,6 +29,7 @@ from checkpointd.wire.messages import Hello
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import no_disks, no_record
+from tests.support.fakes.page_parts import SPILL_DIR
 
 UUID = "11111111-2222-4333-8444-555555555555"
 NR_PFNS = 2048
@@ -69,7 +70,14 @@ class Bench:
         )
         failover_log: Any = SimpleNamespace(records=SimpleNamespace(load=Ownership))
         self.worker = ReplicaWorker(
-            self.budget, self.restorer, failover_log, UUID, no_disks(), no_record(), exporter=None
+            ReceiveBuffer(*3 * [self.budget]),
+            self.restorer,
+            failover_log,
+            UUID,
+            no_disks(),
+            no_record(),
+            spill_dir=SPILL_DIR,
+            exporter=None,
         )
         self.hello = Hello(7, 1, INFO, 1, SEED, b"", 1, resume=False)
         self.worker.start_session(self.hello, "192.0.2.1")
@@ -134,23 +142,13 @@ def test_start_uses_description_of_committed_epoch(bench: Bench, complete: bool)
     assert bench.started == [(was, was.in_term(2))]
 
 
-@pytest.mark.parametrize("compressed", [False, True], ids=["plain", "compressed"])
-def test_compressed_precopy_part_fits_where_uncompressed_does(bench: Bench, compressed: bool) -> None:
-    """The compressed form is freed before the pages need memory. Otherwise the committed epoch would be dropped."""
-    committed(bench)
-    precopy = bench.part(2, 0, 0, 700, final=False, compressed=compressed)
-    bench.worker.admit(precopy)
-    precopy.memory.release()
-    assert bench.budget.used == 700 * 4096  # in the overlay
-
-
 def test_admit_after_no_space_can_be_repeated(bench: Bench) -> None:
     committed(bench)
     other = 2_300_000  # too much for both the part and what it is laid into
     others = Reservation(bench.budget)
     assert others.resize(other)
     precopy = bench.part(2, 0, 0, 500, final=False, compressed=True)
-    with pytest.raises(BufferFullError):
+    with patch("shutil.disk_usage", lambda _: SimpleNamespace(free=0)), pytest.raises(BufferFullError):
         bench.worker.admit(precopy)
     assert (len(precopy[COMPRESSED]), len(precopy[PAGES])) == (0, 500 // FRAME)
     others.release()

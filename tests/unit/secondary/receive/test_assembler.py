@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.native import DigestKey
-from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, MAX_DEFERRALS, PART_END_ONLY, EpochAssembler
+from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, PART_END_ONLY, EpochAssembler
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import (
     AUDIT,
@@ -416,7 +416,7 @@ def test_concurrent_syncs_queue_without_wasting_bandwidth(guests: int, capacity:
 
 
 def test_urgent_part_bypasses_queue() -> None:
-    """Its pre-copy buffer is freed only by its commit, so queueing behind the others could deadlock."""
+    """Its guest's output is waiting."""
     large = Bench()
     urgent = Bench(urgent=True, beside=large)
     held = large.budget.limit - 30_000
@@ -451,22 +451,56 @@ def test_urgent_part_preempts_partial_full_sync() -> None:
     large.close()
 
 
-def test_part_starved_by_own_precopy_buffer_becomes_stuck() -> None:
-    """The memory may be this guest's pre-copy buffer, which is freed only once this epoch is complete."""
+@pytest.mark.parametrize("seed", range(4))
+def test_busy_guests_neither_defer_a_quiet_one_nor_starve_each_other(seed: int) -> None:
+    """Nine protected guests send without end, beside a quiet one and a full sync. Some parts need all memory."""
+    rng = random.Random(seed)
+    host = Budget(120_000, allowance=20_000)
+    parts = {size: [a_part(1, part, final=False, kinds=size) for part in range(300)] for size in (1, 6)}
+    parts[24] = [a_part(1, part, final=False, kinds=24) for part in range(40)]
+
+    def start(size: int, *, urgent: bool = True) -> Copying:
+        assembler = EpochAssembler(INFO, KEY, host.account(), first_epoch=1, urgent=lambda: urgent)
+        return Copying(assembler, [*parts[size]], [*parts[size][0]])
+
+    quiet = start(1)
+    engines = [quiet, start(24, urgent=False), start(24), *(start(6) for _ in range(8))]
+    for now in range(2500):
+        engine = rng.choice([each for each in engines if each.rest] or [quiet])
+        if engine.rest:
+            answer = engine.assembler.frame(*engine.rest.pop(0))
+            assert engine is not quiet or not isinstance(answer, Missing)
+            if isinstance(answer, Part):
+                answer.memory.release()
+            engine.on_reply(answer, now)
+        for each in engines:
+            if not each.rest:
+                each.on_reply(each.assembler.tick(), now)
+        assert host.used <= host.limit + 10 * host.allowance
+    assert all(each.parts for each in engines[2:]), "the load has lasted"
+    assert min(each.assembler.current[1] for each in engines) >= 3
+
+
+def test_complete_part_is_deferred_only_while_earlier_work_advances() -> None:
     bench = Bench(urgent=True)
-    (complete,) = bench.feed(*a_part(1, 0, final=False))
-    assert isinstance(complete, Part)
-    bench.ack(complete)
-    assert bench.others.resize(bench.budget.limit - bench.budget.used)
-    assert bench.feed(*a_part(1, 1)) == [Missing(1, 1, ())]
-    for _ in range(MAX_DEFERRALS):
-        assert not bench.assembler.is_stuck
-        assert bench.assembler.query(1, 1) == Missing(1, 1, ())
-    assert bench.assembler.is_stuck
-    bench.others.release()
-    assert isinstance(bench.assembler.tick(), Missing)
-    assert not bench.assembler.is_stuck
+    bench.feed(*a_part())
+    bench.budget.account().progressed()
+    assert bench.assembler.query(1, 0) is None
+    bench.budget.progressed()
+    assert [bench.assembler.query(1, 0) for _ in range(2)] == [LATER, None]
     bench.close()
+
+
+def test_starved_urgent_part_is_deferred_only_while_holder_of_memory_advances() -> None:
+    bench = Bench(urgent=True)
+    holder, quiet = bench.budget.account(), bench.budget.account()
+    assert Reservation(holder).resize(holder.limit)
+    bench.feed(*a_part())
+    assert bench.assembler.query(1, 0) == LATER
+    quiet.progressed()
+    assert bench.assembler.query(1, 0) is None
+    holder.progressed()
+    assert bench.assembler.query(1, 0) == LATER
 
 
 def test_starved_part_without_end_requests_only_part_end() -> None:
@@ -511,8 +545,8 @@ def test_yield_memory_only_if_others_wait() -> None:
 def test_yield_memory_leaves_head_of_queue() -> None:
     unreachable = Bench()
     other = Bench(beside=unreachable)
-    other.feed(a_part()[0])
     unreachable.feed(a_part()[0])
+    other.feed(a_part()[0])
     assert unreachable.others.resize(unreachable.budget.limit - unreachable.budget.used)
     assert unreachable.feed(a_part()[1]) == [LATER]
     unreachable.others.release()

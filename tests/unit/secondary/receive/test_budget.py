@@ -15,15 +15,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
+from checkpointd.primary.memory.capture import part_bytes
 from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, FramePrefetched, PartCommitted
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
-from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
 from checkpointd.secondary.receive.content import Part
 from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd, seal
@@ -31,6 +34,7 @@ from checkpointd.wire.messages import Hello
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import no_disks, no_record
+from tests.support.fakes.page_parts import SPILL_DIR
 
 NR_PFNS = 600
 SEED = bytes(range(32))
@@ -68,7 +72,16 @@ class Secondary:
             open_memory=lambda info, _: LocalMemory(info.uuid, info.nr_pfns),
         )
         machine: Any = self
-        self.worker = ReplicaWorker(self.budget, restorer, anything, INFO.uuid, no_disks(), no_record(), exporter=None)
+        self.worker = ReplicaWorker(
+            ReceiveBuffer(*3 * [self.budget]),
+            restorer,
+            anything,
+            INFO.uuid,
+            no_disks(),
+            no_record(),
+            spill_dir=SPILL_DIR,
+            exporter=None,
+        )
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
@@ -238,7 +251,7 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
     steps: dict[Callable[[], object], float] = {
         engine.ship: 60,
         secondary.work: 40,
-        lambda: secondary.handle(secondary.receiver.query(engine.epoch, dice.randrange(3))): 10,
+        lambda: secondary.receiver.query(engine.epoch, dice.randrange(3)): 10,
         secondary.receiver.tick: 5,
         secondary.on_primary_alive: 5,
         lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
@@ -256,3 +269,15 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
         assert secondary.budget.used == sum(each.size for each in reservations) <= LIMIT
     secondary.close()
     assert secondary.budget.used == secondary.others.size
+
+
+@pytest.mark.parametrize("memory_total", [512 << 20, 4 << 30, 1 << 40])
+def test_default_buffer_holds_largest_default_part_beside_all_retained_data(memory_total: int) -> None:
+    host = ReceiveBuffer.of_host(SecondaryOptions(), memory_total)
+    busy = host.account()
+    assert all(Reservation(each).resize(each.limit) for each in (busy.precopy, busy.writes))
+    for quiet in (host.account() for _ in range(9)):
+        assert Reservation(quiet.parts).claim(32 << 20, urgent=True)
+        assert Reservation(quiet.writes).resize(16 << 20)
+    assert Reservation(busy.parts).claim(part_bytes((128 << 20) // 4096, RING_BYTES), urgent=True)
+    assert host.used <= host.maximum(10)

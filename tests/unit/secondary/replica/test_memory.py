@@ -14,7 +14,7 @@ from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.replica import Replica, image
 from checkpointd.secondary.replica.image import EXTENT_BYTES
 from checkpointd.util.errors import HypervisorError
-from tests.support.fakes.page_parts import KEY, Pages, commit, entries, load, page
+from tests.support.fakes.page_parts import KEY, Pages, commit, entries, load, page, space_of
 
 EXTENTS = 3
 A, B, C = (extent * EXTENT_PAGES + 1 for extent in range(EXTENTS))  # a pfn of each
@@ -74,7 +74,7 @@ def memory() -> StrictMemory:
 
 @pytest.fixture
 def replica(memory: StrictMemory) -> Replica:
-    replica = Replica("guest", EXTENTS * EXTENT_PAGES, Budget(1 << 20), memory)
+    replica = Replica("guest", EXTENTS * EXTENT_PAGES, space_of(Budget(1 << 20)), memory)
     replica.admit(load(1, data={A: page(1)}, final=False))
     commit(replica, load(1, 1))
     return replica

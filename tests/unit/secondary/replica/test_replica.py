@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 from hypothesis import given, settings
@@ -22,9 +22,9 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.content import PAGES
-from checkpointd.secondary.replica import ImageState, Replica
+from checkpointd.secondary.replica import ImageState, Replica, spill
 from checkpointd.secondary.replica.export import ImageExporter
-from checkpointd.secondary.replica.precopy import BufferFullError
+from checkpointd.secondary.replica.precopy import BufferFullError, SpillError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.wire.stream.image import read_image
@@ -42,6 +42,7 @@ from tests.support.fakes.page_parts import (
     load,
     local_replica,
     page,
+    space_of,
     words,
 )
 
@@ -131,18 +132,18 @@ def test_commit_after_part_of_other_epoch_raises(replica: Replica) -> None:
 
 
 @settings(max_examples=40, deadline=None)
-@given(st.integers(0, 2**32))
-def test_random_epochs_match_dict_model(seed: int) -> None:
+@given(st.integers(0, 2**32), st.sampled_from([0, 10, 25, NR_PFNS]))
+def test_random_epochs_match_dict_model(seed: int, pages_in_memory: int) -> None:
     dice = random.Random(seed)
-    budget = Budget(64 << 20)
+    budget = Budget(pages_in_memory * 4096)
     replica = local_replica(UUID, NR_PFNS, budget)
     committed: Pages = {}
     last = 0
     for epoch in range(1, 8):
         making = dict(committed)
-        parts = dice.randrange(4)
+        parts = dice.randrange(6)
         for number in range(parts + 1):
-            pfns = dice.sample(range(NR_PFNS), dice.randrange(3, 60))
+            pfns = dice.sample(range(0, NR_PFNS, 7), dice.randrange(3, 60))
             third = len(pfns) // 3
             data = {pfn: page(dice.randrange(1 << 30)) for pfn in pfns[:third]}
             zero, gone = pfns[third : 2 * third], pfns[2 * third :]
@@ -183,14 +184,15 @@ def test_digests_cover_populated_pages(replica: Replica) -> None:
             assert found[16 * i : 16 * i + 16] == (KEY.digest(contents) if contents else bytes(16))
 
 
-def test_precopy_buffer_over_budget_raises_and_changes_nothing() -> None:
+def test_precopy_buffer_without_disk_space_raises_and_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=spill.RESERVE + 19 * 4096))
     budget = Budget(10 * 4096)
     replica = local_replica(UUID, NR_PFNS, budget)
     commit(replica, load(1, data={1: page(1)}))
     replica.admit(load(2, 0, final=False, data={2: page(2)}))
     used = budget.used
     big = load(2, 1, final=False, data={pfn: page(pfn) for pfn in range(20)})
-    with pytest.raises(BufferFullError, match="--receive-buffer"):
+    with pytest.raises(BufferFullError, match="would be left"):
         replica.admit(big)
     assert budget.used == used
     assert contents(replica) == {1: page(1)}
@@ -201,6 +203,64 @@ def test_precopy_buffer_over_budget_raises_and_changes_nothing() -> None:
     commit(replica, load(2, 2, data={40: page(40)}))
     assert contents(replica) == {**{pfn: page(pfn) for pfn in range(20)}, 40: page(40)}
     replica.close()
+
+
+OLD = {pfn: page(pfn) for pfn in range(NR_PFNS)}
+NEW = {pfn: OLD[NR_PFNS - 1 - pfn] for pfn in OLD}
+EIO = Mock(side_effect=OSError(errno.EIO, "Input/output error"))
+READ_FAULTS = [EIO, lambda *_: b"", lambda _, length, __: bytes(length)]
+
+
+@pytest.fixture
+def spilled() -> Iterator[Replica]:
+    """A replica of OLD, with NEW in its spill file."""
+    with closing(local_replica(UUID, NR_PFNS, Budget(0))) as replica:
+        commit(replica, load(1, data=OLD))
+        replica.admit(load(2, final=False, data=NEW))
+        yield replica
+
+
+def test_repeated_passes_over_all_memory_take_bounded_space_and_commit_atomically(spilled: Replica) -> None:
+    for number, pages in enumerate((OLD, dict(reversed(NEW.items()))), 1):
+        spilled.admit(load(2, number, final=False, data=pages))
+    assert spilled._precopy
+    assert spilled._precopy._spill
+    file = os.fstat(spilled._precopy._spill._fd)
+    assert (file.st_size, file.st_nlink, file.st_mode & 0o077) == (NR_PFNS * 4096, 0, 0)
+    assert os.fstat(spilled._precopy._memory.fd).st_blocks == 0
+    assert (spilled.is_complete, spilled.epoch, contents(spilled)) == (True, 1, OLD)
+    steps = spilled._space.budget.steps
+    commit(spilled, load(2, 3))
+    assert contents(spilled) == NEW
+    assert spilled._space.budget.steps - steps == 3, "one for each MiB"
+
+
+@pytest.mark.parametrize(("call", "fault"), [("pwrite", EIO), ("pwrite", lambda *_: 1), ("fdatasync", EIO)])
+def test_spill_write_error_precedes_ack_and_keeps_replica(spilled: Replica, call: str, fault: object) -> None:
+    part = load(2, 1, final=False, data={1: page(-5)})
+    with patch.object(os, call, fault), pytest.raises(SpillError):
+        spilled.admit(part)
+    assert (spilled.is_complete, contents(spilled)) == (True, OLD)
+    spilled.admit(part)
+    commit(spilled, load(2, 2))
+    assert contents(spilled) == NEW | {1: page(-5)}
+
+
+@pytest.mark.parametrize("fault", READ_FAULTS)
+def test_spill_read_error_in_commit_leaves_no_promotable_replica(spilled: Replica, fault: object) -> None:
+    with patch.object(os, "pread", fault), pytest.raises(SpillError):
+        commit(spilled, load(2, 1))
+    assert not spilled.is_complete
+
+
+@pytest.mark.parametrize("fault", READ_FAULTS)
+def test_spill_read_error_in_invalidation_refuses_rest_of_epoch(spilled: Replica, fault: object) -> None:
+    with patch.object(os, "pread", fault):
+        spilled.invalidate_epoch()
+    with pytest.raises(SpillError):
+        spilled.admit(load(2, 1))
+    commit(spilled, load(3, data=NEW))
+    assert contents(spilled) == NEW
 
 
 def test_precopy_buffer_without_descriptor_raises_no_space(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -240,7 +300,7 @@ def test_precopy_buffer_mmap_failure_leaks_no_descriptor(replica: Replica, monke
 
 def test_local_memory_is_allocated_by_admit_and_freed_by_ballooning(budget: Budget) -> None:
     memory = LocalMemory(UUID, NR_PFNS)
-    with closing(Replica(UUID, NR_PFNS, budget, memory)) as replica:
+    with closing(Replica(UUID, NR_PFNS, space_of(budget), memory)) as replica:
         part = load(1, data={1: page(1)}, zero=[690])
         replica.admit(part)
         assert os.fstat(memory.fd).st_blocks * 512 == replica.size == NR_PFNS * 4096
@@ -283,7 +343,7 @@ def test_restorer_starts_only_complete_replica(budget: Budget) -> None:
     hypervisor = Built()
     restorer = EmbeddedRestorer(hypervisor, Mock())  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
-    replica = Replica(UUID, NR_PFNS, budget, restorer.open_memory(info, STATIC))
+    replica = Replica(UUID, NR_PFNS, space_of(budget), restorer.open_memory(info, STATIC))
     with pytest.raises(StateError, match="not a complete epoch"):
         restorer.start(info, replica)
     part = load(1, data={0: page(1), 65: page(2)})
