@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.store import EpochAllocator
@@ -39,6 +40,23 @@ log = logging.getLogger(__name__)
 _DELAYED_SUSPENDS = {-errno.EINPROGRESS: SuspendState.PENDING, -errno.ECANCELED: SuspendState.RUNNING}
 
 
+def _staged(
+    arena: int, outcome: CaptureResult, writes: int, *, closed: int | None = None, first_pass: bool = False
+) -> e.Staged:
+    empty = outcome.zeros + outcome.gone
+    return e.Staged(
+        arena,
+        outcome.pages + empty,
+        outcome.remaining,
+        closed,
+        outcome.pause_ns,
+        empty,
+        writes,
+        first_pass=first_pass,
+        suspend_ns=outcome.suspend_ns,
+    )
+
+
 class Checkpointer:
     """Executes the state machine's capture instructions on memory and disks together. Epoch loop thread only."""
 
@@ -62,9 +80,10 @@ class Checkpointer:
         self._epochs = epochs
         self._dirty_log_enabled = False
         self._suspend_state = SuspendState.RUNNING  # as last reported
+        self._suspend_ns = 0  # how long the last suspend() has taken
         self.sync = FullSync()
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
-        self.pausing = False  # the guest is suspending or suspended
+        self.pausing = False  # a native call is suspending the guest, or capturing a checkpoint
 
     def start_full_sync(self, peer_disks: SyncedDisks | None, *, peer_empty: bool) -> None:
         """Mark every page as pending. `peer_disks`: the state of the secondary's disks; None: they are inconsistent."""
@@ -109,16 +128,10 @@ class Checkpointer:
         outcome = self._memory.take(
             step.arena, disks + tables, stay=step.keep_suspended, timeout_ns=step.timeout_ns, output_waiting=waiting
         )
-        self.pausing = False
+        if step.throttled:
+            outcome = replace(outcome, suspend_ns=outcome.suspend_ns + self._suspend_ns)
         self._stats.paused(outcome)
-        if outcome.step != "suspend":
-            self._suspend_state = SuspendState.RUNNING
-        if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
-            # When this process exits, the guest is resumed with its output blocked (invariant 5).
-            raise HypervisorError(
-                f"Cannot resume the guest: {outcome.problem} Exiting. If the guest stays suspended, run `checkpointd "
-                "recover`."
-            )
+        self._end_pause(outcome)
         closed = next(iter(outcome.closed[len(disks) :]), None)
         if outcome.status:
             failure = self._failed(outcome, output_closed=closed is not None)
@@ -133,27 +146,54 @@ class Checkpointer:
                 output.unplug()
             return writes
         failpoints.point("primary.after-pause")
-        if step.keep_suspended:
+        if step.last:
             failpoints.point("primary.after-last-epoch")
         self._stats.staged(step.epoch)
         if closed is not None:
             self._stats.closed(closed)
-        pages = outcome.pages + outcome.zeros + outcome.gone
-        return e.Staged(step.arena, pages, outcome.remaining, closed, outcome.pause_ns, writes=writes)
+        return _staged(step.arena, outcome, writes, closed=closed)
+
+    def suspend(self, step: e.SuspendGuest) -> e.PrimaryEvent:
+        """Suspend the guest without capturing anything."""
+        self.pausing = True
+        outcome = self._memory.suspend(step.timeout_ns)
+        self._end_pause(outcome)
+        if outcome.status:
+            return self._failed(outcome)
+        failpoints.point("primary.throttled")
+        self._suspend_ns = outcome.suspend_ns
+        return e.GuestSuspended(*self.count_backlog(), outcome.suspend_ns)
+
+    def _end_pause(self, outcome: CaptureResult) -> None:
+        self.pausing = False
+        if outcome.step != "suspend":
+            self._suspend_state = SuspendState.RUNNING
+        if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
+            # When this process exits, the guest is resumed with its output blocked (invariant 5).
+            raise HypervisorError(
+                f"Cannot resume the guest: {outcome.problem} Exiting. If the guest stays suspended, run `checkpointd "
+                "recover`."
+            )
+
+    def count_backlog(self) -> tuple[int, int]:
+        """Return the dirty pages, and the bytes of disk writes, that no part has."""
+        return self._memory.count_dirty(), self._disks.backlog if self._disks else 0
 
     def resume(self) -> None:
-        """Resume the guest if a checkpoint has left it suspended. Raises HypervisorError."""
+        """Resume the guest if it is suspended. Raises HypervisorError."""
         self._memory.resume()
 
     def precopy(self, step: e.Precopy) -> e.PrimaryEvent:
-        """Capture dirty pages and disk writes while the guest runs."""
+        """Capture dirty pages and disk writes without ending the epoch."""
         if refusal := self._reserve_epoch(step.epoch):
             return refusal
         if self.sync.memory_waits:  # the guest's writes must still leave the write log
             self._memory.clear_frames(step.arena)
-            return self._stage_writes(step.arena, throttled=True)
+            return self._stage_writes(step.arena, sync_waits=True)
         failpoints.point("primary.before-precopy")
-        outcome = self._memory.precopy(step.arena)
+        if step.oversized and step.part:
+            failpoints.point("primary.oversized")
+        outcome = self._memory.precopy(step.arena, step.max_pages)
         if outcome.status:
             return self._failed(outcome)
         writes = self._take_writes(step.arena)
@@ -161,8 +201,8 @@ class Checkpointer:
             return writes
         self._stats.precopied(outcome)
         self.sync.precopied(outcome.pages, outcome.zeros + outcome.known, self._clock())
-        pages = outcome.pages + outcome.zeros + outcome.gone
-        return e.Staged(step.arena, pages, outcome.remaining, gone=outcome.gone, writes=writes)
+        first_pass = self.sync.in_first_pass or outcome.dirty == self._domain.info.nr_pfns
+        return _staged(step.arena, outcome, writes, first_pass=first_pass)
 
     def capture_disks(self, step: e.CaptureDisks) -> e.PrimaryEvent:
         """Capture a part that contains only disk writes."""
@@ -181,14 +221,14 @@ class Checkpointer:
                 return self.volume_failure() or e.StageFailed(f"cannot start the disk resync: {error}")
         self.sync.resynced(self.to_copy, self._clock())
         self._disks.pause_at(self.sync.disk_pause_at)
-        return self._stage_writes(step.arena, throttled=self.sync.disks_wait)
+        return self._stage_writes(step.arena, sync_waits=self.sync.disks_wait)
 
-    def _stage_writes(self, arena: int, *, throttled: bool) -> e.PrimaryEvent:
+    def _stage_writes(self, arena: int, *, sync_waits: bool) -> e.PrimaryEvent:
         writes = self._take_writes(arena)
         if isinstance(writes, e.PrimaryEvent):
             return writes
         self.sync.resynced(to_copy := self.to_copy, self._clock())
-        return e.Staged(arena, 0, writes=writes, to_copy=to_copy, throttled=throttled)
+        return e.Staged(arena, 0, writes=writes, to_copy=to_copy, sync_waits=sync_waits)
 
     def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.PrimaryEvent:
         """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the part

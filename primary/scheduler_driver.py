@@ -11,11 +11,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from checkpointd.hypervisor.base import Domain
-from checkpointd.primary.machine import PrimaryMachine, PrimaryState
+from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.events import CheckpointRequested
-from checkpointd.primary.machine.idle_interval import MAX_FILL
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.primary.overhead_table import OverheadThread
 from checkpointd.primary.triggers import TriggerThread
 from checkpointd.util.clock import Clock
@@ -28,16 +26,13 @@ class SchedulerDriver:
         self,
         machine: PrimaryMachine,
         domain: Domain,
-        memory: MemoryCapture,
         run_dir: Path,
         report: Callable[[CheckpointRequested | OSError], object],
         clock: Clock,
     ) -> None:
         """`report`: see TriggerThread. For OUTPUT_WAITS, the epoch loop must call read_output()."""
-        self._machine = machine
         self._scheduler = machine.scheduler
         self._domain = domain
-        self._memory = memory
         self._run_dir = run_dir
         self._report = report
         self._clock = clock
@@ -45,7 +40,6 @@ class SchedulerDriver:
         self._overhead: OverheadThread | None = None  # None: the interval is fixed
         self._engine_cpu_ns = 0  # the total at the last checkpoint
         self._vcpus_ns: list[int] = []  # the same for each vCPU
-        self._counted_ns = clock()  # when the dirty pages were last counted or captured
 
     @property
     def overhead(self) -> float | None:
@@ -81,15 +75,14 @@ class SchedulerDriver:
 
     def charge(self) -> None:
         """Report the CPU times. Call this after each pause, before the state machine gets its result."""
-        self._counted_ns = self._clock()
         if self._overhead is not None:
             engine_ns, vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
             used_ns = [new - old for new, old in zip(vcpus_ns, self._vcpus_ns, strict=False)]
             self._scheduler.charge(engine_ns - self._engine_cpu_ns, used_ns)
             self._engine_cpu_ns, self._vcpus_ns = engine_ns, vcpus_ns
 
-    def maintain(self) -> CheckpointRequested | None:
-        """Do the periodic work. Call this about every 50 ms, and pass the result to the state machine."""
+    def maintain(self) -> None:
+        """Do the periodic work. Call this about every 50 ms."""
         if (self._scheduler.share is None) != (self._overhead is None):
             self.close()
             self.start()
@@ -97,15 +90,3 @@ class SchedulerDriver:
             self._scheduler.share_with(self._overhead.neighbours)
         if not self._scheduler.output_waiting:
             self.read_output()  # a packet from before the end of COLO is not signalled again
-        return CheckpointRequested(Trigger.MEMORY_FULL) if self._is_memory_full() else None
-
-    def _is_memory_full(self) -> bool:
-        """Check that a long epoch stays small. A quiet guest's burst could otherwise exceed the secondary's receive
-        buffer, or block output beyond --max-output-delay.
-        """
-        now, scheduler = self._clock(), self._scheduler
-        is_due = scheduler.stretched and now - self._counted_ns >= scheduler.policy.ns
-        if not is_due or self._machine.state is not PrimaryState.PROTECTED:
-            return False
-        self._counted_ns = now
-        return self._memory.count_dirty() > MAX_FILL * self._machine.policy.arena_pages

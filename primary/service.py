@@ -26,6 +26,7 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
+from checkpointd.hypervisor.capacity import total_memory
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
 from checkpointd.primary.disk.capture import DiskCapture
@@ -40,11 +41,13 @@ from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import REPLICATING
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
+from checkpointd.primary.memory.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Configuration, check_heartbeat, with_reloadable
 from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
+from checkpointd.primary.send.compressor import Compressor
 from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.status import EngineObserver, EngineReporter
 from checkpointd.primary.sync_driver import SyncDriver
@@ -177,7 +180,7 @@ class PrimaryService:
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
-        arena_pages = min(options.checkpoint_buffer // PAGE_SIZE, info.nr_pfns)
+        arena_pages = arena_bytes(options.checkpoint_buffer, info, total_memory()) // PAGE_SIZE
         handover = self._handover_file.pending(stored)
         self._machine = PrimaryMachine(
             primary_policy(options, domain, arena_pages),
@@ -217,11 +220,9 @@ class PrimaryService:
             self._events.put,
             self._events.put,
             metrics.sent_bytes,
-            create_compressor(options.compression, options.delta_cache),
+            self._new_compressor(options),
         )
-        self._scheduling = SchedulerDriver(
-            self._machine, domain, self._memory, options.run_dir, self._events.put, clock
-        )
+        self._scheduling = SchedulerDriver(self._machine, domain, options.run_dir, self._events.put, clock)
         self._colo = ColoDriver(
             self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
         )
@@ -257,6 +258,10 @@ class PrimaryService:
         )
         metrics.follow_snapshot(self._reporter.read)
 
+    def _new_compressor(self, options: PrimaryOptions) -> Compressor | None:
+        arena = self._machine.policy.arena_pages * PAGE_SIZE
+        return create_compressor(options.compression, delta_cache_bytes(options.delta_cache, arena))
+
     # ------------------------------------------------------------ from other threads
 
     def stop(self) -> None:
@@ -283,9 +288,7 @@ class PrimaryService:
         """See Reconfigurable."""
         old, new = self._accepted, with_reloadable(self._accepted, configuration.options)
         if (new.compression, new.delta_cache) != (old.compression, old.delta_cache):
-            self._sender.set_compressor(
-                create_compressor(new.compression, new.delta_cache)
-            )  # here, because it can fail
+            self._sender.set_compressor(self._new_compressor(new))  # here, because it can fail
         self._accepted = new
         self._events.put(replace(configuration, options=new))
 
@@ -391,21 +394,32 @@ class PrimaryService:
         """
         now = self._clock()
         tick_at = min(now + self._options.heartbeat, self._ticked_ns + TICK_NS)
-        for deadline in (self._machine.deadline(), self._colo.deadline):
-            if deadline is not None:
-                tick_at = min(tick_at, deadline)
-        wait = self._clock.seconds_until(tick_at)
-        with suppress(queue.Empty):
-            while True:
-                if now - self._ticked_ns >= TICK_NS and self._tick_queued_ns is None:
-                    self._tick_queued_ns = now
-                    self._events.put(None)
-                if (event := self._events.get(timeout=wait)) is not None:
-                    return event
-                queued_ns, self._tick_queued_ns = self._tick_queued_ns or 0, None
-                if now - queued_ns < TICK_NS:
-                    break
-        return None
+        while True:
+            count_at = self._count_backlog()
+            for deadline in (self._machine.deadline(), self._colo.deadline):
+                if deadline is not None:
+                    tick_at = min(tick_at, deadline)
+            if now - self._ticked_ns >= TICK_NS and self._tick_queued_ns is None:
+                self._tick_queued_ns = now
+                self._events.put(None)
+            try:
+                event = self._events.get(timeout=self._clock.seconds_until(min(tick_at, count_at)))
+            except queue.Empty:
+                if tick_at <= count_at:
+                    return None
+                continue
+            if event is not None:
+                return event
+            queued_ns, self._tick_queued_ns = self._tick_queued_ns or 0, None
+            if now - queued_ns < TICK_NS:
+                return None
+
+    def _count_backlog(self) -> int:
+        """Count the backlog if that is due, and return the next time. This only moves the state machine's deadline."""
+        flow = self._machine.flow
+        if self._clock() >= flow.count_at:
+            flow.counted(*self._checkpointer.count_backlog(), self._clock())
+        return flow.count_at
 
     def _run_once(self) -> None:
         if (event := self._next_event()) is None:
@@ -500,6 +514,8 @@ class PrimaryService:
                 if isinstance(result, e.Staged):
                     self._colo.staged(step.epoch, result)
                 return result
+            case e.SuspendGuest():
+                return self._checkpointer.suspend(step)
             case e.CaptureDisks():
                 self._sync.update(self._options.sync_rate, capturing=True)
                 return self._checkpointer.capture_disks(step)
@@ -666,8 +682,7 @@ class PrimaryService:
                 self.handle(event)
             if not machine.guest_stopped:  # that event may have led to the last checkpoint of a switchover
                 self._checkpointer.maintain()
-                if request := self._scheduling.maintain():
-                    self.handle(request)
+                self._scheduling.maintain()
             if machine.state is PrimaryState.PROTECTED and (
                 found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
             ):

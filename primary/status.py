@@ -187,9 +187,9 @@ class EngineReporter:
         self._metrics.storage_stalled(stall.seconds if stall else 0)
 
     def observe_acks(self) -> None:
-        """Measure whether the secondary is slow. Call this in each iteration of the loop."""
+        """Measure whether the secondary is slow, unless the guest saturates it. Call this in each iteration."""
         machine = self._machine
-        is_awaited = machine.in_flight > 0 and machine.output.buffering
+        is_awaited = machine.in_flight > 0 and machine.output.buffering and not self.snapshot.status.throttle
         self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
 
     def publish(self, exit_status: ExitStatus | None) -> None:
@@ -244,6 +244,7 @@ class EngineReporter:
             options=self._options_status,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
+            throttle=machine.flow.status(self._clock()),
             sync=self._sync.status(),
             colo=colo,
         )

@@ -17,10 +17,10 @@ EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
 # The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
 PER_GUEST: Final = (
     *EVERYDAY_OPTIONS,
-    *("max_interval", "max_output_delay"),
+    *("max_interval", "max_output_delay", "max_throttle"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
     *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
-    *("audit_pages", "max_precopy_iterations", "probe_address"),
+    *("audit_pages", "probe_address"),
 )
 
 DESCRIPTION = """\

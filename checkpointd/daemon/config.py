@@ -223,9 +223,16 @@ class PrimaryOptions(CommonOptions):
     max_output_delay: int = setting(
         duration("0s", "1h"),
         "5s",
-        "maximum delay of network output while the secondary is reachable. Beyond it the replica is invalidated, the "
-        "output is released, and the guest is unprotected until the resync completes. At least 3 intervals; 0s: no "
-        "limit",
+        "maximum delay of network output by a guest that cannot suspend, a resync, or a reachable secondary that makes "
+        "no progress. Beyond it the replica is invalidated, the output is released, and the guest is unprotected until "
+        "the resync completes. At least 3 intervals; 0s: no limit",
+        reloadable=True,
+    )
+    max_throttle: float = setting(
+        percentage(0, 100),
+        "100%",
+        "the share of the time for which a guest may be suspended because it writes faster than it is replicated. "
+        "Below 100%, a busy guest can LOSE ITS PROTECTION until the load ends",
         reloadable=True,
     )
     probe_address: str | None = setting(
@@ -262,8 +269,11 @@ class PrimaryOptions(CommonOptions):
         "exit with an error after this long without progress; the guest continues unprotected",
         reloadable=True,
     )
-    checkpoint_buffer: int = setting(
-        size("1MiB", "64GiB"), "32MiB", "buffer for the dirty pages of one epoch; increase it for write-heavy guests"
+    checkpoint_buffer: int | None = setting(
+        size("1MiB", "64GiB"),
+        "",
+        "buffer for the dirty pages of one checkpoint; by default 32MiB to 128MiB, by the memory of guest and host",
+        advanced=True,
     )
     mapping_budget: int | None = setting(
         size("2MiB", "1TiB"),
@@ -279,23 +289,16 @@ class PrimaryOptions(CommonOptions):
         advanced=True,
         reloadable=True,
     )
-    max_precopy_iterations: int = setting(
-        integer(1, 10_000),
-        "30",
-        "limit of pre-copy, in multiples of the guest's memory; protection stops if pre-copy has not converged by then",
-        advanced=True,
-        reloadable=True,
-    )
     compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
         "compress disk writes, and delta-encode and compress pages; auto: pages only when that saves time",
         reloadable=True,
     )
-    delta_cache: int = setting(
+    delta_cache: int | None = setting(
         size("1MiB", "1TiB"),
-        "64MiB",
-        "cache of previously sent pages for delta encoding; allocated on demand",
+        "",
+        "cache of previously sent pages for delta encoding; allocated on demand, by default up to 64MiB to 256MiB",
         advanced=True,
         reloadable=True,
     )

@@ -24,6 +24,7 @@ from checkpointd.native.checkpoint import (
     pause,
     precopy,
     resume_late,
+    suspend,
 )
 from checkpointd.native.checksums import PageChecksums
 from checkpointd.native.delta import DeltaResult, PageCache, base_pfns, body_size, decode_delta
@@ -78,6 +79,7 @@ __all__ = [
     "scatter",
     "self_test",
     "simd_name",
+    "suspend",
     "unmap_in_steps",
     "zero_pages",
 ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -83,16 +84,10 @@ class CaptureResult:
 
     @property
     def problem(self) -> Problem | None:
-        """The failure, if any."""
-        status = self.status or self.resume_status
+        """The failure, if any. TOO_MANY is none: it only calls for pre-copy."""
+        status = min(self.status, 0) or self.resume_status
         if not status:
             return None
-        if status == TOO_MANY:
-            return Problem(
-                "checkpoint-buffer-overflow",
-                f"{self.dirty} dirty pages do not fit the checkpoint buffer.",
-                "If this recurs, increase --checkpoint-buffer.",
-            )
         seconds = f"{self.suspend_ns / 1e9:.1f} s"
         if self.step == "suspend" and status == -errno.ETIMEDOUT:
             return Problem(
@@ -246,6 +241,19 @@ class LateSuspendState(Enum):
     GONE = "gone"  # it has shut down, or another process controls it
 
 
+def suspend(table: int, timeout_ns: int) -> CaptureResult:
+    """Perform only the first step of pause(). On success the guest stays suspended until resume_late(), a pause() that
+    resumes it, or the end of this process. Failures are returned as by pause().
+    """
+    hypervisor, result = ffi.cast("struct ck_hypervisor *", table), ffi.new("struct ck_capture_result *")
+    started = time.monotonic_ns()
+    result.status = hypervisor.suspend(hypervisor.domain, timeout_ns)
+    result.suspend_ns = time.monotonic_ns() - started
+    if result.status:  # the guest may have suspended anyway
+        result.step, result.resume_status = lib.CK_STEP_SUSPEND, min(hypervisor.resume(hypervisor.domain), 0)
+    return _result(result)
+
+
 def count_dirty(table: int, pending: Bitmap) -> int:
     """Merge the dirty log into `pending` without clearing it, and return the number of pages there. The guest may be
     running. If the log is lost, all pages count.
@@ -254,11 +262,11 @@ def count_dirty(table: int, pending: Bitmap) -> int:
 
 
 def resume_late(table: int) -> LateSuspendState:
-    """Resume the guest if it has suspended after the request timed out. Raises HypervisorError."""
+    """Resume the guest if it is suspended, also after the request has timed out. Raises HypervisorError."""
     status = lib.ck_resume_late(ffi.cast("void *", table))
     if status < 0 and status != -errno.ESHUTDOWN:
         raise HypervisorError(
-            f"Cannot resume the guest after a late suspend: {os.strerror(-status)}. If the guest stays suspended, "
+            f"Cannot resume the guest: {os.strerror(-status)}. If the guest stays suspended, "
             "stop its primary, and run `checkpointd recover GUEST`."
         )
     if status < 0:

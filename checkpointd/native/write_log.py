@@ -78,6 +78,11 @@ class WriteLog:
         """Bytes of records, taken or not, that reclaim() has not freed."""
         return int(self._state.head - self._state.tail)
 
+    @property
+    def untaken(self) -> int:
+        """Bytes of records that take() has not returned."""
+        return int(self._state.head - lib.ck_write_log_taken(self._log))
+
     def start(self) -> None:
         """Discard all records and start logging. Raises NativeError if the writer is stalled."""
         _check(lib.ck_write_log_start(self._log, round(WRITER_TIMEOUT * 1e9)))

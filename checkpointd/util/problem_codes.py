@@ -95,11 +95,11 @@ ProblemCode: TypeAlias = (
     ], "Secondary refuses the guest"]
     | Annotated[Literal["no-primary"], "Secondary is waiting"]
     | Annotated[Literal[
-        "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow", "checkpoint-buffer-overflow",
+        "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow",
         "replica-dropped", "out-of-space", "no-consistent-replica",
     ], "Sync in progress"]
     | Annotated[Literal[
-        "protection-stopped", "guest-ended", "sync-abandoned", "stalled", "dirty-rate-too-high",
+        "protection-stopped", "guest-ended", "sync-abandoned", "stalled",
         "receive-buffer-too-small", "epoch-not-reserved", "devices-changed", "devices-unsupported", "output-bypass",
         "device-model-lost", "memory-map-grown", "write-log-deleted",
     ], "Protection has ended"]

@@ -82,6 +82,11 @@ class DiskCapture:
         """Bytes that the resync has left. Not 0 until every announced region is in a part."""
         return self._resync.left or self._unsent.nbytes
 
+    @property
+    def backlog(self) -> int:
+        """Bytes of writes that no part has."""
+        return self._write_log.untaken
+
     def guest_error(self) -> Problem | None:
         """Return the I/O error that the guest may have received before this call. Raises HypervisorError."""
         return None if self._disks.retries_errors else self._disks.io_error()

@@ -91,10 +91,21 @@ class Staged(PrimaryEvent):
     left: int = 0  # pages that are still dirty after a pre-copy iteration
     closed: int | None = None  # the output epoch that the checkpoint has closed, if any
     pause_ns: int = 0  # how long the guest was suspended
-    gone: int = 0  # entries for unpopulated pages
+    empty: int = 0  # entries without data: for zero and unpopulated pages
     writes: int = 0  # bytes of disk writes and of resync data
     to_copy: int = 0  # bytes that the disk resync has left
-    throttled: bool = False  # the sync is queued or at its rate limit, so the part may have only the guest's writes
+    sync_waits: bool = False  # the sync is queued or at its rate limit, so the part may have only the guest's writes
+    first_pass: bool = False  # all pages were marked as dirty, and not all have been read since
+    suspend_ns: int = 0  # the part of `pause_ns` until the guest had suspended
+
+
+@dataclass(frozen=True, slots=True)
+class GuestSuspended(PrimaryEvent):
+    """Result of SuspendGuest."""
+
+    dirty: int  # pages
+    writes: int = 0  # bytes of disk writes that no part has
+    suspend_ns: int = 0  # how long the guest has taken to suspend
 
 
 @dataclass(frozen=True, slots=True)
@@ -380,11 +391,22 @@ class CaptureDisks:
 
 @dataclass(frozen=True, slots=True)
 class Precopy:
-    """Stage dirty pages and disk writes while the guest runs. Result: Staged, WriteLogOverflow or StageFailed."""
+    """Stage dirty pages and disk writes without ending the epoch. Result: Staged, WriteLogOverflow or StageFailed."""
 
     arena: int
     epoch: int
     part: int
+    max_pages: int | None = None  # None: as many as fit
+    oversized: bool = False  # the guest is protected, and stays suspended until this epoch is captured
+
+
+@dataclass(frozen=True, slots=True)
+class SuspendGuest:
+    """Throttle the guest. It stays suspended until ResumeGuest, a Checkpoint that fails, or the end of this process.
+    Result: GuestSuspended, SuspendDelayed or StageFailed.
+    """
+
+    timeout_ns: int | None = None  # as in Checkpoint
 
 
 @dataclass(frozen=True, slots=True)
@@ -399,7 +421,13 @@ class Checkpoint:
     close_output: bool  # close an output epoch. False: the buffer cannot distinguish another one
     buffering: bool = False  # output is already buffered
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
-    keep_suspended: bool = False  # after Staged, the guest stays suspended
+    last: bool = False  # of a switchover
+    throttled: bool = False  # SuspendGuest has already suspended the guest
+
+    @property
+    def keep_suspended(self) -> bool:
+        """Whether the guest stays suspended after Staged."""
+        return self.last or self.throttled
 
 
 @dataclass(frozen=True, slots=True)
@@ -503,7 +531,7 @@ class SendSwitchoverRequest:
 
 @dataclass(frozen=True, slots=True)
 class ResumeGuest:
-    """Resume the guest after a Checkpoint with `keep_suspended`."""
+    """Resume the guest after SuspendGuest, or the last Checkpoint of a switchover. Idempotent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -573,6 +601,7 @@ Instruction = (
     | FetchDigests
     | CaptureDisks
     | Precopy
+    | SuspendGuest
     | Checkpoint
     | SendPart
     | AbortSend

@@ -109,8 +109,12 @@ class FullSync:
             self._advance(staged * PAGE_SIZE, now)
 
     @property
+    def in_first_pass(self) -> bool:
+        return self._memory_left > 0
+
+    @property
     def memory_waits(self) -> bool:
-        return self._memory_left > 0 and (self._rate == 0 or self._credit < 0)
+        return self.in_first_pass and (self._rate == 0 or self._credit < 0)
 
     # ------------------------------------------------------------ results
 

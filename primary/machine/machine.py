@@ -43,7 +43,7 @@ from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha.owner.arbiter import FailedOver, HandedBack, LaterTerm, OwnerArbiter, OwnerReport, SwitchedOver
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, LastYield
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import PAGE_SIZE, EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.exit_status import ExitStatus
@@ -51,7 +51,7 @@ from checkpointd.primary.machine.inflight import InFlightPart, InFlightParts
 from checkpointd.primary.machine.invalidation import PendingInvalidation, PendingShutdown
 from checkpointd.primary.machine.next_epoch import CapturePhase, NextEpoch
 from checkpointd.primary.machine.output_delay import OutputDelayLimit
-from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.scheduler import NEVER, Trigger
 from checkpointd.primary.machine.states import INTERRUPTED, REPLICATING, OutputCommit, violated_fact
 from checkpointd.primary.machine.switchover import PendingHandover, Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
@@ -120,6 +120,7 @@ class PrimaryMachine:
         self._term = term
         self._next = NextEpoch(policy, first_epoch, now)
         self.scheduler = self._next.scheduler
+        self.flow = self._next.flow
         self._in_flight = InFlightParts(policy.arenas)
         self._delay_limit = OutputDelayLimit()
         self._invalidation: PendingInvalidation | None = None
@@ -207,11 +208,12 @@ class PrimaryMachine:
         """Return the latest time for the next Tick. None: there is no deadline."""
         if self._shutdown is not None:
             return self._shutdown.deadline
-        return None if self._next_arena() is None else self._next.start
+        deadline = min(self._next.throttle_deadline, NEVER if self._next_arena() is None else self._next.start)
+        return None if deadline == NEVER else deadline
 
     def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
         """Process an event, and return the resulting instructions. After CaptureDisks, Precopy, Checkpoint,
-        ProbeGuest or StoreHandover, the next event must be its result.
+        SuspendGuest, ProbeGuest or StoreHandover, the next event must be its result.
         """
         if self.state is PrimaryState.STOPPED:
             return []
@@ -236,6 +238,7 @@ class PrimaryMachine:
         resyncing = self._next.has_resync and self._replica_epoch is not None
         self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED, resyncing=resyncing)
         self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
+        self._resume_if_due()
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
         if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
             self._capture_next()
@@ -268,7 +271,9 @@ class PrimaryMachine:
             case e.Staged():
                 self._on_staged(event)
             case e.ArenaOverflow():
-                self._on_arena_overflow(event)
+                self._next.overflowed(event, self._now)
+            case e.GuestSuspended():
+                self._next.suspended(event, self._now)
             case e.StageFailed():
                 self._on_stage_failed(event)
             case e.WriteLogOverflow():
@@ -367,11 +372,12 @@ class PrimaryMachine:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
+        self.flow.window.round_trip_ns = event.round_trip_ns
         self._switchover.tick(self.policy.retry_interval_ns, self._now)
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
-            self._check_output_delay(event.waiting_ns)
+            self._check_output_delay(self._next.without_progress(event.waiting_ns, self._now))
         # An unfit host must not power off the one that could run the guest.
         blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self.awaits_storage)
         report = OwnerReport(blocked, self._had_session, event.last_contact_ns, event.lost_ns)
@@ -416,7 +422,10 @@ class PrimaryMachine:
 
     def _check_progress(self, sent: int) -> None:
         head = self._in_flight.head
-        self._next.stall.sending(self._now, sent, first_time=head is not None and head.sent and not head.delivered_ns)
+        first_time = head is not None and head.sent and not head.delivered_ns
+        if self._next.stall.is_progress(sent, first_time=first_time):
+            self._peer_progressed()
+        self.flow.check_progress(self._now, buffering=self.output.buffering)
         if self._next.phase is not CapturePhase.WAITING and self._in_flight.free_arena is None:
             self.scheduler.blocked(self._now)
         if self.state is PrimaryState.PROTECTED and self._is_overdue:
@@ -430,6 +439,12 @@ class PrimaryMachine:
         capturing = self._next.phase is not CapturePhase.WAITING and self.state in REPLICATING
         if capturing and self._next.stall.expired(self._now):
             self._abort(problems.STALLED)
+
+    def _peer_progressed(self) -> None:
+        self._next.stall.progressed(self._now)
+        self.flow.progress_ns = self._now
+        if self.flow.is_in_control(self._now) or self._switchover.guest_stopped:
+            self._switchover.progressed(self.policy.ack_timeout_ns, self._now)
 
     # ------------------------------------------------------------ session
 
@@ -517,31 +532,49 @@ class PrimaryMachine:
         """
         ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
-        if self._yield.damage or self._yield.end_deferred or self._switchover.ends_capture:
-            return None
-        if self._yield.storage_failed and (self.acked_epoch is None or self._next.has_resync):
-            return None  # a resync overwrites a consistent copy, and can hide the guest's I/O errors
-        if self.state not in REPLICATING or self._next.phase is CapturePhase.WAITING or awaits_acks:
+        if self.state not in REPLICATING or self._capture_stopped or awaits_acks:
             return None
         return self._in_flight.free_arena
+
+    @property
+    def _capture_stopped(self) -> bool:
+        """Whether nothing could be captured even with a free arena and a connected secondary."""
+        if self._yield.damage or self._yield.end_deferred or self._switchover.ends_capture:
+            return True
+        if self._yield.storage_failed and (self.acked_epoch is None or self._next.has_resync):
+            return True  # a resync overwrites a consistent copy, and can hide the guest's I/O errors
+        return self._next.phase is CapturePhase.WAITING
+
+    def _resume_if_due(self) -> None:
+        """End the throttle's suspension in time, and as soon as it can no longer lead to a checkpoint."""
+        ends = self._invalidation or self.state is PrimaryState.STOPPED or self._next.phase is CapturePhase.DRAIN
+        if ends or self._capture_stopped:
+            self.flow.interrupt()
+        if self._now >= self.flow.resume_at:
+            self.flow.resumed(self._now)
+            if not self._switchover.guest_stopped:  # otherwise the switchover has taken over the suspension
+                self._out.insert(0, e.ResumeGuest())  # first: the others may block, or must be last
 
     def _capture_next(self) -> None:
         """Issue the capture of the next part if it is due."""
         if self._last_epoch_due and (problem := self.suspend_problem):
             self._switchover.cancel(problem, self._now)
         arena, epoch, buffering = self._next_arena(), self._next, self.output.buffering
+        if epoch.must_suspend(self._now, has_arena=arena is not None):
+            self._emit(e.SuspendGuest(self.policy.buffered_suspend_timeout_ns))
+            return
         if arena is None or (self._now < epoch.start and not self._last_epoch_due):
             return
+        throttled = self.flow.is_suspended
         if epoch.phase is CapturePhase.PRECOPY:
-            self._emit(e.Precopy(arena, epoch.number, epoch.part))
+            oversized = throttled and self.state is PrimaryState.PROTECTED
+            self._emit(e.Precopy(arena, epoch.number, epoch.part, self.flow.precopy_pages, oversized))
         elif epoch.phase is CapturePhase.CHECKPOINT:
-            self.scheduler.start(self._now)
-            close = self._in_flight.unreleased < self.policy.output_depth
+            epoch.start_checkpoint(self._now)
+            close, last = self._in_flight.unreleased < self.policy.output_depth, self._last_epoch_due
             clients_wait = buffering or (close and self.policy.buffers_output)
             timeout_ns = self.policy.buffered_suspend_timeout_ns if clients_wait else None
-            self._emit(
-                e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns, self._last_epoch_due)
-            )
+            self._emit(e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns, last, throttled))
         else:
             self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync))
 
@@ -552,6 +585,7 @@ class PrimaryMachine:
         self._next.staged(event, self._now)
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
+            self.flow.window.queued((event.pages - event.empty) * PAGE_SIZE + event.writes, self._now)
         else:
             # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier
             # epoch can clear them, because the first checkpoint ends the use of the secondary's digests
@@ -577,16 +611,6 @@ class PrimaryMachine:
         if (problem := self.suspend_problem) and not reported:
             self._emit(e.Warn(problem))
 
-    def _on_arena_overflow(self, event: e.ArenaOverflow) -> None:
-        if self._last_epoch_due:
-            self._switchover.cancel(problems.last_epoch_too_large(event.dirty, self.policy.arena_pages), self._now)
-        if self.state is PrimaryState.PROTECTED and not self.scheduler.stretched:
-            capacity, buffering = self.policy.arena_pages, self.output.buffering
-            self._alarm_once(event, problems.arena_overflow(self.epoch, event.dirty, capacity, buffering=buffering))
-        self._next.overflowed(event, self._now)
-        if self._next.precopy_exhausted:
-            self._abort(problems.dirty_rate_too_high(event.dirty, self.policy.max_precopy_iterations))
-
     def _complete_part(self) -> bool:
         """If the part on the wire is acked and delivered, free its arena and return True. The final part of an epoch
         also releases that epoch's output.
@@ -594,7 +618,8 @@ class PrimaryMachine:
         head = self._in_flight.pop_complete()
         if head is None:
             return False
-        self._next.stall.progressed(self._now)
+        self._peer_progressed()
+        self.flow.window.completed(head.delivered_ns, self._now)
         if not head.final:
             self._emit(e.RetainDirty(head.arena))
             return True
@@ -614,12 +639,12 @@ class PrimaryMachine:
         if abort is None:
             return
         self._emit(abort)
+        self._peer_progressed()
         if self.acked_epoch is not None:
             return  # guests with a replica have priority, so the wait is short
         self._alarm_once(event, problems.SYNC_DEFERRED)
         if self.state is PrimaryState.SYNCING:
             self.reason = problems.SYNC_DEFERRED
-        self._next.stall.progressed(self._now)
 
     def _discard_in_flight(self) -> None:
         """Discard all parts in flight. Their pages become pending again, and their epoch numbers are never reused."""
@@ -919,5 +944,5 @@ class PrimaryMachine:
             problem = problems.invariant_violated(fact, facts[fact], self.state)
             assert not failpoints.strict(), problem.message
             self.output.assume_replicated()
-            self._out = [e.Alarm(problem)]
+            self._out = [e.Alarm(problem), *(step for step in self._out if isinstance(step, e.ResumeGuest))]
             self._new_session(problem)

@@ -5,47 +5,20 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.primary.machine.scheduler import Scheduler
+from checkpointd.hypervisor.base import SuspendState
+from checkpointd.primary.machine.flow_control import FlowControl
+from checkpointd.primary.machine.scheduler import Scheduler, Trigger
 from checkpointd.primary.machine.suspend_retry import SuspendRetry
 
 if TYPE_CHECKING:
-    from checkpointd.primary.machine.events import ArenaOverflow, Staged, StageFailed, SuspendDelayed
+    from checkpointd.primary.machine.events import ArenaOverflow, GuestSuspended, Staged, StageFailed, SuspendDelayed
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
-MAX_FINAL_PAGES = 65_536  # pages; copied in less than a tenth of a second
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
-THROTTLED_POLL_NS = 50_000_000  # the same for a sync that waits; the default heartbeat wakes the loop that often anyway
+QUEUE_POLL_NS = 50_000_000  # the same for a sync that waits; the default heartbeat wakes the loop that often anyway
 # If the write log is half full and no checkpoint can start within this time, the log is drained without one. The guest
 # may be unable to suspend because its writes wait for space in the log.
 WRITE_LOG_GRACE_NS = 100_000_000
-
-
-class PrecopyBudget:
-    """Decides when the pre-copy iterations of one epoch end.
-
-    Each iteration leaves the pages that did not fit its arena, and those that the guest has dirtied meanwhile.
-    """
-
-    def __init__(self, arena_pages: int, max_pages: int) -> None:
-        """`max_pages`: how many pages all iterations together may stage."""
-        self.staged = 0  # pages, by all iterations
-        self._max_pages = max_pages
-        # Suspend the guest once this few pages are left. The pages that it dirties until then must also fit.
-        self._target = min(arena_pages // 2, MAX_FINAL_PAGES)
-        # The threshold once iterations stop converging, because the guest dirties pages as fast as they are copied.
-        self._limit = arena_pages - arena_pages // 8
-        self._left: int | None = None  # dirty pages after the previous iteration
-
-    @property
-    def exhausted(self) -> bool:
-        return self.staged >= self._max_pages
-
-    def converged(self, staged: int, left: int) -> bool:
-        """Record an iteration that has copied `staged` pages and left `left`. Return True to suspend the guest now."""
-        self.staged += staged
-        shrinking = self._left is None or left < self._left
-        self._left = left
-        return left <= (self._target if shrinking else self._limit)
 
 
 class StallTimer:
@@ -64,13 +37,12 @@ class StallTimer:
         """Move the deadline by `time_ns`, which may be negative."""
         self._progress_ns += time_ns
 
-    def sending(self, now: int, sent: int, *, first_time: bool) -> None:
+    def is_progress(self, sent: int, *, first_time: bool) -> bool:
         """Record the count of confirmed bytes. A part can take minutes on a slow link, so each byte of its first
         transmission is progress. Retransmitted bytes are not.
         """
-        if first_time and sent != self._sent:
-            self.progressed(now)
-        self._sent = sent
+        before, self._sent = self._sent, sent
+        return first_time and sent != before
 
     def suspend(self, now: int) -> None:
         if self._suspended_ns is None:
@@ -91,7 +63,7 @@ class CapturePhase(Enum):
 
     WAITING = auto()  # no capture: there is no session, or the secondary's digests are outstanding
     DISKS = auto()  # only disk writes, while the guest runs. A resync can take hours, and memory follows it
-    PRECOPY = auto()  # while the guest runs
+    PRECOPY = auto()  # dirty pages that do not end the epoch; the guest runs, unless it is throttled
     CHECKPOINT = auto()  # with the guest suspended; this part ends the epoch
     DRAIN = auto()  # the last disk writes of a guest that has ended
 
@@ -104,16 +76,16 @@ class NextEpoch:
         self.part = 0  # the number of the next part
         self.phase = CapturePhase.WAITING
         self.scheduler = Scheduler(policy.interval, now)
+        self.flow = FlowControl(policy, now)
         self.suspend = SuspendRetry()
         self.stall = StallTimer(now, policy.stall_timeout_ns)
         self.starts_resync = False  # the next capture starts a disk resync
         self.has_resync = False  # the epoch includes one
         self.drained = False  # in the phase DRAIN: all disk writes are staged
         self._policy = policy
-        self._precopy = self._new_budget()
         self._not_before = now  # earliest start of a capture that is not a checkpoint
         self._to_copy = 0  # bytes that the disk resync had left at the last capture
-        self._throttled = False  # `_not_before` is only the next poll of a sync that waits
+        self._sync_waits = False  # `_not_before` is only the next poll of a sync that waits
         self._after_disks = CapturePhase.PRECOPY  # the phase that follows DISKS
 
     @property
@@ -121,37 +93,50 @@ class NextEpoch:
         """The earliest time for capturing the next part."""
         if self.phase is not CapturePhase.CHECKPOINT:
             return self._not_before
-        return self.scheduler.next_start if self.suspend.retry_at is None else self.suspend.retry_at
+        if self.suspend.retry_at is not None:
+            return self.suspend.retry_at
+        return self.flow.checkpoint_at(self.scheduler.next_start)
 
     @property
-    def precopy_exhausted(self) -> bool:
-        """Whether the guest dirties memory faster than pre-copy can send it."""
-        return self._precopy.exhausted
+    def throttle_deadline(self) -> int:
+        """The next time at which flow control may suspend or resume the guest."""
+        return min(self.flow.resume_at, max(self.flow.suspend_at, self.suspend.retry_at or 0))
+
+    def must_suspend(self, now: int, *, has_arena: bool) -> bool:
+        """See FlowControl.must_suspend(). A guest that has not suspended gets no request before its retry."""
+        can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
+        return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
+
+    def without_progress(self, waited_ns: int, now: int) -> int:
+        """Return how much of a wait counts toward its timeout. The transfer of the guest's own writes does not."""
+        flow = self.flow
+        transfers = self.part or flow.window.parts or flow.status(now)
+        return min(waited_ns, now - flow.progress_ns) if transfers and flow.is_in_control(now) else waited_ns
 
     def is_overdue(self, now: int) -> bool:
         """Return whether a checkpoint has been due for longer than --ack-timeout."""
         since = self.scheduler.overdue_since
-        return since is not None and now - since > self._policy.ack_timeout_ns
+        return since is not None and self.without_progress(now - since, now) > self._policy.ack_timeout_ns
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
-        """Replace the policy. An epoch keeps its pre-copy budget, because it may have used more than the new one.
-        A backoff ends, because the new options may have removed its cause.
-        """
+        """Replace the policy. A backoff ends, because the new options may have removed its cause."""
         self._not_before = min(self._not_before, now)
         self._policy, self.stall.limit_ns = policy, policy.stall_timeout_ns
         self.scheduler.reconfigure(policy.interval, now)
+        self.flow.reconfigure(policy, now)
 
     def advance(self) -> None:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
         self.part = 0
-        self.has_resync = self._throttled = False
-        self._precopy = self._new_budget()
+        self.has_resync = self._sync_waits = False
 
     def discard(self) -> None:
         """Abandon the epoch. Nothing is captured until start_sync()."""
         self.advance()
         self.phase = CapturePhase.WAITING
+        self.flow.window.parts.clear()
+        self.flow.interrupt()
 
     def skip_to(self, number: int) -> None:
         """Have the next discard() continue above `number`, which the secondary has already received."""
@@ -162,14 +147,17 @@ class NextEpoch:
         self.phase = CapturePhase.DISKS if self._policy.disks else CapturePhase.PRECOPY
         self.starts_resync = self.has_resync = self._policy.disks
         self._after_disks = CapturePhase.PRECOPY
+        self.flow.interrupt()
 
     def disks_full(self, now: int, *, awaits_acks: bool) -> None:
         """Drain the write log without a checkpoint if the next one is not due soon, or `awaits_acks`."""
+        if awaits_acks:  # further writes would always leave a part in flight
+            self.flow.write_log_full()
         delayed = awaits_acks or self.start - now > WRITE_LOG_GRACE_NS
         if self.phase is CapturePhase.CHECKPOINT and delayed:
             self.phase, self._after_disks = CapturePhase.DISKS, CapturePhase.CHECKPOINT
             self._not_before = now
-        elif self._throttled:
+        elif self._sync_waits:
             self._not_before = now
 
     def guest_ended(self, now: int) -> None:
@@ -179,10 +167,22 @@ class NextEpoch:
             self.phase = CapturePhase.DRAIN
             self._not_before = now
 
+    def suspended(self, event: GuestSuspended, now: int) -> None:
+        """Record that flow control has suspended the guest."""
+        self.flow.counted(event.dirty, event.writes, now)
+        self.flow.suspended(event.suspend_ns + self.suspend.finished(), now)
+        if self.flow.is_oversized:
+            self.phase = CapturePhase.PRECOPY
+
+    def start_checkpoint(self, now: int) -> None:
+        self.scheduler.early[Trigger.WINDOW_FULL] += self.flow.is_full
+        self.scheduler.start(now)
+
     def staged(self, event: Staged, now: int) -> None:
         """Record a staged part, and choose the phase of the next one."""
-        self._throttled = event.throttled
-        if event.throttled or self.phase in (CapturePhase.DISKS, CapturePhase.DRAIN):
+        self._sync_waits = event.sync_waits
+        self.flow.captured(now)
+        if event.sync_waits or self.phase in (CapturePhase.DISKS, CapturePhase.DRAIN):
             self._disks_staged(event, now)
             return
         self.stall.progressed(now)
@@ -190,20 +190,21 @@ class NextEpoch:
             self.advance()
             pause_ns = event.pause_ns + self.suspend.finished()
             self.scheduler.taken(now, pause_ns, event.pages / self._policy.arena_pages)
+            self.flow.checkpointed(event, now)
             self.stall.progressed(now + pause_ns)  # nothing is attempted until then
             return
         self.part += event.pages > 0 or event.writes > 0
-        # With the budget exhausted, try a checkpoint anyway: if it overflows, protection is aborted.
-        if self._precopy.converged(event.pages - event.gone, event.left) or self._precopy.exhausted:
+        if self.flow.precopied(event, now):
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.precopied(now)
 
     def _disks_staged(self, event: Staged, now: int) -> None:
-        if event.throttled or event.writes or event.to_copy < self._to_copy:
+        if event.sync_waits or event.writes or event.to_copy < self._to_copy:
             self.stall.progressed(now)
         if not event.writes:
-            self._not_before = now + (THROTTLED_POLL_NS if event.throttled else DISK_POLL_NS)
+            self._not_before = now + (QUEUE_POLL_NS if event.sync_waits else DISK_POLL_NS)
         self.part += event.writes > 0
+        self.flow.writes_staged()
         self.starts_resync = False
         self._to_copy = event.to_copy
         if self.phase is CapturePhase.DRAIN:
@@ -217,11 +218,13 @@ class NextEpoch:
         self.stall.progressed(now)
         self.suspend.finished()
         self.scheduler.overflowed(now, event.dirty / self._policy.arena_pages)
+        self.flow.overflowed(event.dirty, now)
         self.phase = CapturePhase.PRECOPY
 
     def failed(self, event: StageFailed, now: int) -> None:
         """Retry a failed capture after at least one interval."""
         self.scheduler.failed(now, event.pause_ns)
+        self.flow.interrupt()
         self._not_before = now + self.scheduler.policy.ns
         if self.phase is CapturePhase.CHECKPOINT:
             self.suspend.finished()
@@ -229,6 +232,8 @@ class NextEpoch:
     def suspend_delayed(self, event: SuspendDelayed, now: int, *, buffering: bool) -> None:
         """Schedule the retry. --stall-timeout does not apply until then: work in the guest must not end the engine."""
         self.scheduler.failed(now)
+        if event.state is SuspendState.RUNNING:  # otherwise its tasks are frozen, and add nothing to the backlog
+            self.flow.interrupt()
         self.stall.progressed(self.suspend.delayed(event, now, buffering=buffering))
 
     def back_off(self, now: int, backoff_ns: int) -> None:
@@ -236,7 +241,3 @@ class NextEpoch:
         self._not_before = now + backoff_ns
         self.stall.extend(backoff_ns)
         self.suspend.problem = None  # unknown until the checkpoint that ends the sync
-
-    def _new_budget(self) -> PrecopyBudget:
-        policy = self._policy
-        return PrecopyBudget(policy.arena_pages, policy.max_precopy_iterations * max(policy.ram_pages, 1))

@@ -13,7 +13,7 @@ from checkpointd.daemon.config import (
     ROUND_TRIPS_LOST,
     PrimaryOptions,
 )
-from checkpointd.hypervisor.base import Domain
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
 
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
@@ -21,6 +21,7 @@ from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputD
 SUSPEND_FRACTION = 0.4
 # Lower bound of --max-output-delay. Output normally waits for one interval and an ack, and one epoch may be late.
 MIN_INTERVALS = 3
+THROTTLE_TIMEOUT_FACTOR = 2  # times --peer-timeout; enough to replace a failed link and to resume the session
 INVALIDATE_TIMEOUT_NS = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
 
 
@@ -46,7 +47,8 @@ class PrimaryPolicy:
     ack_timeout_ns: int
     stall_timeout_ns: int
     max_output_delay_ns: int  # 0: unlimited
-    max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
+    nr_pfns: int | None = None  # the size of the dirty log, with the holes of the memory map
+    max_throttle: float = 1.0  # the share of the time for which flow control may suspend the guest
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
     lossless_failover: bool = True  # no --unsafe option lets output or disk writes bypass replication
@@ -59,6 +61,18 @@ class PrimaryPolicy:
     def buffered_suspend_timeout_ns(self) -> int | None:
         """The limit on a suspend while output is buffered. None: only --suspend-timeout applies."""
         return round(self.max_output_delay_ns * SUSPEND_FRACTION) or None
+
+    @property
+    def checkpoint_bytes(self) -> float:
+        """The most dirty memory that one checkpoint can take. Infinite if an arena holds the entire guest."""
+        return self.arena_pages * PAGE_SIZE if self.arena_pages < self.ram_pages else math.inf
+
+    def throttle_timeout_ns(self, *, buffering: bool) -> int:
+        """Return how long a throttled guest waits for a secondary that makes no progress. While output is buffered,
+        its clients wait anyway.
+        """
+        shortest_ns = THROTTLE_TIMEOUT_FACTOR * self.peer_timeout_ns
+        return max(shortest_ns, self.ack_timeout_ns) if buffering else shortest_ns
 
     def changed_to(self, new: PrimaryPolicy, now: int) -> PrimaryPolicy:
         """Return the policy after a reload. Each shortened limit applies once it has elapsed since `now`: see at().
@@ -108,7 +122,8 @@ def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) ->
         ack_timeout_ns=options.ack_timeout,
         stall_timeout_ns=options.stall_timeout,
         max_output_delay_ns=options.max_output_delay,
-        max_precopy_iterations=options.max_precopy_iterations,
+        nr_pfns=domain.info.nr_pfns,
+        max_throttle=options.max_throttle,
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,
         lossless_failover=not (options.unsafe_output or options.unsafe_disk),

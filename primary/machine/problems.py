@@ -123,15 +123,6 @@ def capture_failed(epoch: int, cause: str) -> Problem:
     )
 
 
-def arena_overflow(epoch: int, dirty: int, arena_pages: int, *, buffering: bool) -> Problem:
-    return Problem(
-        "checkpoint-buffer-overflow",
-        f"Epoch {epoch} has {dirty} dirty pages, but the checkpoint buffer holds {arena_pages}. Falling back to "
-        f"pre-copy.{' Network output stays buffered meanwhile.' if buffering else ''}",
-        "If this recurs, increase --checkpoint-buffer.",
-    )
-
-
 def replica_unreadable(disk: str, regions: list[int]) -> Problem:
     return Problem(
         "replica-unreadable",
@@ -220,8 +211,7 @@ def peer_fenced(proof: str) -> Problem:
 OUTPUT_DELAY_EXCEEDED = Problem(
     "output-delay-exceeded",
     "Network output was buffered for longer than --max-output-delay.",
-    "If this recurs, use a faster link or increase --max-output-delay. If epochs overflow the checkpoint buffer, "
-    "increase --checkpoint-buffer.",
+    "If this recurs, check the link and the secondary's log. If --max-throttle is set, increase it.",
 )
 _FIND_TASK = (
     "Check the guest's kernel log for a task that cannot be frozen. If the guest stalls for seconds, install the guest "
@@ -292,14 +282,6 @@ def not_protected(state: PrimaryState) -> Problem:
 
 def peer_not_ready(cause: Problem) -> Problem:
     return _caused("peer-not-ready", "The secondary cannot start the guest now", cause.message, hint=cause.hint)
-
-
-def last_epoch_too_large(dirty: int, arena_pages: int) -> Problem:
-    return Problem(
-        "checkpoint-buffer-overflow",
-        f"The last epoch has {dirty} dirty pages, but the checkpoint buffer holds {arena_pages}.",
-        "Retry when the guest is less busy, or increase --checkpoint-buffer.",
-    )
 
 
 def handover_not_stored(cause: str) -> Problem:
@@ -403,15 +385,6 @@ STALLED = Problem(
     "Replication made no progress within --stall-timeout.",
     "Check the replication link and the secondary's log.",
 )
-
-
-def dirty_rate_too_high(dirty: int, iterations: int) -> Problem:
-    return Problem(
-        "dirty-rate-too-high",
-        f"The guest dirties memory faster than it can be sent: {dirty} pages remain after {iterations} pre-copy "
-        "iterations.",
-        "Increase --checkpoint-buffer, or use a faster link.",
-    )
 
 
 def receive_buffer_too_small(limit_bytes: int, part_bytes: int) -> Problem:

@@ -7,6 +7,7 @@ It starts at the earliest of three times:
 - without --interval: when output waits, the last checkpoint is acked, the guest is quiet, and the budget allows it.
 
 Before any of them, the guest runs for as long as it was last paused, unless that pause was an isolated stall.
+Flow control (flow_control.py) overrides all of this for a guest that fills its window.
 """
 
 from __future__ import annotations
@@ -83,7 +84,7 @@ class Trigger(StrEnum):
     VM_CREATED = "vm-created"  # COLO: the new secondary VM needs a checkpoint that the packet mirror includes
     DIVERGED = "diverged"  # COLO: the output of the secondary VM differs
     OUTPUT_LATE = "output-late"  # COLO: a packet has waited for an output ack for too long
-    MEMORY_FULL = "memory-full"  # the dirty pages would fill MAX_FILL of an arena
+    WINDOW_FULL = "window-full"  # flow control: the dirty pages and disk writes exceed the window
     VM_LOST = "vm-lost"  # COLO: the secondary VM has ended while it was the copy to promote
 
 
@@ -131,11 +132,6 @@ class Scheduler:
         self.share_with(())
 
     # ------------------------------------------------------------ state
-
-    @property
-    def stretched(self) -> bool:
-        """Whether an epoch may last longer than `policy.ns`, because the guest is idle or COLO is in effect."""
-        return self.interval_ns > self.policy.ns or self._transfer_ns is not None
 
     @property
     def output_waiting(self) -> bool:
@@ -199,7 +195,7 @@ class Scheduler:
         if trigger is Trigger.DIVERGED:
             allowed = self._divergence_at if self.share is None else self._budget.ready_at
             earliest = max(earliest, min(allowed, self._started + self.policy.ns))
-        if trigger in (Trigger.DIVERGED, Trigger.OUTPUT_LATE, Trigger.MEMORY_FULL):  # repeated until one succeeds
+        if trigger in (Trigger.DIVERGED, Trigger.OUTPUT_LATE):  # repeated until one succeeds
             earliest = max(earliest, self._retry)
         self.early[trigger] += earliest < self.next_start
         self._requested = min(self._requested, earliest)

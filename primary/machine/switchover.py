@@ -139,6 +139,11 @@ class Switchover:
         """Record the last checkpoint. `timeout_ns`: for its ack."""
         self._step, self._stopped_ns, self._deadline = SwitchoverStep.SENDING, now - pause_ns, now + timeout_ns
 
+    def progressed(self, timeout_ns: int, now: int) -> None:
+        """Restart the timeout of the last epoch, which takes as long as the guest's writes require."""
+        if self._step in (SwitchoverStep.CAPTURING, SwitchoverStep.SENDING):
+            self._deadline = now + timeout_ns
+
     def acked(self, epoch: int) -> None:
         """Record the ack of any epoch. The last one is the only one in flight."""
         if self._step is SwitchoverStep.SENDING:

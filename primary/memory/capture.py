@@ -13,6 +13,7 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import CaptureResult, DigestKey
 from checkpointd.native.arena import MAX_AUDIT_PAGES
+from checkpointd.native.checkpoint import SCAN_LIMIT
 from checkpointd.primary.machine.pacer import Pacer
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
@@ -133,7 +134,7 @@ class MemoryCapture:
             arena,
             key=self.key,
             audit_cursor=self._audit_cursor,
-            suspend_timeout_ns=min(self.suspend_timeout_ns, timeout_ns or self.suspend_timeout_ns),
+            suspend_timeout_ns=self._timeout_ns(timeout_ns),
             outputs=outputs,
             keep_suspended=stay,
             copy_threads=self._copy_threads,
@@ -152,12 +153,18 @@ class MemoryCapture:
             self._audit_pacer.put_back(samples)
         return outcome
 
+    def suspend(self, timeout_ns: int | None) -> CaptureResult:
+        """Suspend the guest until resume(), or a take() that resumes it. `timeout_ns`: as there."""
+        outcome = native.suspend(self._table, self._timeout_ns(timeout_ns))
+        self._suspend_pending = outcome.step == "suspend"
+        return outcome
+
     def resume(self) -> None:
-        """Resume the guest if take() has left it suspended. Raises HypervisorError."""
+        """Resume the guest if suspend() or take() has left it suspended. Raises HypervisorError."""
         native.resume_late(self._table)
 
-    def precopy(self, index: int) -> CaptureResult:
-        """Copy as many dirty pages into arena `index` as fit, while the guest runs."""
+    def precopy(self, index: int, max_pages: int | None = None) -> CaptureResult:
+        """Copy as many dirty pages into arena `index` as fit, or about `max_pages`. The guest may be running."""
         self._parts[index] = StagedPart()
         outcome = native.precopy(
             self._table,
@@ -168,6 +175,7 @@ class MemoryCapture:
             key=self.key,
             cursor=self._precopy_cursor,
             known=self.known,
+            scan_limit=min(max_pages or SCAN_LIMIT, SCAN_LIMIT),
         )
         if outcome.status == 0:
             self._precopy_cursor = outcome.cursor
@@ -203,6 +211,9 @@ class MemoryCapture:
         for arena in self.arenas:
             arena.close()
         self.mappings.close()
+
+    def _timeout_ns(self, limit_ns: int | None) -> int:
+        return min(self.suspend_timeout_ns, limit_ns or self.suspend_timeout_ns)
 
     def _seal(self, index: int, tail: list[tuple[Kind, memoryview]]) -> None:
         arena = self.arenas[index]

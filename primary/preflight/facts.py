@@ -27,13 +27,14 @@ class PeerFacts:
 class PrimaryConfig:
     """The options of `checkpointd primary` that the checks depend on. Sizes are in bytes."""
 
-    checkpoint_buffer: int
+    checkpoint_buffer: int | None  # None: the default
     mapping_budget: int | None  # None: the default
-    delta_cache: int  # 0: compression is off
+    delta_cache: int | None  # None: the default; 0: compression is off
     secondary: str  # its address; "": the cluster has not chosen one
     has_peer_fence: bool = False
     peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail
     colo: bool = False  # --mode colo
+    host_memory: int = 0  # on which the default sizes depend
 
 
 @dataclass(frozen=True, slots=True)

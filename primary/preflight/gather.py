@@ -25,6 +25,7 @@ from checkpointd.ha.fencing.factory import host_fence, no_fence
 from checkpointd.ha.ownership import Lineage, PeerAddress
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor, UnsafeOptions
+from checkpointd.hypervisor.capacity import total_memory
 from checkpointd.hypervisor.domain_facts import DomainFacts, EngineFacts
 from checkpointd.hypervisor.factory import choose_backend
 from checkpointd.hypervisor.lookup import locate_guest
@@ -79,6 +80,7 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
             has_peer_fence=fences,
             peer_fence_problem=_check_peer_fence(options) if fences else None,
             colo=options.mode == "colo",
+            host_memory=total_memory(),
         ),
         release=checkpointd.__version__,
         host=tuple(backend.check_privilege()),

@@ -14,6 +14,7 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, PAGE_TABLE_ENTR
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, PER_PFN
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.native import DIGEST_SIZE
+from checkpointd.primary.memory.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight.peer_checks import check_secondary
 from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
@@ -153,10 +154,11 @@ def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> C
         return ok("memory", f"The primary has allocated its memory, and {mib(capacity.memory_free)} are still free.")
     info = domain.info
     ram = info.ram_pages * PAGE_SIZE
+    arena = arena_bytes(config.checkpoint_buffer, info, config.host_memory)
     needs = {
-        "checkpoint buffers": CHECKPOINT_BUFFERS * min(config.checkpoint_buffer, info.nr_pfns * PAGE_SIZE),
+        "checkpoint buffers": CHECKPOINT_BUFFERS * arena,
         "mappings": _mapped(ram, config, capacity) // PAGE_SIZE * capacity.mapping_cost,
-        "delta cache": min(config.delta_cache, ram),
+        "delta cache": min(delta_cache_bytes(config.delta_cache, arena), ram),
         "digests": DIGEST_SIZE * info.ram_pages,  # for a resync to a secondary that already has an image
         "write log": domain.write_log,
         "bitmaps": PER_PFN * info.nr_pfns,

@@ -30,7 +30,6 @@ from checkpointd.util.errors import (
     FenceError,
     HostLostError,
     OwnershipError,
-    ProtectionLostError,
     SplitBrainError,
     UsageError,
 )
@@ -416,14 +415,10 @@ def test_second_primary_for_one_guest_is_refused(site: Site) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", [("--memory", "16MiB", "--program", "dirty:4000@200")], indirect=True)
-def test_primary_with_dirty_rate_above_link_rate_aborts_protection(site: Site) -> None:
+def test_primary_with_dirty_rate_above_link_rate_protects_the_guest(site: Site) -> None:
     secondary = site.rig.secondary(*QUICK).ready()
-    site.rig.environment["CHECKPOINTD_MAX_PRECOPY_ITERATIONS"] = "2"
-    primary = site.rig.primary(DOMID, "--checkpoint-buffer", "1MiB")
-    assert primary.wait() == ProtectionLostError.exit_code
-    secondary.state("invalidated")
-    assert not site.view().buffering
-    assert "Protection was aborted" in primary.tail()
+    site.rig.primary(DOMID, "--checkpoint-buffer", "1MiB").state("protected")
+    secondary.state("standby")
     site.wait_step()
 
 

@@ -302,24 +302,23 @@ def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: 
 
 
 def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
-    """The guest runs only for the burst. Otherwise the convergence of pre-copy would depend on the machine's load."""
     guest, secondary = pair.guest("dirty:2000@10", memory=8 * MIB), pair.secondary()
     toolstack.pause(guest.info)
     engine = pair.engine(guest, secondary, checkpoint_buffer=MIB)
     engine.wait("protected")
+    iterations = value_of(engine.metrics, "precopy_iterations_total")
     with engine.no_epochs():
         start = guest.step
         toolstack.unpause(guest.info)
         until(lambda: guest.step > start + 2000, "all its pages rewritten")
         toolstack.pause(guest.info)
     engine.committed()
-    assert value_of(engine.metrics, "epochs_total", result="too-large")
+    assert value_of(engine.metrics, "precopy_iterations_total") > iterations
     assert engine.settle().state == "protected"
     assert secondary.replica(guest).equal
 
 
-def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
-    """The replica is invalidated first. Then output is released, and the guest runs unprotected."""
+def test_dirty_log_that_keeps_reporting_all_pages_does_not_stop_the_guest(pair: Pair) -> None:
     everything: list[bool] = []
 
     def dirty_all(table: Table) -> None:
@@ -331,24 +330,16 @@ def test_precopy_that_never_converges_aborts_protection(pair: Pair) -> None:
 
         table.replace("harvest", harvest)
 
-    guest, secondary, engine = pair.protected(
-        "dirty:64@20", memory=4 * MIB, checkpoint_buffer=MIB, max_precopy_iterations=2, tap=dirty_all
-    )
-    opened_when: list[str] = []
-    open_ = engine.domain.output.unplug
-
-    def traced() -> None:
-        opened_when.append(secondary.state(guest))
-        open_()
-
-    engine.domain.output.unplug = traced  # type: ignore[method-assign]  # the tap
+    guest, secondary, engine = pair.protected("dirty:64@20", memory=4 * MIB, checkpoint_buffer=MIB, tap=dirty_all)
+    iterations = value_of(engine.metrics, "precopy_iterations_total")
     everything.append(True)
-    until(lambda: engine.thread.over, "the engine's exit")
-    assert engine.thread.ending is not None, engine.thread.error
-    assert engine.thread.ending.exit_code == ProtectionLostError.exit_code
-    assert opened_when == ["invalidated"]
-    assert not toolstack.query(guest.info).buffering
-    guest.wait_step()
+    until(lambda: value_of(engine.metrics, "precopy_iterations_total") > iterations + 20, "five passes over memory")
+    start = guest.step
+    until(lambda: guest.step > start, "the guest's next step")
+    everything.clear()
+    engine.committed()
+    assert engine.settle().state == "protected"
+    assert secondary.replica(guest).equal
 
 
 def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:

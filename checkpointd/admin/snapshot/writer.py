@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.native import TOO_MANY, CaptureResult, DigestKey
-from checkpointd.primary.machine.next_epoch import PrecopyBudget
 from checkpointd.primary.memory.capture import MemoryCapture
 from checkpointd.util.errors import DirtyLogLostError, HypervisorError, NativeError, ProtectionLostError
 from checkpointd.wire.frames import Kind
@@ -23,6 +22,8 @@ from checkpointd.wire.stream.bodies import words_of
 from checkpointd.wire.stream.records import BytesLike
 from checkpointd.wire.stream.remus import RemusStream
 
+MAX_FINAL_PAGES = 65_536  # pages; copied in less than a tenth of a second
+
 
 @dataclass(frozen=True, slots=True)
 class CaptureLimits:
@@ -30,6 +31,34 @@ class CaptureLimits:
     mapping_budget: int  # bytes
     suspend_timeout_ns: int
     max_precopy_iterations: int  # per epoch, in multiples of the guest's memory
+
+
+class PrecopyBudget:
+    """Decides when the pre-copy iterations of one epoch end.
+
+    Each iteration leaves the pages that did not fit its arena, and those that the guest has dirtied meanwhile.
+    """
+
+    def __init__(self, arena_pages: int, max_pages: int) -> None:
+        """`max_pages`: how many pages all iterations together may stage."""
+        self.staged = 0  # pages, by all iterations
+        self._max_pages = max_pages
+        # Suspend the guest once this few pages are left. The pages that it dirties until then must also fit.
+        self._target = min(arena_pages // 2, MAX_FINAL_PAGES)
+        # The threshold once iterations stop converging, because the guest dirties pages as fast as they are copied.
+        self._limit = arena_pages - arena_pages // 8
+        self._left: int | None = None  # dirty pages after the previous iteration
+
+    @property
+    def exhausted(self) -> bool:
+        return self.staged >= self._max_pages
+
+    def converged(self, staged: int, left: int) -> bool:
+        """Record an iteration that has copied `staged` pages and left `left`. Return True to suspend the guest now."""
+        self.staged += staged
+        shrinking = self._left is None or left < self._left
+        self._left = left
+        return left <= (self._target if shrinking else self._limit)
 
 
 class SnapshotWriter:

@@ -108,7 +108,7 @@ def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) 
     guest = pair.guest("kv:200@200", memory=16 << 20)
     options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 1 << 20}
     engine = pair.engine(guest, pair.secondary(), **options)
-    until(lambda: engine.service.status().early_epochs["memory-full"], "the trigger")
+    until(lambda: engine.service.status().early_epochs["window-full"], "the trigger")
 
 
 def test_bug_in_mirror_thread_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:

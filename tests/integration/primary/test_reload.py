@@ -24,7 +24,7 @@ CHANGES: dict[str, Any] = {
     "on_peer_loss": "fence",
     "fence_command": ("false",),
     "fence_check": ("true",),
-    "max_precopy_iterations": 7,
+    "max_throttle": 0.7,
     "audit_pages": 3,
     "compression": "always",
     "delta_cache": 2 << 20,

@@ -27,7 +27,6 @@ BASE = PrimaryPolicy(
     ack_timeout_ns=5000 * MS,
     stall_timeout_ns=60_000 * MS,
     max_output_delay_ns=5000 * MS,
-    max_precopy_iterations=30,
 )
 
 

@@ -329,7 +329,7 @@ class Engine(Process):
                 if unanswered:
                     host.supervisor = Supervisor(self, translation.final_message(unanswered))
                 self.on_exit(replace(status, guest=domain.end))
-            case e.FenceSecondary() | e.CaptureDisks() | e.FetchDigests() | e.AbortSend():
+            case e.FenceSecondary() | e.CaptureDisks() | e.FetchDigests() | e.AbortSend() | e.SuspendGuest():
                 raise NotImplementedError(step)  # pair.py adds the fence; disks, pages and frames are not simulated
             case _:
                 assert_never(step)

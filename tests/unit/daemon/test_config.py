@@ -51,7 +51,7 @@ def test_primary_defaults() -> None:
     assert (parsed.interval, parsed.max_overhead) == (None, 0.75)
     assert parsed.secondary == SecondaryAddress("127.0.0.1", 10946, 10947)
     assert parsed.metrics == ListenAddress("127.0.0.1", None)
-    assert parsed.checkpoint_buffer == 32 << 20
+    assert parsed.checkpoint_buffer is None
     assert parsed.unsafe == []
     assert parsed == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 

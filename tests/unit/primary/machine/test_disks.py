@@ -51,7 +51,7 @@ def test_disks_are_synced_before_memory() -> None:
     assert kinds(deliver_and_ack(machine, step, 12 * MS)) == [e.RetainDirty, e.SendPart, e.Precopy]
 
 
-def test_resync_is_unthrottled_only_while_output_is_buffered() -> None:
+def test_resync_is_unlimited_only_while_output_is_buffered() -> None:
     machine, _ = copying()
     assert machine.sync_may_wait, "no replica exists, so output is not buffered"
     machine = protected(disks=True)
@@ -197,8 +197,8 @@ def test_queued_sync_keeps_its_phase_and_does_not_time_out(to_copy: int, kind: t
         machine.handle(e.Tick(), 10 * MS)
     now = SECOND
     for _ in range(4):
-        assert kinds(machine.handle(e.Staged(0, 0, to_copy=to_copy, throttled=True), now)) == [e.RetainDirty]
+        assert kinds(machine.handle(e.Staged(0, 0, to_copy=to_copy, sync_waits=True), now)) == [e.RetainDirty]
         now += BASE.stall_timeout_ns // 2
         assert kinds(machine.handle(e.Tick(now), now)) == [kind]
-    machine.handle(e.Staged(0, 0, to_copy=to_copy, throttled=True), now)
+    machine.handle(e.Staged(0, 0, to_copy=to_copy, sync_waits=True), now)
     assert kinds(machine.handle(e.CheckpointRequested(Trigger.DISKS_FULL), now)) == [kind], "the write log cannot wait"

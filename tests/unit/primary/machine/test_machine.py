@@ -280,7 +280,8 @@ def test_checkpoint_follows_precopy_immediately_after_overflow() -> None:
     """An interval later the dirty set would have grown again."""
     machine = protected()
     machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert kinds(machine.handle(e.ArenaOverflow(PAGES), 101 * MS)) == [e.Alarm, e.Precopy]
+    assert kinds(machine.handle(e.ArenaOverflow(PAGES), 101 * MS)) == [e.SuspendGuest]
+    assert kinds(machine.handle(e.GuestSuspended(PAGES), 101 * MS)) == [e.Precopy]
     steps = machine.handle(e.Staged(0, ARENA_PAGES, 0), 102 * MS)
     assert e.Checkpoint in kinds(steps)
 
@@ -369,20 +370,13 @@ def test_acked_epoch_is_released_despite_send_failure() -> None:
     assert kinds(steps) == [e.ReleaseOutput, e.ClearDirty]
 
 
-def test_unpopulated_pages_do_not_use_precopy_budget() -> None:
-    """Even the smallest guest has a million holes, and each may have to be reported to the secondary."""
-    machine = welcomed(max_precopy_iterations=1)
-    for part in range(10):
-        machine.handle(e.Staged(part % 2, ARENA_PAGES, PAGES, gone=ARENA_PAGES), 0)
-        machine.handle(e.Sent(machine.epoch, part), 0)
-        machine.handle(e.Acked(machine.epoch, part), 0)
-    steps = machine.handle(e.Staged(0, ARENA_PAGES, 0, gone=ARENA_PAGES), 0)
+def test_first_checkpoint_waits_for_the_acks_of_precopy() -> None:
+    machine = welcomed()
+    steps = machine.handle(e.Staged(0, ARENA_PAGES, 0), 0)
     assert kinds(steps) == [e.SendPart], "the guest's output would wait for this part, too"
     assert machine.deadline() is None
-    machine.handle(e.Sent(machine.epoch, 10), 0)
-    assert e.Checkpoint in kinds(machine.handle(e.Acked(machine.epoch, 10), 0))
-    machine.handle(e.ArenaOverflow(PAGES), 0)
-    assert str(machine.state) == "syncing", "not aborted"
+    machine.handle(e.Sent(machine.epoch, 0), 0)
+    assert e.Checkpoint in kinds(machine.handle(e.Acked(machine.epoch, 0), 0))
 
 
 def test_ack_of_previous_epoch_does_not_hide_overdue_checkpoint() -> None:
@@ -394,7 +388,7 @@ def test_ack_of_previous_epoch_does_not_hide_overdue_checkpoint() -> None:
     machine.handle(e.ArenaOverflow(PAGES), 200 * MS)
     machine.handle(e.Sent(pause.epoch, pause.part), 300 * MS)
     machine.handle(e.Acked(pause.epoch, pause.part), 300 * MS)
-    machine.handle(e.Tick(5300 * MS), 5300 * MS)
+    machine.handle(e.Tick(5301 * MS), 5301 * MS)
     assert str(machine.state) == "syncing"
 
 
@@ -481,14 +475,8 @@ def test_reconnect_of_same_process_resumes_session() -> None:
 
 
 def test_abort_waits_for_invalidation() -> None:
-    machine = welcomed(max_precopy_iterations=1)
-    for _ in range(4):
-        steps = machine.handle(e.Staged(0, ARENA_PAGES, 0), 0)
-        machine.handle(e.Sent(machine.epoch, machine._next.part - 1), 0)
-        machine.handle(e.Acked(machine.epoch, machine._next.part - 1), 0)
-        steps = machine.handle(e.ArenaOverflow(PAGES), 0)
-        if machine.state is p.PrimaryState.STOPPING:
-            break
+    machine = protected()
+    steps = machine.handle(e.Unprotectable(problems.STALLED), 0)
     assert e.SendInvalidate in kinds(steps)
     assert e.UnplugOutput not in kinds(steps)
     steps = machine.handle(e.InvalidatedReceived(), 1)
@@ -629,13 +617,14 @@ def test_deferred_full_sync_does_not_stall() -> None:
     assert kinds(machine.handle(e.FramesMissing(epoch, 0, None), now)) == [e.SendPart]
 
 
-def test_endlessly_deferred_epoch_of_protected_guest_aborts() -> None:
+def test_deferred_epoch_of_protected_guest_counts_as_progress() -> None:
+    """The secondary defers it only while the work ahead of it advances, such as the commit of a large epoch."""
     machine = protected()
     pause = send_next(machine)
-    for now in range(100 * MS, 2 * BASE.stall_timeout_ns, 600 * MS):
-        if e.QueryMissing(pause.epoch, pause.part) in machine.handle(e.Tick(now), now):
-            machine.handle(e.Deferred(pause.epoch, pause.part), now)
-    assert str(machine.state) == "stopped"
+    for now in range(500 * MS, 2 * BASE.stall_timeout_ns, 500 * MS):
+        machine.handle(e.Deferred(pause.epoch, pause.part), now)
+        machine.handle(e.Tick(now, waiting_ns=now), now)
+    assert str(machine.state) == "protected"
 
 
 def test_stale_deferral_is_ignored() -> None:

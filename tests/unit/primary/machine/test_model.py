@@ -22,7 +22,7 @@ from checkpointd.primary import machine as p
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.next_epoch import CapturePhase
-from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.scheduler import NEVER, Trigger
 from tests.support.rigs.primary_machine import ARENA_PAGES, BASE, MS, PAGES
 
 BLOCKS = 4  # of the guest's disk
@@ -107,6 +107,8 @@ class Driver(RuleBasedStateMachine):
             self.now,
         )
         self.stopped = False  # the guest is suspended or paused for a switchover
+        self.throttled = False  # it is suspended by flow control
+        self.captured = False  # that suspension has had its checkpoint
         self.handed_over = False  # HANDOVER was sent, and the secondary has not declined it
         self.ready_asked = False
         self.fencing = False  # the fence command is running
@@ -183,7 +185,12 @@ class Driver(RuleBasedStateMachine):
             case e.SendSwitchoverRequest():
                 self.ready_asked = True
             case e.ResumeGuest() | e.UnpauseGuest():
-                self.stopped = False
+                self.stopped = self.throttled = False
+            case e.SuspendGuest():
+                assert not self.stopped
+                assert not self.throttled
+                self.throttled, self.captured = True, False
+                return e.GuestSuspended(len(self.pending | self.log))
             case e.StoreHandover(epoch):
                 assert self.stopped
                 assert self.secondary.committed == self.guest, "the last epoch is not the guest's state"
@@ -198,7 +205,10 @@ class Driver(RuleBasedStateMachine):
                 return self.stage_disks(step)
             case e.Checkpoint(arena, epoch, part, close):
                 result = self.stage(arena, part, epoch, final=True, close=close)
-                self.stopped = step.keep_suspended and isinstance(result, e.Staged)
+                assert step.throttled == self.throttled
+                assert not (self.throttled and self.captured), "two checkpoints in one suspension"
+                self.stopped, self.captured = step.last and isinstance(result, e.Staged), True
+                self.throttled &= isinstance(result, e.Staged) and not step.last
                 return result
             case e.SendPart(arena, epoch, part, final):
                 staged = self.arenas[arena]
@@ -276,11 +286,16 @@ class Driver(RuleBasedStateMachine):
 
     @rule(page=st.integers(0, PAGES - 1))
     def guest_writes(self, page: int) -> None:
-        if self.stopped:
+        if self.stopped or self.throttled:
             return
         self.version += 1
         self.guest[page] = self.version
         self.log.add(page)
+
+    @rule()
+    def backlog_is_counted(self) -> None:
+        if self.machine.flow.count_at != NEVER:
+            self.machine.flow.counted(len(self.pending | self.log), 0, self.now)
 
     @precondition(lambda self: self.has_disks)
     @rule()
@@ -508,6 +523,12 @@ class Driver(RuleBasedStateMachine):
     @invariant()
     def guest_is_stopped_only_for_a_switchover_in_progress(self) -> None:
         assert self.stopped == (self.machine.guest_stopped or self.handed_over)
+
+    @invariant()
+    def guest_is_throttled_only_in_a_session(self) -> None:
+        assert self.throttled == self.machine.flow.is_suspended
+        if self.throttled:
+            assert self.machine.state in ("syncing", "protected", "disconnected")
 
     @invariant()
     def no_dirty_page_is_lost(self) -> None:

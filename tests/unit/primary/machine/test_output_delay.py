@@ -126,12 +126,12 @@ def test_repeatedly_exceeded_delay_backs_off() -> None:
         assert e.SendInvalidate in kinds(tick_waiting(machine, now))
         assert (e.Precopy in kinds(restart_session(machine, now))) == (not backoffs)
         if backoffs:
-            assert "--checkpoint-buffer" in str(machine.reason)
+            assert "check the link" in str(machine.reason)
             now += backoffs * BACKOFF_NS
             assert machine.deadline() == now
             assert kinds(machine.handle(e.Tick(now), now)) == [e.Precopy]
         full_sync(machine, now)
-        now += LIMIT
+        now += LIMIT + 200 * MS
 
 
 def test_backoff_resets_after_stable_protection() -> None:

@@ -263,7 +263,7 @@ def test_colo_start_postpones_only_a_periodic_checkpoint(requested: bool, expect
     assert scheduler.next_start == S + expected_ns
 
 
-@pytest.mark.parametrize("trigger", [Trigger.OUTPUT_LATE, Trigger.DIVERGED, Trigger.MEMORY_FULL])
+@pytest.mark.parametrize("trigger", [Trigger.OUTPUT_LATE, Trigger.DIVERGED])
 def test_colo_repeated_trigger_does_not_hasten_the_retry_of_a_failed_checkpoint(trigger: Trigger) -> None:
     scheduler = Scheduler(Fixed(100 * MS, 10 * S), 0)
     scheduler.start(S)

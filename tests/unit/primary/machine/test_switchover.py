@@ -82,7 +82,7 @@ def test_last_checkpoint_waits_for_the_epoch_in_flight() -> None:
     assert kinds(steps) == [e.ReleaseOutput, e.ClearDirty, e.Checkpoint]
 
 
-@pytest.mark.parametrize("result", [e.ArenaOverflow(5), e.StageFailed("suspend"), e.WriteLogOverflow()], ids=repr)
+@pytest.mark.parametrize("result", [e.StageFailed("suspend"), e.WriteLogOverflow()], ids=repr)
 def test_failed_last_checkpoint_ends_the_switchover(result: e.PrimaryEvent) -> None:
     machine, _ = capturing()
     assert has_failed(machine, machine.handle(result, MS))

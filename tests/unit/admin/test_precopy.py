@@ -1,10 +1,10 @@
-"""When pre-copy ends."""
+"""When the pre-copy of `checkpointd save` ends."""
 
 from __future__ import annotations
 
 import pytest
 
-from checkpointd.primary.machine.next_epoch import MAX_FINAL_PAGES, PrecopyBudget
+from checkpointd.admin.snapshot.writer import MAX_FINAL_PAGES, PrecopyBudget
 
 ARENA = 1 << 21  # pages: 8 GiB
 

@@ -1,0 +1,278 @@
+"""Keeps a guest from writing faster than it is replicated (docs/design/flow-control.md). Pure; times are nanoseconds.
+
+The *backlog* is what the guest has written and no part has captured. Once it exceeds the window, a checkpoint is due.
+If replication lags, the guest is *throttled*: it is suspended, and stays so until replication has nearly caught up.
+
+    running ──backlog exceeds its limit──► suspended ──checkpoint──► suspended ──parts nearly acked──► running
+
+During a sync, and after flow control was interrupted, the backlog can be all of the guest's memory. Its limit is then a
+*ceiling* that falls with each pre-copy part, so that the guest is suspended often and briefly.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.daemon.config import BASE_INTERVAL
+from checkpointd.daemon.status import ThrottleCause, ThrottleStatus
+from checkpointd.daemon.units import SECOND
+from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.primary.machine.scheduler import NEVER
+from checkpointd.primary.machine.window import Window
+
+if TYPE_CHECKING:
+    from checkpointd.primary.machine.events import Staged
+    from checkpointd.primary.machine.policy import PrimaryPolicy
+
+# Between two suspensions a guest runs for at least this many times as long as it takes to suspend. Linux needs about
+# one such time to thaw its tasks, and another for the page faults that follow.
+RUN_FACTOR: Final = 3
+MIN_RUN_NS: Final = 1_000_000  # a shorter time is lost in waking the vCPUs
+SUSPEND_SAMPLES: Final = 8  # the fastest of these suspends counts; the others may have waited for a disk
+# The backlog is counted when it may have reached its limit, at the guest's recent peak rate.
+MAX_COUNT_GAP_NS: Final = 50_000_000  # a sudden burst runs unthrottled for this long; a count takes about 0.1 ms
+MIN_COUNT_STEP: Final = 0.125  # of the window; a backlog that stays just below its limit is not counted continuously
+PEAK_HALF_LIFE_NS: Final = 2 * SECOND  # outlasts the gaps between bursts, such as those of a garbage collector
+CONVERGENCE: Final = 0.5  # the ceiling falls by this share of each part, so pre-copy sends at most twice the backlog
+MAX_CHECKPOINT_FILL: Final = 0.875  # of an arena; the final harvest adds the pages that backends have mapped
+LIMIT_RUN_NS: Final = 250_000_000  # under --max-throttle, the run time that follows the longest suspension
+STATUS_NS: Final = 2 * SECOND  # the period that the status describes: about 20 throttled epochs
+
+
+def min_run_ns(suspend_ns: int) -> int:
+    """Return the least run time between two suspensions of a guest that takes `suspend_ns` to suspend."""
+    return max(RUN_FACTOR * suspend_ns, MIN_RUN_NS)
+
+
+class FlowControl:
+    """Decides when the backlog is counted, when it needs a checkpoint, and when the guest is suspended and resumed."""
+
+    def __init__(self, policy: PrimaryPolicy, now: int) -> None:
+        self.window = Window(policy)
+        self.progress_ns = now  # when replication last advanced
+        self._policy = policy
+        # The backlog, in bytes:
+        self._memory = self._writes = 0
+        self._ceiling: float | None = math.inf  # None: the window is the limit
+        self._log_full = False  # see write_log_full()
+        self._counted_ns = now
+        self._peak_rate = 0.0  # bytes/ns
+        # The run time:
+        self._run_started = now  # at the last checkpoint or resume
+        self._run_until = now  # flow control does not stop the guest before this
+        self._scheduled_from = now  # nor does the scheduler
+        self._allowed_from = now  # nor is it throttled, because of --max-throttle
+        self._suspend_times: deque[int] = deque(maxlen=SUSPEND_SAMPLES)
+        # The suspension:
+        self._suspended_ns: int | None = None  # when it began; None: the guest runs
+        self._lead_ns: int | None = None  # once it has its checkpoint: the time from a resume to the next part
+        self._precopy_budget = 0  # pages; if it needs more, they are not dirtied by the guest
+        # For the status:
+        self._cause = ThrottleCause.MEMORY
+        self._suspensions: deque[tuple[int, int]] = deque()  # the start and the end of recent ones
+        self._limited_until = now  # STATUS_NS after --max-throttle last prevented or ended one
+
+    def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
+        self._policy, self._allowed_from = policy, now
+        self.window.reconfigure(policy)
+
+    # ------------------------------------------------------------ state
+
+    @property
+    def is_suspended(self) -> bool:
+        return self._suspended_ns is not None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the backlog exceeds its limit. In pre-copy each part takes all disk writes, so they do not count."""
+        return self._log_full or self._room < 0
+
+    @property
+    def is_oversized(self) -> bool:
+        """Whether the backlog needs pre-copy before a checkpoint."""
+        return self._memory > MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes
+
+    @property
+    def precopy_pages(self) -> int | None:
+        """The limit of a pre-copy part. Suspensions last as long as parts do. None: only the arena limits it."""
+        return None if self._ceiling == math.inf else max(self.window.nbytes // PAGE_SIZE, 1)
+
+    def is_in_control(self, now: int) -> bool:
+        """Return whether the epoch is certain to complete as long as the secondary makes progress."""
+        return self._ceiling is None and now >= self._limited_until
+
+    def status(self, now: int) -> ThrottleStatus | None:
+        """Return the throttle of the last STATUS_NS. None: there was none."""
+        since, at_limit = now - STATUS_NS, now < self._limited_until
+        while self._suspensions and self._suspensions[0][1] <= since:
+            self._suspensions.popleft()
+        current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
+        if not (current or self._suspensions or at_limit):
+            return None
+        return ThrottleStatus(
+            share=sum(end - max(start, since) for start, end in (*self._suspensions, *current)) / STATUS_NS,
+            cause=self._cause,
+            bottleneck=self.window.bottleneck,
+            bytes_per_s=round(SECOND / self.window.ns_per_byte),
+            at_limit=at_limit,
+        )
+
+    # ------------------------------------------------------------ decisions
+
+    @property
+    def count_at(self) -> int:
+        """When the driver has to call counted()."""
+        if self.is_suspended or self._ceiling == math.inf or self.is_full:
+            return NEVER
+        step = max(self._room, MIN_COUNT_STEP * self.window.nbytes)
+        gap_ns = min(step / self._peak_rate, MAX_COUNT_GAP_NS) if self._peak_rate else MAX_COUNT_GAP_NS
+        return max(self._counted_ns + max(round(gap_ns), MIN_RUN_NS), self._run_until)
+
+    @property
+    def due_at(self) -> int:
+        """When the running guest has to be stopped, for a checkpoint or by the throttle."""
+        return self._run_until if self.is_full and not self.is_suspended else NEVER
+
+    @property
+    def suspend_at(self) -> int:
+        """When the guest is throttled, if replication lags then."""
+        return max(self.due_at, self._allowed_from) if self._policy.max_throttle else NEVER
+
+    def checkpoint_at(self, scheduled: int) -> int:
+        """Return when the next checkpoint starts, which the scheduler has planned for `scheduled`. A suspension has
+        only one, because the device model saves its state when it stops.
+        """
+        if self._suspended_ns is not None:
+            return self._suspended_ns if self._lead_ns is None else NEVER
+        return min(max(scheduled, self._scheduled_from), self.due_at)
+
+    def must_suspend(self, now: int, *, can_checkpoint: bool) -> bool:
+        """Return whether to throttle the guest now. A checkpoint is enough if it would be acked before the guest has
+        written as much again.
+        """
+        if now < self.due_at:
+            return False
+        acked_at = max(self.window.drained_at, now) + self.window.transfer_ns(self._memory + self._writes)
+        if can_checkpoint and not self.is_oversized and acked_at - now <= now - self._run_started:
+            return False
+        if self._ceiling is not None:
+            self._cause = ThrottleCause.SYNC
+        else:
+            self._cause = ThrottleCause.DISKS if self._log_full or self._writes > self._memory else ThrottleCause.MEMORY
+        if now < self.suspend_at:
+            self._limited_until = now + STATUS_NS
+        return now >= self.suspend_at
+
+    @property
+    def resume_at(self) -> int:
+        """When the suspension ends. After its checkpoint, that is in time for the next part to keep the link busy."""
+        if self._suspended_ns is None:
+            return NEVER
+        if self._ceiling is not None and not self.is_full:
+            return self._suspended_ns
+        share = self._policy.max_throttle
+        latest = NEVER if share >= 1 else self._suspended_ns + round(LIMIT_RUN_NS * share / (1 - share))
+        if self._lead_ns is None or len(self.window.parts) > 1:
+            return latest
+        return min(self.window.drained_at - self._lead_ns, latest)
+
+    # ------------------------------------------------------------ the backlog
+
+    def counted(self, pages: int, writes: int, now: int) -> None:
+        """Record the backlog: the dirty pages, and the bytes of disk writes."""
+        if (elapsed_ns := now - self._counted_ns) > 0:
+            rate = (pages * PAGE_SIZE + writes - self._memory - self._writes) / elapsed_ns
+            self._peak_rate = max(rate, self._peak_rate * 0.5 ** (elapsed_ns / PEAK_HALF_LIFE_NS))
+        self._memory, self._writes, self._counted_ns = pages * PAGE_SIZE, writes, now
+        if pages == self._policy.nr_pfns and self.is_oversized:
+            self.interrupt()  # even the holes are dirty: the log is lost or the memory map has changed
+
+    def write_log_full(self) -> None:
+        """Treat the backlog as full until the next checkpoint, whatever parts of disk writes precede that."""
+        self._log_full = self._ceiling is None
+
+    def writes_staged(self) -> None:
+        """Record a part that has only disk writes."""
+        self._writes = 0
+
+    def precopied(self, part: Staged, now: int) -> bool:
+        """Record a pre-copy part. Return True if the rest is small enough for the checkpoint."""
+        self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
+        if self._memory <= self.window.nbytes:
+            self._ceiling = None
+            return True
+        self._precopy_budget -= part.pages
+        # In the first pass a throttle gains nothing: even a slow guest has the time to dirty all of its working set.
+        if part.first_pass or (self.is_suspended and self._precopy_budget < 0):
+            self.interrupt()
+        elif self._ceiling is not None:
+            self._ceiling = min(self._ceiling - CONVERGENCE * part.pages * PAGE_SIZE, self._memory + self.window.nbytes)
+        return False
+
+    def checkpointed(self, part: Staged, now: int) -> None:
+        self.counted(part.pages, part.writes, now)
+        self._memory = self._writes = 0
+        self._ceiling, self._log_full = None, False
+        if self._suspended_ns is not None:
+            self._lead_ns = min(self._suspended_ns - self._run_started, BASE_INTERVAL) + part.pause_ns - part.suspend_ns
+            return
+        self._suspend_times.append(part.suspend_ns)
+        self._start_run(now)
+        if self._policy.max_throttle < 1:  # early checkpoints must not take the place of the throttle
+            self._run_until = max(self._run_until, now + part.pause_ns)
+
+    def overflowed(self, pages: int, now: int) -> None:
+        """Record a checkpoint that has found too many pages, and has resumed the guest."""
+        self.counted(pages, self._writes, now)
+        if self.is_suspended:
+            self.resumed(now)
+        self._run_until = now
+
+    def interrupt(self) -> None:
+        """Let the guest run freely until the next part of memory is captured."""
+        self._ceiling, self._log_full = math.inf, False
+
+    # ------------------------------------------------------------ the secondary
+
+    def captured(self, now: int) -> None:
+        """Record any step of a capture. That is progress only while no earlier part waits for the secondary."""
+        if not self.window.parts:
+            self.progress_ns = now
+
+    def check_progress(self, now: int, *, buffering: bool) -> None:
+        """Do not keep the guest waiting for a secondary that is lost or hung."""
+        waits = self.is_suspended or self.window.parts
+        if waits and now - self.progress_ns > self._policy.throttle_timeout_ns(buffering=buffering):
+            self.interrupt()
+
+    # ------------------------------------------------------------ the guest
+
+    def suspended(self, suspend_ns: int, now: int) -> None:
+        """Record that the guest is throttled, and has taken `suspend_ns` to suspend."""
+        self._suspended_ns = now
+        self._precopy_budget = 2 * self._memory // PAGE_SIZE + self._policy.arena_pages
+        self._suspend_times.append(suspend_ns)
+        self.captured(now)
+
+    def resumed(self, now: int) -> None:
+        assert self._suspended_ns is not None, "follows suspended()"
+        self._suspensions.append((self._suspended_ns, now))
+        self._start_run(now)
+        if share := self._policy.max_throttle:
+            self._allowed_from = now + min(round((now - self._suspended_ns) * (1 - share) / share), LIMIT_RUN_NS)
+        # The interval has elapsed during the suspension. If the load continues, the backlog has to end this run.
+        self._scheduled_from = max(self._run_until, now + min(2 * (self._lead_ns or 0), BASE_INTERVAL))
+        self._suspended_ns = self._lead_ns = None
+
+    def _start_run(self, now: int) -> None:
+        self._run_started = self._counted_ns = now
+        self._run_until = now + min_run_ns(min(self._suspend_times))
+
+    @property
+    def _room(self) -> float:
+        """The bytes that the guest may still write."""
+        if self._ceiling is None:
+            return self.window.nbytes - self._memory - self._writes
+        return max(self._ceiling, self.window.nbytes) - self._memory

@@ -1,0 +1,245 @@
+"""Flow control in simulated time: any load is protected, and only a load that does not fit is throttled."""
+
+from __future__ import annotations
+
+import math
+import random
+from dataclasses import replace
+
+import pytest
+
+from checkpointd.daemon.status import ThrottleCause
+from checkpointd.hypervisor.base import EndReason
+from checkpointd.primary.machine import PrimaryState, flow_control, problems
+from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
+from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, RING, SECOND, Guest, Host, Load
+from tests.support.rigs.primary_machine import MS, kinds
+
+HEAVY = Load(GIB, 2e9)
+COPY = Load(GIB, 3e8, disk_rate=5e8)
+IDLE = Load(MIB // 4, 1e9)
+ALWAYS_PROTECTED = [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+each_schedule = pytest.mark.parametrize("interval", [OutputDriven(), Fixed(100 * MS)], ids=["output", "fixed"])
+
+
+def protected(guest: Guest, link: float = GIGABIT) -> tuple[Host, Guest]:
+    host = Host([guest], link)
+    host.protect()
+    host.run(2)
+    return host, guest
+
+
+def throttled(*, oversized: bool) -> tuple[Host, Guest]:
+    """Return a guest that is suspended: after a checkpoint, or in the middle of an epoch of 8 arenas."""
+    host, guest = protected(Guest(IDLE))
+    guest.load = Load(GIB, 1e12) if oversized else HEAVY
+    host.run(2)
+    while not guest.suspended:
+        host.run(0.01)
+    assert guest.machine.flow.is_oversized == oversized
+    return host, guest
+
+
+def check_random_host(seed: int, most_guests: int) -> None:
+    rng = random.Random(seed)
+
+    def between(low: float, high: float) -> float:
+        return math.exp(rng.uniform(math.log(low), math.log(high)))
+
+    def load(ram: int) -> Load:
+        disk_rate = rng.choice([0, 0, between(1e6, 3e9)])
+        return rng.choice([IDLE, *3 * [Load(round(between(ram / 64, ram)), between(1e7, 1e11), disk_rate)]])
+
+    link, count = between(GIGABIT / 100, GIGABIT * 25), rng.randint(1, most_guests)
+    share = link / count
+    rams = [max(round(share * between(1, 12) / MIB), 48) * MIB for _ in range(count)]
+    schedules: list[IntervalPolicy] = [OutputDriven(), Fixed(20 * MS), Fixed(100 * MS), Fixed(SECOND)]
+    guests = [
+        Guest(load(ram), ram, rng.choice([32, 128]) * MIB, round(between(MS / 5, 50 * MS)), rng.choice(schedules))
+        for ram in rams
+    ]
+    host = Host(guests, link, round(between(MS / 10, 20 * MS)))
+    part_s = 8 * MIB / share + host.round_trip_ns / SECOND + 0.01
+    host.protect(within_s=(3 * max(rams) / (8 * MIB) + 8) * (part_s + RING / share))
+    for _ in range(4):  # bursts, and a link that changes its speed
+        for guest in guests:
+            guest.load = load(guest.ram)
+        host.link = link * between(0.1, 2)
+        host.run(between(0.01, 3))
+    host.link = link
+    host.measure(0)
+    deadline = host.now + 4 * ((max(rams) + RING) / (8 * MIB) * part_s + 1) * SECOND
+    while not all(len(guest.waits) >= 3 and guest.work_ns for guest in guests):
+        assert host.now < deadline, "a guest starves"
+        host.run(0.5)
+    for guest in guests:
+        assert (guest.states, guest.log) == (ALWAYS_PROTECTED, [])
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_any_load_on_any_link_is_protected_and_served(seed: int) -> None:
+    check_random_host(seed, most_guests=2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(100, 112))
+def test_any_number_of_busy_guests_is_protected_and_served(seed: int) -> None:
+    check_random_host(seed, most_guests=11)
+
+
+def test_sync_of_32_gib_of_busy_memory_takes_three_passes_and_serves_clients() -> None:
+    guest = Guest(Load(32 * GIB, 4e9), 32 * GIB, suspend_ns=5 * MS)
+    Host([guest], 10 * GIGABIT).protect()
+    assert guest.sent < 3.1 * guest.ram
+    assert max(guest.waits) < SECOND / 2
+
+
+def test_planted_ceiling_that_never_falls_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flow_control, "CONVERGENCE", 0)
+    with pytest.raises(AssertionError, match="does not complete"):
+        Host([Guest(HEAVY)]).protect(within_s=60)
+
+
+@each_schedule
+@pytest.mark.parametrize(("load", "cause"), [(HEAVY, ThrottleCause.MEMORY), (COPY, ThrottleCause.DISKS)])
+def test_throttle_bounds_the_wait_and_uses_the_link(load: Load, cause: ThrottleCause, interval: IntervalPolicy) -> None:
+    host, guest = protected(Guest(load, interval=interval))
+    sent = guest.sent
+    host.measure(5)
+    assert max(guest.waits) <= 250 * MS
+    assert guest.sent - sent > 0.9 * 5 * GIGABIT
+    status = guest.machine.flow.status(host.now)
+    assert status
+    assert (status.cause, status.at_limit) == (cause, False)
+    assert status.share == pytest.approx(1 - guest.work_ns / (5 * SECOND), abs=0.03)
+    assert status.bytes_per_s == pytest.approx(GIGABIT, rel=0.05)
+
+
+@each_schedule
+@pytest.mark.parametrize(
+    ("load", "link"),
+    [
+        (Load(4 * MIB, 1e10), GIGABIT / 100),  # what the suspend itself dirties
+        (Load(GIB, 0.8 * GIGABIT), GIGABIT),
+        (Load(disk_rate=0.8 * GIGABIT), GIGABIT),
+        (Load(52 * MIB, 5e9), 10 * GIGABIT),  # a Java service
+    ],
+)
+def test_guest_that_fits_is_not_throttled(load: Load, link: float, interval: IntervalPolicy) -> None:
+    host, guest = protected(Guest(IDLE, ram=256 * MIB, interval=interval), link)
+    guest.load = load
+    host.measure(10)
+    assert not guest.throttles
+
+
+@each_schedule
+def test_throttle_begins_and_ends_with_the_load(interval: IntervalPolicy) -> None:
+    host, guest = protected(Guest(IDLE, interval=interval))
+    guest.load = HEAVY
+    host.measure(3)
+    assert max(guest.waits) <= 1.1 * SECOND
+    guest.load = IDLE
+    host.run(0.2)
+    host.measure(2.1)
+    assert (guest.throttles, guest.suspended, guest.machine.flow.status(host.now)) == (0, False, None)
+
+
+def test_busy_guest_at_most_doubles_the_wait_of_a_quiet_neighbour() -> None:
+    quiet, busy = Guest(IDLE, ram=64 * MIB), Guest(IDLE, ram=256 * MIB)
+    host = Host([quiet, busy])
+    host.protect()
+    host.measure(1)
+    alone, busy.load = max(quiet.waits), HEAVY
+    host.measure(3)
+    assert max(quiet.waits) <= 2 * alone
+    assert busy.throttles
+    assert not quiet.throttles
+
+
+@pytest.mark.parametrize("oversized", [False, True])
+@pytest.mark.parametrize(
+    "event",
+    [
+        e.StopRequested(),
+        e.DetachRequested(),
+        e.PeerShutdownRequested(),
+        e.ReplicaRejected("audit"),
+        e.ReplicaUnreadable(problems.STALLED),
+        e.HelloAcked(same_process=False, has_image=False),
+        e.RefusedReceived("storage", ""),
+        e.VolumeFailed(problems.STALLED),
+        e.Unprotectable(problems.STALLED),
+        e.GuestEnded(EndReason.CRASH),
+    ],
+    ids=lambda event: type(event).__name__,
+)
+def test_end_of_replication_resumes_the_guest_at_once(event: e.PrimaryEvent, oversized: bool) -> None:
+    host, guest = throttled(oversized=oversized)
+    assert guest.machine.handle(event, host.now)[0] == e.ResumeGuest()
+
+
+@pytest.mark.parametrize("oversized", [False, True])
+@pytest.mark.parametrize("heartbeats", [False, True], ids=["lost", "hung"])
+def test_guest_is_not_kept_suspended_for_a_secondary_without_progress(heartbeats: bool, oversized: bool) -> None:
+    host, guest = throttled(oversized=oversized)
+    host.link, host.heartbeats = 0, heartbeats
+    host.run(5.2)
+    host.measure(10)
+    assert guest.work_ns == 10 * SECOND
+    assert (e.SendInvalidate in kinds(guest.log)) == heartbeats
+    host.link, host.heartbeats = GIGABIT, True
+    host.protect()
+
+
+def test_short_outage_under_load_keeps_the_replica() -> None:
+    host, guest = throttled(oversized=False)
+    host.link, host.heartbeats = 0, False
+    host.run(4)
+    host.link, host.heartbeats = GIGABIT, True
+    host.run(10)
+    assert guest.states == [*ALWAYS_PROTECTED, PrimaryState.DISCONNECTED, PrimaryState.PROTECTED]
+
+
+@pytest.mark.parametrize("oversized", [False, True])
+def test_switchover_completes_under_load(oversized: bool) -> None:
+    host, guest = throttled(oversized=oversized)
+    guest.inbox.append((host.now, e.SwitchoverRequested()))
+    host.run(12 if oversized else 0.5)
+    assert (guest.machine.state, guest.suspended) == (PrimaryState.HANDED_OVER, True)
+
+
+@pytest.mark.parametrize("limit", [0, 0.3, 0.8])
+def test_max_throttle_keeps_the_speed_and_gives_up_protection_until_the_load_ends(limit: float) -> None:
+    host, guest = protected(Guest(IDLE, max_throttle=limit))
+    guest.load = HEAVY
+    host.measure(60)
+    assert guest.work_ns >= 0.95 * (1 - limit) * 60 * SECOND
+    assert max(guest.waits) < 7 * SECOND
+    assert guest.machine.state is PrimaryState.SYNCING
+    status = guest.machine.flow.status(host.now)
+    assert status
+    assert status.at_limit
+    guest.load = IDLE
+    host.protect()
+
+
+def test_max_throttle_above_the_need_changes_nothing() -> None:
+    host, guest = protected(Guest(Load(GIB, 2 * GIGABIT), max_throttle=0.9))
+    host.measure(10)
+    assert max(guest.waits) <= 250 * MS
+    assert guest.states == ALWAYS_PROTECTED
+
+
+def test_reload_of_max_throttle_ends_a_suspension() -> None:
+    host, guest = throttled(oversized=True)
+    changed = e.PolicyChanged(replace(guest.machine.policy, max_throttle=0))
+    assert guest.machine.handle(changed, host.now) == [e.ResumeGuest()]
+
+
+def test_pages_that_the_guest_has_not_dirtied_do_not_keep_it_suspended() -> None:
+    host, guest = throttled(oversized=True)
+    flow, part = guest.machine.flow, e.Staged(0, pages=1 << 15, left=1 << 18)
+    for _ in range(18):
+        flow.precopied(part, host.now)
+    assert flow.resume_at <= host.now
