@@ -20,7 +20,7 @@ from checkpointd.secondary import reload
 from checkpointd.util.clock import Clock
 from checkpointd.util.proc import uptime_ns
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.sockets import new_context, raise_file_limit
+from checkpointd.wire.sockets import SERVER_BULK_THREADS, new_context, raise_file_limit
 
 STOP_MESSAGE = "the secondary exits once no guest depends on it"
 
@@ -49,7 +49,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
         hypervisor.destroy_orphaned_vms(failover_log)
         if not failover_log.unfinished():  # which must not wait for this; the next drill also removes them
             hypervisor.drills.remove_orphans()
-        context = new_context()
+        context = new_context(SERVER_BULK_THREADS)
         stack.callback(context.term)
         metrics = SecondaryMetrics(list(SecondaryState))
         metrics.follow_logs(lambda: writer.lost)

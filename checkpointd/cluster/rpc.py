@@ -39,7 +39,7 @@ CALLS_MAX: Final = 64  # slow handlers that may run at a time; each takes a thre
 IDLE_MAX: Final = 2  # connections kept per host: one for the poll and one for wake-ups
 SOCKETS_MAX: Final = 1023  # libzmq's default; a connection with its monitor takes three
 
-_TRAFFIC: Final = sockets.Traffic(io_thread=1, waiting=4, payload_max=MESSAGE_MAX, keepalive=(2, 3))
+_TRAFFIC: Final = sockets.Traffic(io_threads=1, waiting=4, payload_max=MESSAGE_MAX, keepalive=(2, 3))
 _INTERRUPTED: Final = "was not waited for, because this process is exiting."
 _FAILURES: Final = {
     zmq.EVENT_CONNECT_RETRIED: "cannot be reached. Check that the host is up, and that checkpointd.service runs there.",

@@ -15,8 +15,8 @@ import zmq
 from checkpointd.util.errors import WireError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import connect_errors
+from checkpointd.wire.credit import MAX_CREDIT, next_credit
 from checkpointd.wire.frames import (
-    BULK_PAYLOAD_MAX,
     FLAG,
     HEADER_BYTES,
     MESSAGE_FRAMES_MAX,
@@ -42,16 +42,11 @@ from checkpointd.wire.sockets import (
 if TYPE_CHECKING:
     from checkpointd.wire.keys import KeyPair
 
-# Bytes that may be in flight: sent, but not confirmed. This fills a link of 1 Gb/s with a round trip of 130 ms, and
-# bounds the data that is wasted when a part is aborted.
-CREDIT: Final = 16 << 20
 # Bytes after which a confirmation is requested: often enough that the credit never runs out on a fast link, and that a
 # slow link shows progress with each large frame.
 CONFIRM_EVERY: Final = 256 << 10
 # The sender waits for a reply after frames of these kinds, so they always request a confirmation.
 _LAST: Final = (Kind.PART_END, Kind.DIGESTS_REQUEST)
-
-assert CONFIRM_EVERY + 2 * (HEADER_BYTES + BULK_PAYLOAD_MAX) <= CREDIT, "a frame to be confirmed is always in flight"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +56,7 @@ class _Pending:
     position: tuple[int, int, int]  # epoch, part and sequence, which the confirmation repeats
     size: int  # bytes that the confirmation covers: this frame, and all frames since the previous request
     sent_ns: int
+    in_flight: int  # bytes, directly after it was sent
 
 
 class BulkLink:
@@ -98,6 +94,7 @@ class BulkLink:
         self._pending: deque[_Pending] = deque()  # in the order of sending
         self._since_request = 0  # bytes sent since the last frame that requested a confirmation
         self._unconfirmed = 0  # bytes in flight
+        self._credit = MAX_CREDIT  # the limit for those
         self._corked = False
         self._delayed: list[bytes] = []  # headers and payloads that cork() has delayed
         self.confirmed = 0  # total bytes confirmed; other threads may read it
@@ -122,7 +119,7 @@ class BulkLink:
             return True
         deadline = time.monotonic() + timeout_s
         while not self._put([*self._delayed, *message], size):
-            writable = zmq.POLLOUT if self._unconfirmed + size <= CREDIT else 0
+            writable = zmq.POLLOUT if self._has_credit(size) else 0
             if not self._wait(deadline, zmq.POLLIN | writable):
                 return False
         self._delayed.clear()
@@ -131,7 +128,7 @@ class BulkLink:
         self._since_request += size
         if confirm:
             position = (header.epoch, header.part, header.sequence)
-            self._pending.append(_Pending(position, self._since_request, time.monotonic_ns()))
+            self._pending.append(_Pending(position, self._since_request, time.monotonic_ns(), self._unconfirmed))
             self._since_request = 0
         return True
 
@@ -174,12 +171,17 @@ class BulkLink:
         self._socket = self._monitor = None
         self._pending.clear()
         self._since_request = self._unconfirmed = 0
+        self.round_trip_ns = 0  # the next connection may take another route
+
+    def _has_credit(self, size: int) -> bool:
+        """Without a pending confirmation, no credit would ever return."""
+        return not self._pending or self._unconfirmed + size <= self._credit
 
     def _put(self, message: list[BytesLike], size: int) -> bool:
         """Queue the message in libzmq. Returns False if there is no connection, or too many bytes are unconfirmed."""
         self._drain()
         self._check_connection()
-        if self._socket is None or self._unconfirmed + size > CREDIT:
+        if self._socket is None or not self._has_credit(size):
             return False
         try:
             send_message(self._socket, message)
@@ -210,6 +212,7 @@ class BulkLink:
                 break
         elapsed = time.monotonic_ns() - pending.sent_ns
         self.round_trip_ns = min(elapsed, self.round_trip_ns or elapsed)
+        self._credit = next_credit(self._credit, pending.in_flight, elapsed, self.round_trip_ns)
 
     def _wait(self, deadline: float, events: int = zmq.POLLIN, *, awaited: bool = False) -> bool:
         """Wait for one of the socket's `events`, or a change of the connection. Returns False after the deadline."""

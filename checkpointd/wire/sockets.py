@@ -52,6 +52,11 @@ RECONNECT_MAX_MS: Final = 1000
 
 BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread is busy
 
+# I/O threads for the secondary's bulk connections. libzmq assigns each to the thread that has the fewest, so up to this
+# many guests do not wait for the decryption of each other's frames. An idle thread costs two descriptors.
+SERVER_BULK_THREADS: Final = 16
+_ALL_BUT_FIRST: Final = (1 << SERVER_BULK_THREADS) - 1 << 1
+
 _IP_FREEBIND: Final = 15  # from <linux/in.h>; also applies to IPv6 sockets
 _POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the call
 _LAST_PART: Final = int(zmq.NOBLOCK)
@@ -63,7 +68,7 @@ _monitors: Final = itertools.count()  # each monitor needs a unique address in i
 class Traffic:
     """The options in which the sockets of the two connections differ."""
 
-    io_thread: int  # the context's I/O thread that serves them, as a bit of ZMQ_AFFINITY
+    io_threads: int  # the context's I/O threads that may serve them, as bits of ZMQ_AFFINITY
     waiting: int  # the high-water mark in messages, per direction and end
     payload_max: int  # bytes of the largest message, which bounds what a hostile peer can make libzmq allocate
     # Two times in s. After an idle period of the first, the kernel sends a probe each second. It closes the connection
@@ -77,11 +82,11 @@ class Traffic:
 # from the low-delay bit alone: TC_PRIO_INTERACTIVE, the first band of pfifo_fast and prio.
 CONTROL_TOS: Final = 0xC0 | 0x10
 
-# Each has a dedicated I/O thread, because encrypting pages saturates one and must not delay heartbeats. Control: more
+# They share no I/O thread, because encrypting pages saturates one and must not delay heartbeats. Control: more
 # messages than are ever outstanding; heartbeats are far more frequent than the probes. Bulk: 16 messages of 1 MiB, as
-# many as a primary may have in flight (bulk_client.CREDIT).
-CONTROL: Final = Traffic(io_thread=1, waiting=64, payload_max=CONTROL_PAYLOAD_MAX, keepalive=(1, 2), tos=CONTROL_TOS)
-BULK: Final = Traffic(io_thread=2, waiting=16, payload_max=BULK_PAYLOAD_MAX, keepalive=(5, 5))
+# many as a primary may have in flight (credit.MAX_CREDIT).
+CONTROL: Final = Traffic(io_threads=1, waiting=64, payload_max=CONTROL_PAYLOAD_MAX, keepalive=(1, 2), tos=CONTROL_TOS)
+BULK: Final = Traffic(io_threads=_ALL_BUT_FIRST, waiting=16, payload_max=BULK_PAYLOAD_MAX, keepalive=(5, 5))
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,13 +124,13 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def new_context() -> Context:
-    """Create the ZeroMQ context of this process, with an I/O thread for each kind of traffic. Its term() waits until
+def new_context(bulk_threads: int = 1) -> Context:
+    """Create the ZeroMQ context of this process, with one more I/O thread for control. Its term() waits until
     all sockets are closed. Raises WireError if this libzmq cannot encrypt.
     """
     if not zmq.has("curve"):
         raise WireError("This libzmq has no CURVE encryption. Install a build with libsodium.")
-    context: Context = zmq.Context(io_threads=2)
+    context: Context = zmq.Context(io_threads=1 + bulk_threads)
     context.set(zmq.MAX_SOCKETS, 64)  # ZeroMQ sockets, not connections; a low limit reveals leaks early
     context.set(zmq.BLOCKY, 0)  # sockets that libraries create on this context do not linger either
     return context
@@ -280,7 +285,7 @@ def next_event(monitor: Socket) -> zmq.Event:
 
 
 def _common(socket: Socket, keys: KeyPair, traffic: Traffic, handshake_ms: int) -> None:
-    socket.setsockopt(zmq.AFFINITY, traffic.io_thread)
+    socket.setsockopt(zmq.AFFINITY, traffic.io_threads)
     socket.setsockopt(zmq.TOS, traffic.tos)
     socket.setsockopt(zmq.CURVE_PUBLICKEY, keys.public)
     socket.setsockopt(zmq.CURVE_SECRETKEY, keys.secret)

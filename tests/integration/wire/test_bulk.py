@@ -8,14 +8,15 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.util.errors import WireError
-from checkpointd.wire.bulk_client import CREDIT, BulkLink
+from checkpointd.wire.bulk_client import BulkLink
+from checkpointd.wire.credit import MAX_CREDIT
 from checkpointd.wire.frames import HEADER_BYTES, MESSAGE_FRAMES_MAX, FrameError, Header, Kind
 from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages
 
-FULL = 1 + CREDIT // (MIB + HEADER_BYTES)  # frames; the first one is confirmed before the secondary stalls
+FULL = 1 + MAX_CREDIT // (MIB + HEADER_BYTES)  # frames; the first one is confirmed before the secondary stalls
 
 
 def end(sequence: int, epoch: int = 1) -> Header:
@@ -66,12 +67,21 @@ def test_bytes_in_flight_never_exceed_credit(rig: Rig) -> None:
     link = rig.bulk()
     sent = send_until_full(link)
     assert sent == FULL
-    assert link._unconfirmed <= CREDIT
+    assert link._unconfirmed <= MAX_CREDIT
     assert link.confirmed == MIB + HEADER_BYTES
     assert not link.problem
     go.set()
     finish(rig, link, sent)
     assert link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
+
+
+def test_lowered_credit_limits_frames_in_flight(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("checkpointd.wire.bulk_client.next_credit", lambda *_: 2 * (MIB + HEADER_BYTES))
+    endpoint, _, proxy = rig.proxied()
+    link = rig.bulk(endpoint)
+    finish(rig, link, 0)
+    proxy.freeze()
+    assert [link.send(pages(n, epoch=2), bytes(MIB), timeout_s=0) for n in range(3)] == [True, True, False]
 
 
 def test_blocked_confirmation_is_retried_and_cumulative(rig: Rig) -> None:

@@ -17,7 +17,7 @@ from checkpointd.wire.sockets import Endpoint, Traffic, bound_port, dealer, new_
 from checkpointd.wire.zap import Authenticator
 
 # Two messages may wait, so a connection's input stalls at the third.
-TRAFFIC = Traffic(io_thread=2, waiting=2, payload_max=256 << 10, keepalive=(5, 5))
+TRAFFIC = Traffic(io_threads=2, waiting=2, payload_max=256 << 10, keepalive=(5, 5))
 MESSAGES = 4  # that each connection sends; the last ones wait in TCP's buffers
 CONNECTIONS = 16  # at a time
 STALL = 0.1  # s

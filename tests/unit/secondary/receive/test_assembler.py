@@ -378,13 +378,16 @@ class Copying:
             self.asked = now
 
 
-@pytest.mark.parametrize(("guests", "capacity"), [(2, 1.5), (6, 2.5), (40, 5)])
+@pytest.mark.parametrize(("guests", "capacity"), [(2, 1.5), (6, 2.5), pytest.param(40, 5, marks=pytest.mark.slow)])
 def test_concurrent_syncs_queue_without_wasting_bandwidth(guests: int, capacity: float) -> None:
     """All guests resync after a restart of the secondary. The buffer holds `capacity` parts."""
     rng = random.Random(guests)
     parts = [a_part(1, part, final=False, kinds=30) for part in range(6)]
     budget = Budget(int(capacity * sum(len(payload) + FRAME_OVERHEAD for _, payload in parts[0])))
-    engines = [Copying(EpochAssembler(INFO, KEY, budget, first_epoch=1), [*parts], [*parts[0]]) for _ in range(guests)]
+    engines = [
+        Copying(EpochAssembler(INFO, KEY, budget.account(), first_epoch=1), [*parts], [*parts[0]])
+        for _ in range(guests)
+    ]
     now = nbytes = 0
     committing: list[tuple[int, Part]] = []
     while unfinished := [engine for engine in engines if engine.parts]:
@@ -451,7 +454,7 @@ def test_urgent_part_preempts_partial_full_sync() -> None:
     large.close()
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_busy_guests_neither_defer_a_quiet_one_nor_starve_each_other(seed: int) -> None:
     """Nine protected guests send without end, beside a quiet one and a full sync. Some parts need all memory."""
     rng = random.Random(seed)
