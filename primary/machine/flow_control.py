@@ -15,7 +15,6 @@ import math
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.daemon.config import BASE_INTERVAL
 from checkpointd.daemon.status import ThrottleCause, ThrottleStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.hypervisor.base import PAGE_SIZE
@@ -31,6 +30,9 @@ if TYPE_CHECKING:
 RUN_FACTOR: Final = 3
 MIN_RUN_NS: Final = 1_000_000  # a shorter time is lost in waking the vCPUs
 SUSPEND_SAMPLES: Final = 8  # the fastest of these suspends counts; the others may have waited for a disk
+# A throttled guest runs for up to this long after an ack, while the link is idle. Otherwise it would miss the requests
+# that the released replies cause, and each round trip would take two epochs.
+RUN_AFTER_ACK_NS: Final = 15_000_000
 # The backlog is counted when it may have reached its limit, at the guest's recent peak rate.
 MAX_COUNT_GAP_NS: Final = 50_000_000  # a sudden burst runs unthrottled for this long; a count takes about 0.1 ms
 MIN_COUNT_STEP: Final = 0.125  # of the window; a backlog that stays just below its limit is not counted continuously
@@ -67,7 +69,7 @@ class FlowControl:
         self._suspend_times: deque[int] = deque(maxlen=SUSPEND_SAMPLES)
         # The suspension:
         self._suspended_ns: int | None = None  # when it began; None: the guest runs
-        self._lead_ns: int | None = None  # once it has its checkpoint: the time from a resume to the next part
+        self._run_ns: int | None = None  # once it has its checkpoint: the run time that has filled the window
         self._precopy_budget = 0  # pages; if it needs more, they are not dirtied by the guest
         # For the status:
         self._cause = ThrottleCause.MEMORY
@@ -145,7 +147,7 @@ class FlowControl:
         only one, because the device model saves its state when it stops.
         """
         if self._suspended_ns is not None:
-            return self._suspended_ns if self._lead_ns is None else NEVER
+            return self._suspended_ns if self._run_ns is None else NEVER
         return min(max(scheduled, self._scheduled_from), self.due_at)
 
     def must_suspend(self, now: int, *, can_checkpoint: bool) -> bool:
@@ -167,16 +169,20 @@ class FlowControl:
 
     @property
     def resume_at(self) -> int:
-        """When the suspension ends. After its checkpoint, that is in time for the next part to keep the link busy."""
+        """When the suspension ends. After its checkpoint, the next run is timed to span the ack."""
         if self._suspended_ns is None:
             return NEVER
         if self._ceiling is not None and not self.is_full:
             return self._suspended_ns
         share = self._policy.max_throttle
         latest = NEVER if share >= 1 else self._suspended_ns + round(LIMIT_RUN_NS * share / (1 - share))
-        if self._lead_ns is None or len(self.window.parts) > 1:
+        if self._run_ns is None:
             return latest
-        return min(self.window.drained_at - self._lead_ns, latest)
+        if not self.window.parts:
+            return self._suspended_ns
+        if len(self.window.parts) > 1 or self._run_ns <= RUN_AFTER_ACK_NS:
+            return latest
+        return min(self.window.drained_at + RUN_AFTER_ACK_NS - self._run_ns, latest)
 
     # ------------------------------------------------------------ the backlog
 
@@ -216,7 +222,7 @@ class FlowControl:
         self._memory = self._writes = 0
         self._ceiling, self._log_full = None, False
         if self._suspended_ns is not None:
-            self._lead_ns = min(self._suspended_ns - self._run_started, BASE_INTERVAL) + part.pause_ns - part.suspend_ns
+            self._run_ns = min(self._suspended_ns - self._run_started, self.window.target_ns)
             return
         self._suspend_times.append(part.suspend_ns)
         self._start_run(now)
@@ -263,8 +269,8 @@ class FlowControl:
         if share := self._policy.max_throttle:
             self._allowed_from = now + min(round((now - self._suspended_ns) * (1 - share) / share), LIMIT_RUN_NS)
         # The interval has elapsed during the suspension. If the load continues, the backlog has to end this run.
-        self._scheduled_from = max(self._run_until, now + min(2 * (self._lead_ns or 0), BASE_INTERVAL))
-        self._suspended_ns = self._lead_ns = None
+        self._scheduled_from = max(self._run_until, now + min(2 * (self._run_ns or 0), self.window.target_ns))
+        self._suspended_ns = self._run_ns = None
 
     def _start_run(self, now: int) -> None:
         self._run_started = self._counted_ns = now

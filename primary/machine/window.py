@@ -60,6 +60,11 @@ class Window:
             self.bottleneck = Bottleneck.SECONDARY if 2 * (now - delivered) > elapsed_ns else Bottleneck.LINK
             self.reconfigure(self._policy)
 
+    @property
+    def target_ns(self) -> int:
+        """How long the transfer of an epoch should take at most."""
+        return max(self._policy.interval.ns, BASE_INTERVAL)
+
     def transfer_ns(self, nbytes: int) -> int:
         """Return the expected time from sending a part of this size until its ack."""
         return round(nbytes * self.ns_per_byte) + self.round_trip_ns

@@ -27,6 +27,8 @@ MIN_STRIDE, MAX_STRIDE = 16, 256
 MIN_PROBE_PERIOD, MAX_PROBE_PERIOD = 16, 256
 WARM_UP = 8  # parts before delta encoding is evaluated, because a page must be sent once before it has a delta
 CALIBRATION_PERIOD = 256  # one part in this many is sent uncompressed, to measure the wire's cost
+# bytes; the calibration waits for an epoch of at most this size. A busy guest's could take a second uncompressed.
+MAX_CALIBRATION = 8 << 20
 TOLERANCE = 0.25  # a measurement that is better than the average by more than this fraction is repeated soon
 MIN_WIRE_SAMPLE = 256 << 10  # bytes; the time of a smaller part is dominated by thread wakeups
 MIN_STAGE_SAMPLE = 64 << 10  # bytes of pages; the same for a stage
@@ -148,6 +150,7 @@ class AdaptiveCompression:
         self._codec = _Stage(CODEC_DECODE_COST)
         self._wire = _Mean()  # ns per byte
         self._parts = 0  # sent so far
+        self._last_staged = 0  # bytes of the last one
         self._warm = WARM_UP  # epochs until delta encoding is evaluated
         self._learn_at = CALIBRATION_PERIOD  # the number of the next calibration part
 
@@ -155,7 +158,7 @@ class AdaptiveCompression:
         self._final = final
         self._delta.begin()
         self._codec.begin()
-        self.calibrating = self._parts >= self._learn_at
+        self.calibrating = self._parts >= self._learn_at and self._last_staged <= MAX_CALIBRATION
         if self.calibrating:
             self.every = min(self.every, MIN_STRIDE)  # a wide stride may have missed a small working set
         self._trying = not self._on and not self.calibrating and self._parts >= self._try_at
@@ -179,7 +182,7 @@ class AdaptiveCompression:
                 self._parts + CALIBRATION_PERIOD
             )  # this part is too small, and the next one is likely to be
         self._evaluate_codec()
-        self._parts += 1
+        self._parts, self._last_staged = self._parts + 1, staged
         # Most pre-copy pages are sent for the first time, so they are no sample for delta encoding.
         if self._final:
             self._evaluate_delta()

@@ -16,6 +16,7 @@ MIB, GIB, SECOND = 1 << 20, 1 << 30, 1000 * MS
 GIGABIT = 117e6  # bytes/s of payload
 COPY_RATE = 4e9  # bytes/s, into an arena
 RING = 64 * MIB  # of the write log; writes wait while it is full
+THAW = 0.75  # of its suspend time; a guest does no work for this long after a resume
 TICK = 50 * MS
 
 
@@ -35,9 +36,10 @@ class Guest:
     load: Load = field(default_factory=Load)
     ram: int = 2 * GIB
     arena: int = 128 * MIB
-    suspend_ns: int = MS // 5  # it also needs this long after a resume, before it does any work
+    suspend_ns: int = MS // 5
     interval: IntervalPolicy = field(default_factory=OutputDriven)
     max_throttle: float = 1.0
+    think_ns: int = 0  # the least time between two requests
 
     def __post_init__(self) -> None:
         pages = {"arena_pages": min(self.arena, self.ram) // PAGE_SIZE, "ram_pages": self.ram // PAGE_SIZE}
@@ -55,7 +57,7 @@ class Guest:
         self._dirty = self._writes = 0.0  # bytes
         self._arenas: dict[int, tuple[int, int]] = {}  # the bytes of memory and of writes in each
         self._result: tuple[int, e.PrimaryEvent] | None = None  # of the call in which the epoch loop is blocked
-        self._works_from = self._ticked = 0
+        self._works_from = self._ticked = self._next_request = 0
         self._request: int | None = None  # the time of the oldest one that the guest has not served
         self._replies: list[tuple[int, int, int]] = []  # output epoch, time of the request, time of the reply
         self._open = 1  # output epoch
@@ -124,11 +126,12 @@ class Guest:
                 self._checkpoint(step, now)
             case e.SuspendGuest():
                 assert not self.suspended
-                self.suspended, self._request = True, self._request or now
+                self.suspended = True
+                self._send_request(now)
                 self.throttles += 1
                 self._result = now + self.suspend_ns, e.GuestSuspended(self._pages, int(self._writes), self.suspend_ns)
             case e.ResumeGuest():
-                self.suspended, self._works_from = False, now + self.suspend_ns
+                self.suspended, self._works_from = False, now + round(THAW * self.suspend_ns)
             case e.SendPart(arena):
                 self.part, self.unsent = step, sum(self._arenas[arena]) + PAGE_SIZE
             case e.RetainDirty(arena) | e.ClearDirty(arena):
@@ -159,7 +162,7 @@ class Guest:
     def _checkpoint(self, step: e.Checkpoint, now: int) -> None:
         assert step.throttled == self.suspended
         end, pages = now + (0 if self.suspended else self.suspend_ns), self._pages
-        self._request = self._request or now
+        self._send_request(now)
         if pages > self.machine.policy.arena_pages:
             self.suspended, self._result = False, (end, e.ArenaOverflow(pages))
         else:
@@ -169,7 +172,7 @@ class Guest:
             )
             self.suspended, self._result = step.keep_suspended, (end, part)
             self._open += 1
-        self._works_from = end + self.suspend_ns
+        self._works_from = end + round(THAW * self.suspend_ns)
 
     def _stage(self, arena: int, pages: int) -> e.Staged:
         assert arena not in self._arenas
@@ -178,6 +181,10 @@ class Guest:
         self._dirty, self._writes, self._log_signalled = left - self._unread, 0, False
         self._arenas[arena] = pages * PAGE_SIZE, writes
         return e.Staged(arena, pages, self._pages, writes=writes, first_pass=self._unread > 0)
+
+    def _send_request(self, now: int) -> None:
+        if self._request is None and now >= self._next_request:
+            self._request, self._next_request = now, now + self.think_ns
 
     def _release(self, closed: int, now: int) -> None:
         while self._replies and self._replies[0][0] <= closed:
