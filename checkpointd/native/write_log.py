@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
+import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -21,6 +22,11 @@ _RECORD = struct.Struct("<IIQQ8x")  # disk, flags, offset and bytes of struct ck
 FRAME_BYTES: Final = 1 << 20  # of records per frame, the same as for a frame of pages
 # s; logging a write takes under a millisecond, unless the writer is stopped or starved of CPU time.
 WRITER_TIMEOUT: Final = 0.5
+# s for which backpressure outlasts an engine that is killed or hangs. No step of a working epoch loop takes as long.
+LEASE_TIMEOUT: Final = 5.0
+# Of the ring. The writer requests a checkpoint at half, so before it delays writes. These need about 20 s for the rest.
+SOFT_LIMIT: Final = 9 / 16
+SUSPEND_RESERVE: Final = 1 / 8  # of the ring; more than the requests that a guest has in flight
 
 
 class WriteLogOverflowError(NativeError):
@@ -83,6 +89,40 @@ class WriteLog:
         """Bytes of records that take() has not returned."""
         return int(self._state.head - lib.ck_write_log_taken(self._log))
 
+    @property
+    def head(self) -> int:
+        """The position of the next record, in bytes since the log was created."""
+        return int(self._state.head)
+
+    @property
+    def tail(self) -> int:
+        """The position before which all records are freed."""
+        return int(self._state.tail)
+
+    @property
+    def waiting(self) -> bool:
+        """Whether the writer waits for a reclaim()."""
+        return bool(self._state.waiting)
+
+    @property
+    def waiting_address(self) -> int:
+        """Address of `waiting` as a uint64_t, valid until close()."""
+        return int(ffi.cast("uintptr_t", ffi.addressof(self._state, "waiting")))
+
+    def renew_backpressure(self, *, suspending: bool = False) -> None:
+        """For the next LEASE_TIMEOUT, make writes wait for space, so that the log does not overflow. `suspending`:
+        do not delay the writes that are in flight, because the guest needs them to suspend.
+        """
+        limit = self.ring_bytes * SOFT_LIMIT
+        if suspending:
+            limit = max(limit, self.used + self.ring_bytes * SUSPEND_RESERVE)
+        self._state.soft_limit = round(limit)
+        self._state.lease_end_ns = time.monotonic_ns() + round(LEASE_TIMEOUT * 1e9)
+
+    def end_backpressure(self) -> None:
+        """Let a full log overflow."""
+        self._state.lease_end_ns = 0
+
     def start(self) -> None:
         """Discard all records and start logging. Raises NativeError if the writer is stalled."""
         _check(lib.ck_write_log_start(self._log, round(WRITER_TIMEOUT * 1e9)))
@@ -118,7 +158,7 @@ class WriteLog:
 
     @property
     def lost(self) -> bool:
-        """Whether records are missing, because the ring was full for too long. Reset by start()."""
+        """Whether records are missing, because the ring was full without backpressure. Reset by start()."""
         return bool(self._state.lost)
 
     @property
@@ -262,9 +302,8 @@ def check_records(records: ReadableBuffer, sizes: list[int]) -> str | None:
 def _check(status: int) -> None:
     if status == -errno.ENODATA:
         raise WriteLogOverflowError(
-            "The write log overflowed: the guest wrote faster than the secondary received. A disk resync follows. No "
-            "action is needed unless this recurs; then check the speed of the replication link and of the "
-            "secondary's disks."
+            "The write log is incomplete, because replication was interrupted. A disk resync follows. No action is "
+            "needed."
         )
     if status < 0:
         raise NativeError(

@@ -63,7 +63,7 @@ LENGTHENED = {
     "hypervisor.xen.restore.receiver": ("STDERR_TIMEOUT",),
     "hypervisor.xen.toolstack.requirements": ("RUN_TIMEOUT",),
     "hypervisor.xen.toolstack.xl": ("TIMEOUT",),
-    "native.write_log": ("WRITER_TIMEOUT",),
+    "native.write_log": ("LEASE_TIMEOUT", "WRITER_TIMEOUT"),
     "primary.disk.checksums": ("CLOSE_TIMEOUT",),
     "primary.main": ("DESTROY_TIMEOUT", "RECREATE_TIMEOUT"),
     "primary.overhead_table": ("CLOSE_TIMEOUT",),

@@ -178,6 +178,7 @@ class XenDomain:
             self._buffer_output(self._output_limit, unbufferable(self._devices, self._obstacles or {}))
             if self._info.disks:
                 self._disks = MirroredDisks(self._info, self._run_dir, self._fail, self._supervisor.restart)
+                lib.xen_domain_watch_writes(self._domain, ffi.cast("uint64_t *", self._disks.write_log.waiting_address))
         self._monitor.start()
 
     def _refuse_unsavable(self) -> None:

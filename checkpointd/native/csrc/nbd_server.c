@@ -32,6 +32,7 @@ struct disk {
     /* The write whose data is being received. */
     uint64_t offset, left;          /* left 0: there is none */
     char handle[8];
+    bool delayed;                   /* it may have waited for a delay, so the next one follows its reply */
     struct nbd_reply replies[REPLIES];
     uint32_t nr_replies;
 };
@@ -148,8 +149,10 @@ static int serve(struct ck_write_log *wlog, struct disk *disk, uint64_t margin, 
             disk->begin += piece;
             disk->offset += piece;
             disk->left -= piece;
-            if (!disk->left)
+            if (!disk->left) {
+                disk->delayed = false;
                 rc = reply(disk, disk->handle, 0);
+            }
         } else {
             struct nbd_request request;
 
@@ -180,7 +183,7 @@ static int receive(struct ck_write_log *wlog, struct disk *disk, struct waited *
 
     if (disk->begin == disk->end) {
         disk->begin = disk->end = 0;
-    } else if (BUFFER_BYTES - disk->begin < CK_WRITE_MAX) {     /* the partly received piece would not fit */
+    } else if (BUFFER_BYTES - disk->end < CK_WRITE_MAX) {       /* the rest of a piece or of the socket may not fit */
         memmove(disk->data, disk->data + disk->begin, disk->end - disk->begin);
         disk->end -= disk->begin;
         disk->begin = 0;
@@ -220,6 +223,16 @@ static int take_sockets(int parent, int *sockets, uint32_t nr)
     return 0;
 }
 
+/* Apply backpressure, and return whether that has delayed the requests. The kernel times a request from when it starts
+ * to send it. So each waits for at most two delays: one while the socket is full, and one until it is received. */
+static bool delay(struct ck_write_log *wlog, const struct disk *disks, uint32_t nr, int64_t timeout_ns)
+{
+    for (uint32_t i = 0; i < nr; i++)
+        if (disks[i].delayed)
+            return false;
+    return ck_write_log_delay(wlog, timeout_ns / 3 * 2);
+}
+
 /* Returns 0 once the kernel has disconnected all disks, and a negative errno if a connection is broken. */
 static int serve_all(struct ck_write_log *wlog, int parent, uint64_t margin, int64_t timeout_ns)
 {
@@ -243,6 +256,8 @@ static int serve_all(struct ck_write_log *wlog, int parent, uint64_t margin, int
         ready[i] = (struct pollfd){ .fd = sockets[i], .events = POLLIN };
     }
     while (rc == 0 && open) {
+        bool delayed = delay(wlog, disks, nr, timeout_ns);
+
         waited.served = ck_now_ns() - waited.until;
         if (nr > 1) {
             poll(ready, nr, -1);
@@ -258,6 +273,8 @@ static int serve_all(struct ck_write_log *wlog, int parent, uint64_t margin, int
                 rc = 0;
             }
         }
+        for (uint32_t i = 0; delayed && i < nr; i++)
+            disks[i].delayed = disks[i].left > 0;
     }
     return rc;                              /* the process exits now, so nothing is freed */
 }

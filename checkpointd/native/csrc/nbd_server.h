@@ -28,7 +28,8 @@
  * empty device. A read of the disk itself fails with EIO: the mirror reads here only after losing the guest's volume,
  * and the guest must not receive zeros then.
  *
- * `timeout_ns`: the maximum age of a write that waits for space in the ring. Use half of the kernel's NBD timeout.
+ * `timeout_ns`: the maximum age of a write that waits for space in the ring while there is no backpressure. Use half of
+ * the kernel's NBD timeout. Above the write log's soft limit, a request is delayed by up to 4/3 of `timeout_ns`.
  *
  * Returns the pid, or a negative errno. The server exits with 0 when the kernel has disconnected all disks, with EPIPE
  * if a connection was closed, with EPROTO after a protocol violation, and with the errno of any other failure. */

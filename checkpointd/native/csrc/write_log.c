@@ -257,12 +257,41 @@ void ck_write_log_replace_writer(struct ck_write_log *wlog)
         (void)memory[at];
     if (wlog->state->busy % 2)
         STORE(wlog->state->busy, wlog->state->busy + 1);
+    STORE(wlog->state->waiting, 0);
+}
+
+static bool has_lease(const struct ck_write_log_state *state)
+{
+    return ck_now_ns() < LOAD(state->lease_end_ns);
+}
+
+static void wait_briefly(struct ck_write_log_state *state)
+{
+    const struct timespec interval = { 0, POLL_INTERVAL_NS };
+
+    STORE(state->waiting, 1);
+    nanosleep(&interval, NULL);
+    STORE(state->waiting, 0);
+}
+
+static bool must_delay(const struct ck_write_log_state *state)
+{
+    return state->head - LOAD(state->tail) > LOAD(state->soft_limit) && LOAD(state->taking) && !LOAD(state->lost)
+           && has_lease(state);
+}
+
+int ck_write_log_delay(struct ck_write_log *wlog, int64_t timeout_ns)
+{
+    if (!must_delay(wlog->state))
+        return 0;
+    for (int64_t until = ck_now_ns() + timeout_ns; must_delay(wlog->state) && ck_now_ns() < until;)
+        wait_briefly(wlog->state);
+    return 1;
 }
 
 void ck_write_log_put(struct ck_write_log *wlog, uint32_t disk, uint64_t offset, uint64_t bytes, const void *data,
                       int64_t timeout_ns)
 {
-    const struct timespec interval = { 0, POLL_INTERVAL_NS };
     int64_t until = 0;                      /* deadline; 0: no write has had to wait */
 
     while (bytes) {
@@ -271,11 +300,10 @@ void ck_write_log_put(struct ck_write_log *wlog, uint32_t disk, uint64_t offset,
             .disk = disk, .flags = data ? 0 : CK_WRITE_ZEROS, .offset = offset, .bytes = bytes < most ? bytes : most,
         };
 
-        while (!record(wlog, &write, data, until && ck_now_ns() >= until)) {
+        while (!record(wlog, &write, data, until && ck_now_ns() >= until && !has_lease(wlog->state))) {
             if (!until)
                 until = ck_now_ns() + timeout_ns;
-            if (ck_now_ns() < until)
-                nanosleep(&interval, NULL);
+            wait_briefly(wlog->state);
         }
         offset += write.bytes;
         bytes -= write.bytes;

@@ -10,6 +10,9 @@
  *
  * The log also stores the last epoch that wrote to each region of each disk. This identifies the regions to resync
  * after the loss of the link, the secondary or the primary, or after an overflow.
+ *
+ * A writer that is faster than the secondary waits for space (*backpressure*). The primary enables that with a lease,
+ * which it renews. Without a lease the log overflows instead, so a dead or hung primary does not block the guest.
  */
 #ifndef CHECKPOINTD_WRITE_LOG_H
 #define CHECKPOINTD_WRITE_LOG_H
@@ -66,6 +69,10 @@ struct ck_write_log_state {
     uint64_t failed[CK_DISKS_MAX];  /* 1: the guest may have received an I/O error from this disk's volume */
     /* Changed by the primary. */
     uint64_t copy_stop;             /* the copy pauses while `copy_left` is at most this; 0: never */
+    int64_t lease_end_ns;           /* backpressure applies until this time of ck_now_ns() */
+    uint64_t soft_limit;            /* bytes of records above which ck_write_log_delay() waits */
+    /* Changed by the writer. */
+    uint64_t waiting;               /* 1: it waits until the primary frees records */
 };
 
 struct ck_write_log;
@@ -88,10 +95,14 @@ uint64_t *ck_write_log_regions(struct ck_write_log *wlog);
  * it. That write was never acknowledged, so it will be resubmitted. */
 void ck_write_log_replace_writer(struct ck_write_log *wlog);
 
-/* Log a write, before it completes in the guest. `data` NULL: zeros. If the ring is full, wait up to `timeout_ns` for
- * space, then set `lost`. */
+/* Log a write, before it completes in the guest. `data` NULL: zeros. If the ring is full, wait for space until both
+ * `timeout_ns` and the lease have expired, then set `lost`. */
 void ck_write_log_put(struct ck_write_log *wlog, uint32_t disk, uint64_t offset, uint64_t bytes, const void *data,
                       int64_t timeout_ns);
+
+/* Wait for up to `timeout_ns` while there is a lease and the records exceed the soft limit. A writer whose requests
+ * have a time limit calls this between them, so that many short waits replace a long one. Returns 1 if it has waited. */
+int ck_write_log_delay(struct ck_write_log *wlog, int64_t timeout_ns);
 
 /* ---- the primary ---- */
 

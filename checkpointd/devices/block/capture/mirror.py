@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 POLL_INTERVAL: Final = 0.2  # s; the kernel signals mirror errors, but a deleted write log is found only by polling
 COPY_POLL_INTERVAL: Final = 0.01  # s; the kernel copies a few MiB in this time, and then waits for the next regions
-RING_SHARE: Final = 4  # a copy step fills a quarter of the ring, and starts only while no more than that is in use
+RING_SHARE: Final = 4  # a copy step fills a quarter of the ring
 # s; unless it hangs, a supervisor starts the NBD server or records an error in less, even if it must wait for the lock.
 SERVER_TIMEOUT: Final = LOCK_TIMEOUT + 10.0
 RESTART_TIMEOUT: Final = 120.0  # s; a new supervisor starts in half a minute even on an overloaded host
@@ -96,6 +96,10 @@ class MirroredDisks:
                 ) from error
             self._resources = stack.pop_all()
         self._lock = threading.Lock()  # protects the disks, whose tables both watch() and the thread change
+        # Guards `_requested` and the published progress. A table swap holds `_lock` until the writes in flight
+        # complete, and under backpressure these wait for the thread that calls copy().
+        self._requesting = threading.Lock()
+        self._requested: list[tuple[int, Sequence[int]]] = []  # the arguments of copy() that no disk has yet
         self._orphaned = False  # see WriteLogClient.is_orphaned()
         self._stopping = False
         self._wake = Wake()  # wakes the thread for a new copy, or for `_stopping`
@@ -113,6 +117,7 @@ class MirroredDisks:
         devices = self._nbd_devices()  # without the lock: the thread may have to detach a failed mirror meanwhile
         self._await_progress()
         with self._lock:
+            self._update_copy()
             for disk in self._disks:
                 if disk.machine.state is MirrorState.FAILED:
                     raise HypervisorError(str(disk.failure))
@@ -124,14 +129,14 @@ class MirroredDisks:
                         f"Cannot mirror the guest's disk {disk.name}: {error}. Its writes are not replicated. If this "
                         "persists, check `dmsetup status` and the kernel log."
                     ) from error
-            self._publish_progress()
+            self._update_copy()
         self._wake.set()
 
     def copy(self, disk: int, regions: Sequence[int]) -> None:
         """Have the kernel copy these regions to the NBD server."""
-        with self._lock:
-            self._disks[disk].copy(regions)
-            self._publish_progress()
+        with self._requesting:
+            self._requested.append((disk, regions))
+            self.write_log.copy_left += len(regions) * REGION_BYTES
         self._wake.set()
 
     def read(self, disk: int, region: int) -> bytes:
@@ -250,6 +255,7 @@ class MirroredDisks:
             self._orphaned = True
             self.write_log.mark_lost()
             self._on_problem(WRITE_LOG_DELETED)
+        self._update_copy()
         detached = False
         for number, disk in enumerate(self._disks):
             was = disk.machine.state
@@ -261,11 +267,15 @@ class MirroredDisks:
                 self._server.kill()
                 if self._server.is_supervisor_stopped():
                     self._restart_supervisor()
-        self._publish_progress()
+        self._update_copy()
 
-    def _publish_progress(self) -> None:
-        """Store the remaining bytes of the copy in the write log."""
-        self.write_log.copy_left = sum(disk.left for disk in self._disks)
+    def _update_copy(self) -> None:
+        """Pass the requested regions to their disks, and store the remaining bytes of the copy in the write log."""
+        with self._requesting:
+            for number, regions in self._requested:
+                self._disks[number].copy(regions)
+            self._requested.clear()
+            self.write_log.copy_left = sum(disk.left for disk in self._disks)
 
 
 class _RegionBuffer(threading.local):
@@ -287,6 +297,7 @@ class _Disk:
         self.left = 0  # bytes that are still to be copied
         self._pending: list[int] = []  # regions to copy that were not passed to the kernel yet
         self._submitted: list[int] = []  # regions of the last copy step
+        self._step_end: int | None = None  # the write log's head after that step; None: it is in progress
         self._device = dm.device_name(uuid, name)
         self._write_log = write_log
         self._number = number
@@ -347,8 +358,7 @@ class _Disk:
             mirror = self.read_status()
             copying = mirror.regions - mirror.in_sync if mirror else 0
             self.left = (len(self._pending) + copying) * REGION_BYTES
-            has_space = self._write_log.used <= self._write_log.ring_bytes // RING_SHARE
-            may_copy = has_space and not hold_copy and self._write_log.copy_allowance >= REGION_BYTES
+            may_copy = not (copying or hold_copy) and self._is_step_due()
             steps = self.machine.poll(mirror, pending=bool(self._pending), may_copy=may_copy)
             if mirror and MirrorStep.TO_LINEAR in steps:
                 log.error(
@@ -370,6 +380,16 @@ class _Disk:
             self._last_error = str(error)
             return
         self._last_error = ""
+
+    def _is_step_due(self) -> bool:
+        """Return whether the next copy step may follow a completed one. The guest's writes since then do not count,
+        because a busy guest keeps the ring full.
+        """
+        write_log = self._write_log
+        if self._step_end is None:
+            self._step_end = write_log.head
+        unacked = self._step_end - write_log.tail
+        return unacked <= write_log.ring_bytes // RING_SHARE and write_log.copy_allowance >= REGION_BYTES
 
     def watch(self) -> None:
         """See MirroredDisks.watch(). Raises OSError."""
@@ -441,7 +461,7 @@ class _Disk:
         self._write_log.mark(self._number, some)
         with dm_mirror_log.device(dm_mirror_log.render(-(-self._size // REGION_BYTES), some)) as sync_log:
             self._load_mirror(sync_log)
-        self._submitted, self._pending = some, rest
+        self._submitted, self._pending, self._step_end = some, rest, None
 
     def _load_mirror(self, sync_log: Device | None) -> None:
         """Swap the table for a mirror. `sync_log`: lists the regions that are in sync; None: all are."""

@@ -16,8 +16,8 @@ marked as lost. And a failed NBD device is removed from the table immediately, b
 writes until then.
 
 The kernel copies as fast as the volume can be read, but the secondary receives only as fast as the network allows. So
-the kernel gets a few regions at a time, and the next ones only when the write log has space for them. Otherwise the
-write log would overflow, and the copy would never finish. The next regions also wait if the copy is ahead of the
+the kernel gets a few regions at a time, and the next ones only when the secondary has caught up. Otherwise the copy
+would fill the write log, and delay the guest's writes. The next regions also wait if the copy is ahead of the
 configured resync rate.
 
 When the engine exits, the table stays. The NBD server continues to track the written regions, and the next engine

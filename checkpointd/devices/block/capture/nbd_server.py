@@ -63,7 +63,7 @@ _STARTING: Final = "starting"
 
 # Bytes of records in the write log. A guest that writes 320 MB/s fills half of them in a tenth of a second.
 RING_BYTES: Final = 64 << 20
-# s that a write waits for space in the ring. The kernel drops a server that does not reply within TIMEOUT.
+# s that a write waits for space without backpressure. The kernel drops a server that does not reply within TIMEOUT.
 RING_FULL_TIMEOUT: Final = TIMEOUT / 2
 # s; the kernel notices a closed socket within milliseconds, unless it is very busy.
 RECONNECT_TIMEOUT: Final = 5.0

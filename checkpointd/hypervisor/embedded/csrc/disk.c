@@ -14,8 +14,7 @@
 
 #define NANOSECONDS 1000000000ll
 #define RING (2ull << 20)           /* bytes; small, so that tests can fill it */
-/* How long a write waits for space before the log overflows. The ack that frees space normally arrives within about
- * 10 ms. The loss of the secondary should hardly affect the guest. */
+/* How long a write waits for space without backpressure, before the log overflows. */
 #define LOG_TIMEOUT_NS 500000000ll     /* 0.5 s */
 #define WRITE_START_S 1             /* s; the longest delay expected between two system calls of the disk thread */
 #define PIECE (64u << 10)           /* bytes copied at a time */
@@ -177,13 +176,15 @@ static void find_region(struct disk *disk)
     STORE(ck_write_log_state(disk->wlog)->copy_left, left);
 }
 
-/* A copy leaves a quarter of the ring for the guest's writes. Only this thread uses space, so the result stays
- * valid. */
-static bool copy_allowance(const struct disk *disk)
+/* A copy leaves a quarter of the ring for the guest's writes. If those keep the ring full, the copy continues whenever
+ * the secondary has its records up to the position `previous`. */
+static bool copy_allowance(const struct disk *disk, uint64_t previous)
 {
     const struct ck_write_log_state *state = ck_write_log_state(disk->wlog);
+    uint64_t tail = LOAD(state->tail);
 
-    return state->copy_left > LOAD(state->copy_stop) && state->head - LOAD(state->tail) + 3 * PIECE < RING / 4 * 3;
+    return state->copy_left > LOAD(state->copy_stop)
+           && (state->head - tail + 3 * PIECE < RING / 4 * 3 || tail >= previous);
 }
 
 /* Log one piece of the copy. The lock is held, except during the I/O. */
@@ -201,7 +202,7 @@ static int copy_piece(struct disk *disk)
     ssize_t n = pread(disk->fd, data, bytes, (off_t)at);
     io_step(disk);
     if (n == (ssize_t)bytes)
-        ck_write_log_put(disk->wlog, 0, at, bytes, zero(data, bytes) ? NULL : data, 0);
+        ck_write_log_put(disk->wlog, 0, at, bytes, zero(data, bytes) ? NULL : data, LOG_TIMEOUT_NS);
     else
         rc = n < 0 ? -errno : -EIO;
     pthread_mutex_lock(&disk->lock);
@@ -269,11 +270,13 @@ static bool copies(const struct disk *disk)
 /* Log up to PIECES pieces of the copy, if allowed. False: none. The lock is held. */
 static bool copy_some(struct disk *disk)
 {
+    uint64_t previous = disk->copy_end;
     uint32_t done = 0;
     int rc = 0;
 
-    while (rc == 0 && done < PIECES && copies(disk) && copy_allowance(disk)) {
+    while (rc == 0 && done < PIECES && copies(disk) && copy_allowance(disk, previous)) {
         rc = copy_piece(disk);
+        disk->copy_end = ck_write_log_state(disk->wlog)->head;
         done++;
     }
     attempted(disk, rc);

@@ -46,6 +46,7 @@ struct disk {
     uint32_t done[DISK_SLOTS], nr_done;
     bool *wants;            /* for each region: it is still to be copied */
     uint64_t copied;        /* the next byte to copy; the disk's size: nothing to copy */
+    uint64_t copy_end;      /* the write log's position after the copy's last record */
     uint64_t copies;        /* generation counter, so that the thread detects a restarted copy */
     uint32_t era;           /* of the next batch */
     uint64_t batches;       /* completed batches of writes */

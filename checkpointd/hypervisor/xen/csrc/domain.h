@@ -39,6 +39,7 @@ struct xen_domain {
     char word[32];
     int word_rc;
     uint64_t *pending_ns, own_pending_ns; /* see xen_domain_set_marker() */
+    const uint64_t *writes_wait; /* see xen_domain_watch_writes() */
     struct xen_registers registers;
     struct xen_save_scan save_scan; /* for a guest with a device model */
 
@@ -84,6 +85,10 @@ uint64_t xen_domain_nr_pfns(const struct xen_domain *domain);
  * 0. It is set before the request is made, and cleared when the guest has been resumed or can no longer act on it. If
  * it is nonzero now, a dead engine's request is pending, and this engine resumes the guest. */
 void xen_domain_set_marker(struct xen_domain *domain, uint64_t *pending_ns);
+
+/* While *writes_wait is nonzero, the guest's disk writes wait for the thread that suspends it. A task that waits for a
+ * write cannot be frozen, so a slow suspend then returns -EINPROGRESS before its timeout. NULL: there are no disks. */
+void xen_domain_watch_writes(struct xen_domain *domain, const uint64_t *writes_wait);
 
 /* Status that other threads may read. */
 struct xen_status { uint64_t thefts; bool suspended, late, foreign, grown, emulator_lost; uint64_t suspicions; };

@@ -194,6 +194,16 @@ static int cancel_forced(struct xen_domain *d)
     return -ETIMEDOUT;
 }
 
+void xen_domain_watch_writes(struct xen_domain *d, const uint64_t *writes_wait)
+{
+    d->writes_wait = writes_wait;
+}
+
+static bool waits_for_writes(const struct xen_domain *d)
+{
+    return d->writes_wait && __atomic_load_n(d->writes_wait, __ATOMIC_SEQ_CST);
+}
+
 static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
 {
     struct pollfd poll_store = { .fd = d->libs->xs_fileno(d->store), .events = POLLIN };
@@ -208,7 +218,7 @@ static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
         if (now >= deadline)
             return d->forced ? cancel_forced(d) : withdraw(d);
         if (now >= check_at) {
-            if (!d->forced && d->writes >= REQUESTED_AND_ACKED && xen_has_refused(d))
+            if (!d->forced && d->writes >= REQUESTED_AND_ACKED && (waits_for_writes(d) || xen_has_refused(d)))
                 return withdraw(d);
             check_at = now + REFUSAL_POLL_NS;
         }
