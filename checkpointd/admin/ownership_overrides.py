@@ -28,8 +28,8 @@ from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.hypervisor.factory import blocked_outputs, choose_hypervisor
 from checkpointd.primary.main import lock_guest
+from checkpointd.secondary.disk.errors import DiskError, DiskFailedError
 from checkpointd.secondary.disk.recovery import recover
-from checkpointd.secondary.disk.store import DiskError, DiskFailedError
 from checkpointd.util import selector
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import OwnershipError, StateError, UsageError, VolumeError

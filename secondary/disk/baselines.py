@@ -33,8 +33,10 @@ from checkpointd.devices.block.tracking.baseline import (
 from checkpointd.devices.block.tracking.change_log import ChangeLog, clean_samples
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
 from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import DiskFailedError, DiskStore, StoredDiskState
+from checkpointd.secondary.disk.store import DiskStore
+from checkpointd.secondary.disk.stored_state import StoredDiskState
 from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)

@@ -7,6 +7,7 @@ guest's loop device uses the cache of such a file too.
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -33,6 +34,8 @@ from checkpointd.wire.frames import BytesLike
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
 # Bytes that a log leaves free in its file system. A failover has to write its records there.
 RESERVE: Final = 64 << 20
+_PUNCH_HOLE: Final = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class File(Protocol):
@@ -65,6 +68,14 @@ class LogFile(File, Protocol):
 
     def clear(self) -> None:
         """Free the file's space."""
+        ...
+
+
+class SparseLogFile(LogFile, Protocol):
+    """A log whose oldest records are freed while it grows."""
+
+    def punch_hole(self, offset: int, length: int) -> None:
+        """Free the space of a range, which then reads as zeros."""
         ...
 
 
@@ -283,6 +294,19 @@ class OverlayFile(_GrowingFile):
 
     def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
         super().__init__(journal, sys.maxsize, calls)  # checkpoints bound its size
+
+
+class SpillFile(_GrowingFile):
+    """The spill file (spill.py). It takes space only while writes exceed the journal or the memory for them."""
+
+    kind = "spill"
+
+    def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
+        super().__init__(journal, sys.maxsize, calls)
+
+    def punch_hole(self, offset: int, length: int) -> None:
+        if _LIBC.fallocate(self._fd, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def make_journal(path: Path, area: int) -> None:

@@ -25,7 +25,7 @@ import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from checkpointd.devices.block.journal_superblock import BLOCK, EpochId
 from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
@@ -35,10 +35,26 @@ from checkpointd.wire.frames import BytesLike
 
 # Changes with the format, so that batches of another format are ignored. The superblock's magic must change with it,
 # because the volumes are not consistent without those batches.
-_MAGIC: Final = b"ckptjnl5"
-# Magic, number, term, epoch, time, extents, total bytes, seed of the digest's key, samples.
-_HEAD: Final = struct.Struct(f"<8sQQQdQQ{SEED_SIZE}s{PACKED}s")
+_MAGIC: Final = b"ckptjnl6"
+# Magic, number, term, epoch, time, spill range, extents, total bytes, seed of the digest's key, samples.
+_HEAD: Final = struct.Struct(f"<8sQQQd3QQQ{SEED_SIZE}s{PACKED}s")
 _OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, before its padding
+
+
+class SpillRange(NamedTuple):
+    """Consecutive records of the spill file (spill.py)."""
+
+    salt: int  # the number of a record, minus its offset
+    start: int  # bytes
+    end: int
+
+    @property
+    def size(self) -> int:
+        return self.end - self.start
+
+
+NO_SPILL: Final = SpillRange(0, 0, 0)
+NO_EPOCH: Final = EpochId(0, 0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,12 +66,15 @@ class Batch:
     writes: WriteSet
     samples: VolumeFingerprint  # valid before, during and after the writes to the volumes
     time: float = 0.0  # see Superblock.time. A batch without writes only advances this
+    spilled: SpillRange = NO_SPILL  # further writes, which precede `writes`
 
     def render(self, disks: Iterable[str]) -> Iterator[bytes]:
         """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
         count, seed = self.writes.count, os.urandom(SEED_SIZE)
         length = batch_bytes(count, self.writes.size)
-        head = _HEAD.pack(_MAGIC, self.number, *self.epoch, self.time, count, length, seed, self.samples.pack())
+        head = _HEAD.pack(
+            _MAGIC, self.number, *self.epoch, self.time, *self.spilled, count, length, seed, self.samples.pack()
+        )
         padding = bytes(length - _OVERHEAD - count * ENTRY.size - self.writes.size)
         key, digests = DigestKey(seed), []
         for chunk in _in_steps(chain([head], self.writes.serialize(sorted(disks)), [padding])):
@@ -65,7 +84,7 @@ class Batch:
     @classmethod
     def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
         """The inverse of render(). Returns None if the batch is torn."""
-        _, number, term, epoch, time, count, _, seed, samples = _HEAD.unpack_from(content)
+        _, number, term, epoch, time, *spilled, count, _, seed, samples = _HEAD.unpack_from(content)
         if not is_intact(content, seed):
             return None
         names = sorted(disks)
@@ -77,7 +96,8 @@ class Batch:
                 data = content[at : at + end - start]
                 at += end - start
             writes.add(names[place], Extent(start, end, data))
-        return cls(number, EpochId(term, epoch), writes, VolumeFingerprint.unpack(samples, names), time)
+        fingerprint = VolumeFingerprint.unpack(samples, names)
+        return cls(number, EpochId(term, epoch), writes, fingerprint, time, SpillRange(*spilled))
 
 
 def batch_bytes(count: int, size: int) -> int:

@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.files import OverlayFile, UndoFile, open_exclusively
+from checkpointd.secondary.disk.errors import DiskError
+from checkpointd.secondary.disk.files import OverlayFile, SpillFile, UndoFile, open_exclusively
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import DiskError, DiskStore
+from checkpointd.secondary.disk.store import DiskStore
 
 
 class Recovered(NamedTuple):
@@ -51,6 +52,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         overlay_file = files.enter_context(closing(OverlayFile(path)))
+        spill_file = files.enter_context(closing(SpillFile(path)))
         stamps = ReplicaStamps(path)
         if modified := next(filter(stamps.is_modified, paths.values()), None):
             raise DiskError(
@@ -58,7 +60,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
                 "Start the guest on its other host."
             )
         stamps.remove()
-        store = DiskStore(journal, volumes, undo_file, overlay_file, untouched=True, mark=mark_of(path))
+        store = DiskStore(journal, volumes, undo_file, overlay_file, spill_file, untouched=True, mark=mark_of(path))
         consistent = store.state is DiskState.CONSISTENT or store.roll_back()
         baselines = Baselines(state_dir, uuid)
         merged = consistent and store.merge_log(partial(baselines.will_merge, store, store.synced.number))

@@ -8,7 +8,7 @@ from checkpointd.devices.block.capture.out_of_sync import OutOfSync, RegionRange
 from checkpointd.devices.block.tracking.baseline import Baseline
 from checkpointd.native import DIGEST_SIZE
 from checkpointd.native.write_log import REGION_BYTES
-from checkpointd.secondary.disk.store import DiskError
+from checkpointd.secondary.disk.errors import DiskError
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from checkpointd.wire.resync_state import ResumePoint
 

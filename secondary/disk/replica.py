@@ -1,8 +1,8 @@
 """The replica of one guest's disks on the secondary.
 
 Disks and memory are always at the same epoch, because the replica thread admits and commits the writes of a part
-together with its pages. The disks thread flushes committed writes with sync(), which delays no ack while the journal
-has space.
+together with its pages. The disks thread flushes committed writes with sync(), which delays no ack while the volumes
+keep up. An epoch that exceeds the journal or the memory for it goes to the spill file.
 
 A resync that fits the journal leaves the volumes at their old epoch until it is complete. A larger one is written to
 the volumes as it arrives. The memory replica is invalidated first, and an undo log keeps the old epoch bootable.
@@ -35,9 +35,11 @@ from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.baselines import Baselines
+from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.files import (
     DirectFile,
     OverlayFile,
+    SpillFile,
     UndoFile,
     has_log_space,
     make_journal,
@@ -47,16 +49,8 @@ from checkpointd.secondary.disk.files import (
 from checkpointd.secondary.disk.journal import length_of
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import (
-    RESYNC_BUFFER,
-    DiskError,
-    DiskFailedError,
-    DiskStore,
-    JournalFullError,
-    StoredDiskState,
-    TooLargeError,
-    scan_journal,
-)
+from checkpointd.secondary.disk.store import RESYNC_BUFFER, DiskStore
+from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import failpoints
@@ -68,6 +62,8 @@ from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
 from checkpointd.wire.resync_state import ResumePoint
 
 log = logging.getLogger(__name__)
+
+_NO_MEMORY = "The memory for disk writes is in use until the next sync. The epoch is retried automatically."
 
 
 class GuestDisks:
@@ -96,6 +92,7 @@ class GuestDisks:
         self.unreadable: dict[tuple[str, int], Problem] = {}
         self.volume_problem: Problem | None = None  # the result of the last verify(); cleared by close()
         self.calls = PendingCalls()  # times all I/O to the volumes and the journal
+        self.steps = 0  # grows with each write to them, unless a sync is failing
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
@@ -116,6 +113,7 @@ class GuestDisks:
         self._term = self._first = self._epoch = 0  # the session's term and first epoch, and the epoch in progress
         self._closed = self._seen = 0  # the highest write log epoch among the committed writes, and among all
         self._regions = ResyncTracker({})  # the session's
+        self._large_resync = False  # the uncommitted epoch includes a resync of more than the journal holds
         # The session's last resume point, and the last one that holds without the uncommitted writes.
         self._point: ResumePoint | None = None
         self._committed_point: ResumePoint | None = None
@@ -146,6 +144,10 @@ class GuestDisks:
         self._resize_reservation(store)
         self._log_overflow(store)
         return True
+
+    def _progressed(self) -> None:
+        if not self.sync_problem:  # each retry repeats the writes before the one that fails
+            self.steps += 1
 
     def retain(self, overlay: DiskOverlay) -> None:
         """Keep the overlay of a secondary VM before its first output ack, even if that VM ends, and log it at each
@@ -424,6 +426,7 @@ class GuestDisks:
             approve(False)
         self._term, self._first, self._epoch = term, first_epoch, 0
         self._closed = self._seen = 0
+        self._large_resync = False
         self._handed_over_epoch = self._final_pending = None
         self.unreadable.clear()
         self._name, self._point, self._committed_point = info.name, None, None
@@ -456,7 +459,8 @@ class GuestDisks:
         `resync`: the regions of a resync that starts with this part. `no_replica`: there is no memory replica whose
         epoch the volumes must keep.
 
-        Raises JournalFullError: retry after a sync(). TooLargeError: retry once the memory replica is invalidated.
+        Raises JournalFullError: retry once `steps` has grown or a sync() has returned.
+        TooLargeError: retry once the memory replica is invalidated.
         DiskError: the volumes have failed, the received data is invalid, or a final part leaves a resync incomplete.
         """
         if not self._accepting:
@@ -487,8 +491,8 @@ class GuestDisks:
                     "The resync is written directly to the volumes, so that it can be resumed. No action is needed."
                 )
             if frames or self._regions.missing_bytes:
-                self._reserve(store, sum(map(len, frames)), final=final)
-                self._account(store.admit, self._writes(frames), final=final)
+                self._large_resync |= self._regions.missing_bytes > self._area
+                self._admit_writes(store, frames, final=final, no_replica=no_replica)
         except TooLargeError:
             if not no_replica:
                 raise
@@ -504,15 +508,35 @@ class GuestDisks:
             self._store.commit(EpochId(self._term, epoch))
             self._replica, self._closed, self._merged = epoch, self._seen, False
             self._committed_point, self.retained_overlay = self._point, None
+            self._large_resync = False
+
+    def _admit_writes(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool, no_replica: bool) -> None:
+        """Keep the writes of a part in memory, or else in the spill file. Raises as admit() does."""
+        if store.is_behind:
+            raise JournalFullError("The volumes are slower than the guest. The epoch is retried automatically.")
+        size = sum(map(len, frames))
+        # A resync may be as large as the disks, so it is written to the volumes directly.
+        may_spill = not no_replica and not (self._large_resync and store.admitted_bytes + size > self._area)
+        if not (may_spill and store.is_spilling):
+            try:
+                self._reserve(store, size, may_wait=final and not may_spill)
+                self._account(store.admit, self._writes(frames), final=final)
+            except JournalFullError:
+                if not (may_spill and store.has_large_batch):
+                    raise
+            except TooLargeError:
+                if not may_spill:
+                    raise
+            else:
+                return
+        self._account(store.spill, self._writes(frames), final=final)
+        self._resize_reservation(store)
 
     def _write_resync(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool) -> None:
         """Queue a part for the volumes without the journal. The final part makes them consistent."""
         reserved = self._resize_reservation(store, sum(map(len, frames)))
         if store.unsynced and not reserved:
-            raise JournalFullError(
-                "The receive buffer (--receive-buffer) is full. The epoch waits for the next disk sync. If this "
-                "recurs, increase --receive-buffer."
-            )
+            raise JournalFullError(_NO_MEMORY)
         try:
             writes = self._writes(frames)
             if store.state is DiskState.CONSISTENT:
@@ -565,20 +589,17 @@ class GuestDisks:
 
     # ------------------------------------------------------------ memory
 
-    def _reserve(self, store: DiskStore, more: int, *, final: bool) -> None:
-        """Reserve memory for received writes. Raises JournalFullError if a sync() or another guest will free some, and
-        TooLargeError if this guest's own resync occupies it.
+    def _reserve(self, store: DiskStore, more: int, *, may_wait: bool) -> None:
+        """Reserve memory for received writes. Raises JournalFullError if a sync() will free some, or if they `may_wait`
+        for other guests. Otherwise raises TooLargeError.
         """
         if self._resize_reservation(store, more):
             return
-        if store.unsynced or (final and not store.waiting):
-            raise JournalFullError(
-                "The receive buffer (--receive-buffer) is full. The epoch waits for the next disk sync. If this "
-                "recurs, increase --receive-buffer."
-            )
+        if store.unsynced or (may_wait and not store.waiting):
+            raise JournalFullError(_NO_MEMORY)
         raise TooLargeError(
-            "The resync of the guest's disks does not fit the receive buffer (--receive-buffer). The guest is "
-            "unprotected while it is written directly to the volumes. To avoid this, increase --receive-buffer."
+            "The resync of the guest's disks does not fit in memory. The guest is unprotected while it is written "
+            "directly to the volumes. No action is needed."
         )
 
     def _resize_reservation(self, store: DiskStore, more: int = 0) -> bool:
@@ -776,6 +797,7 @@ class GuestDisks:
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
+            spill_file = undo.enter_context(closing(SpillFile(self._journal, self.calls)))
             if untouched:  # the store may replay its journal
                 ReplicaStamps(self._journal).remove()
             store = DiskStore(
@@ -783,9 +805,11 @@ class GuestDisks:
                 volumes,
                 undo_file,
                 overlay_file,
+                spill_file,
                 untouched=untouched,
                 booted=booted,
                 mark=mark_of(self._journal),
+                progressed=self._progressed,
             )
             undo.pop_all()
         self._volumes = volumes

@@ -59,6 +59,11 @@ class DiskSnapshot:
         with self._lock:
             return apply_extents(bytearray(content), offset, self._open().within(disk, offset, offset + length))
 
+    def overflow(self) -> None:
+        """Close the snapshot, because its sectors do not fit in memory."""
+        self.overflowed = True
+        self.close()
+
     def close(self) -> None:
         """Free the saved sectors. Idempotent. Never blocks."""
         self._saved = None
@@ -99,8 +104,7 @@ class DiskSnapshot:
             if saved.size + sectors.size + (saved.count + sectors.count) * EXTENT_BYTES <= self._limit:
                 saved.update(sectors)
             else:
-                self.overflowed = True
-                self.close()
+                self.overflow()
 
 
 def _adjacent_joined(writes: WriteSet) -> list[tuple[str, int, int]]:

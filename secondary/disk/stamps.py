@@ -14,8 +14,8 @@ from pathlib import Path
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.write_evidence import Stamp
 from checkpointd.devices.block.volume import identity
+from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.files import DirectFile
-from checkpointd.secondary.disk.store import DiskFailedError
 from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)

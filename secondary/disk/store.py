@@ -7,6 +7,9 @@ Each sync() writes the data committed since the last one, a *batch*, in these st
     3  write the batch to the volumes      a power failure leaves a mixture; the next process replays the batch
     4  fdatasync the volumes               before the next batch but one overwrites this one in the journal
 
+Writes that exceed the journal are synced to the spill file before their ack, and the batch names them (spill.py).
+Step 3 applies them first. After step 4, a superblock ends the replay of that batch, and their space is freed.
+
 A resync bypasses the journal, because it may be of any size. The superblock has the state `inconsistent` from its start
 until it is complete. Each sync() writes the resync data received so far in these steps:
 
@@ -20,36 +23,45 @@ Step 1 is skipped if the volumes held no consistent data before the resync, or o
 
 from __future__ import annotations
 
-import errno
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import chain
-from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.journal_superblock import (
     AREAS,
     BLOCK,
-    SLOTS,
     DiskState,
     EpochId,
     Superblock,
     UndoEnd,
     UndoState,
-    mark_of,
 )
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
-from checkpointd.secondary.disk.files import DirectFile
+from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, JournalFullError, TooLargeError, errors_of
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
-from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity, length_of
+from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.snapshot import DiskSnapshot
+from checkpointd.secondary.disk.spill import Spill, SpillLog
+from checkpointd.secondary.disk.stored_state import (
+    JOURNAL_DAMAGED,
+    StoredDiskState,
+    area_of,
+    check_sizes,
+    find_mismatch,
+    invalidated,
+    last_batch,
+    overwritten,
+    read_slots,
+    samples_of,
+)
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
@@ -58,7 +70,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.resync_state import ResumePoint
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.disk.files import File, LogFile
+    from checkpointd.secondary.disk.files import File, LogFile, SparseLogFile
 
 
 # The most bytes of a resync that wait for the volumes, unless a single part is larger. The last part is acknowledged
@@ -67,33 +79,16 @@ RESYNC_BUFFER: Final = 32 << 20
 # s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
 # the reported age of the data is too high by this much at most.
 REFRESH: Final = 10.0
-
-
-class JournalFullError(StateError):
-    """The writes do not fit the journal in addition to the pending ones. Retry after a sync()."""
-
-
-class TooLargeError(StateError):
-    """The writes of this epoch alone exceed the journal, so they can be written only as a resync."""
-
-
-class DiskError(StateError):
-    """The volumes are in the wrong state, or cannot store the received writes."""
-
-
-class DiskFailedError(DiskError):
-    """A volume or the journal could not be read or written."""
-
-
-class DiskFullError(DiskFailedError):
-    """A volume or the journal has no space left."""
+# Bytes. A batch of this size shows that the volumes are slower than the guest: see DiskStore.is_behind. Smaller ones
+# would cost throughput, because each needs two syncs.
+LARGE_BATCH: Final = 16 << 20
 
 
 class DiskStore:
     """The disks of one guest: one complete epoch on stable storage, and later ones in memory.
 
-    One thread adds data, with admit(), commit(), discard_admitted() and the resync methods. Another may call sync()
-    concurrently, which blocks on I/O. Memory: at most three times the size of a journal area.
+    One thread adds data, with admit(), spill(), commit(), discard_admitted() and the resync methods. Another may call
+    sync() concurrently, which blocks on I/O. Memory: at most three times the size of a journal area.
 
     An error in sync() loses nothing: call it again once the disk is fixed. After an I/O error in a resync or a
     rollback, close the store and open another. The journal and its superblock always describe the volumes correctly.
@@ -105,11 +100,13 @@ class DiskStore:
         volumes: Mapping[str, File],
         undo_file: LogFile,
         overlay_file: LogFile | None = None,
+        spill_file: SparseLogFile | None = None,
         *,
         untouched: bool,
         booted: bool = False,
         mark: HighWaterMark | None = None,
         clock: Callable[[], float] = time.time,
+        progressed: Callable[[], object] = lambda: None,
     ) -> None:
         """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
         replaced since, `mismatch` is set and they need a resync. Raises StateError, and then closes no file.
@@ -118,12 +115,13 @@ class DiskStore:
         were handed over; otherwise they need a resync. `booted`: the guest last ran from these volumes, so they are
         crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
         time of each commit.
-        `mark` detects a journal that was rolled back, whose replay would overwrite later writes.
+        `mark` detects a journal that was rolled back, whose replay would overwrite later writes. `progressed` is called
+        on the writing thread, after each MiB or less of data.
         """
-        self._clock, self._mark = clock, mark
+        self._clock, self._mark, self._progressed = clock, mark, progressed
         self._journal = journal
         self._volumes = volumes
-        self._area = _area_of(journal)
+        self._area = area_of(journal)
         self._files = threading.Lock()  # held while files are read or written, and taken before `_memory`
         self._memory = threading.Lock()  # guards the next three
         self._admitted = WriteSet()  # of the uncommitted epoch
@@ -134,6 +132,10 @@ class DiskStore:
         # thread sets it.
         self.retained_overlay: DiskOverlay | None = None
         self._batch: Batch | None = None  # being written to the volumes; kept after an error
+        self._batch_written = 0  # its bytes that are in the journal or on the volumes
+        self._spill_log = SpillLog(spill_file, volumes)
+        # The spilled writes that precede `_batch`, `_committed` and `_admitted`. Guarded by `_memory`.
+        self._batch_spill, self._committed_spill, self._admitted_spill = Spill(), Spill(), Spill()
         self._journalled = False  # `_batch` is durable in the journal, and must not be rewritten there
         self._resync_queued = 0  # bytes that wait to be written to the volumes, including zeros
         self._resync_writing = 0  # bytes of data that are being written to the volumes
@@ -167,7 +169,9 @@ class DiskStore:
             if superblock.state is not DiskState.UNKNOWN or not untouched:
                 self._recover(superblock, untouched=untouched, booted=booted)
             else:
-                self.mismatch = _invalidated(superblock)
+                self.mismatch = invalidated(superblock)
+            if not self.mismatch:
+                self._spill_log.clear()
             self.overlay_log.detect_records()
             self.committed = self.synced
             self._committed_time = self.time  # when `committed` was current
@@ -190,9 +194,35 @@ class DiskStore:
 
     @property
     def admitted(self) -> list[tuple[str, int, int]]:
-        """The WriteSet.spans() of the writes that were admitted and are not committed."""
+        """The WriteSet.spans() that include all writes that were admitted and are not committed."""
         with self._memory:
-            return [*self._admitted.spans()]
+            return [*self._admitted_spill.covered.spans(), *self._admitted.spans()]
+
+    @property
+    def admitted_bytes(self) -> int:
+        """The size of those writes."""
+        return self._admitted_spill.records.size + self._admitted.size
+
+    @property
+    def has_large_batch(self) -> bool:
+        """Whether a sync() is in progress that may take long."""
+        batch = self._batch
+        return batch is not None and batch.spilled.size + batch.writes.size >= LARGE_BATCH
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether further writes should wait for the batch in progress.
+
+        If they arrived at full speed until the journal is full, the acks would then stop for an entire batch. So they
+        get half of the storage's speed, and the batches shrink to a few times LARGE_BATCH.
+        """
+        with self._memory:
+            if (batch := self._batch) is None or not self.has_large_batch:
+                return False
+            size = batch.spilled.size + batch.writes.size
+            done = min(1.0, self._batch_written / (size + batch.writes.size))  # unless spilled, it is written twice
+            later = self._committed_spill.records.size + self._committed.size + self.admitted_bytes
+            return later > LARGE_BATCH + done * size / 2
 
     @property
     def stored(self) -> StoredDiskState:
@@ -224,10 +254,7 @@ class DiskStore:
             # An extent in the middle of another one splits it, which adds two extents.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
             if batch_bytes(count, size) > self._area:
-                raise TooLargeError(
-                    "The guest has written more in one epoch than the journal holds (disk-journal). If this recurs, "
-                    "increase --disk-journal."
-                )
+                raise TooLargeError("The disks have changed more in one epoch than the journal holds (disk-journal).")
             if (
                 self._committed.count
                 and batch_bytes(self._committed.count + 2 * count, self._committed.size + size) > self._area
@@ -235,10 +262,40 @@ class DiskStore:
                 raise JournalFullError("The journal is full until the next sync. The epoch is retried automatically.")
             self._admitted.update(new)
 
+    def spill(self, new: WriteSet) -> None:
+        """Like admit(), but move these writes and the admitted ones to the spill file. Blocks on I/O. Raises
+        TooLargeError if that file cannot be written, or DiskError. Nothing is admitted then.
+        """
+        self._require_state(DiskState.CONSISTENT)
+        self._require_valid(new)
+        # A batch applies its spilled writes first, so these must include all earlier ones that may share the batch.
+        earlier = WriteSet()
+        with self._memory:
+            if not self._admitted_spill:
+                earlier.update(self._committed)
+        try:
+            spill = self._spill_log.append([earlier, self._admitted, new], self._progressed)
+        except OSError as error:
+            raise TooLargeError(
+                f"Cannot store the disk writes of a large epoch beside {self._journal.name}: {error.strerror}. Check "
+                "that file system and its free space."
+            ) from error
+        with self._memory:
+            self._admitted_spill.extend(spill)
+            self._admitted = WriteSet()
+
+    @property
+    def is_spilling(self) -> bool:
+        """Whether the uncommitted epoch has writes in the spill file."""
+        return bool(self._admitted_spill)
+
     def commit(self, epoch: EpochId) -> None:
         """Add the admitted writes to the replica. sync() flushes them to stable storage."""
         self._require_state(DiskState.CONSISTENT)
         with self._memory:
+            if self._admitted_spill:  # which includes `_committed`
+                self._committed_spill.extend(self._admitted_spill)
+                self._committed, self._admitted_spill = WriteSet(), Spill()
             self._committed.update(self._admitted)
             self._admitted = WriteSet()
             self.committed, self._committed_time = epoch, self._clock()
@@ -247,7 +304,8 @@ class DiskStore:
     def discard_admitted(self) -> None:
         """Drop the uncommitted writes, because the primary will send them again."""
         with self._memory:
-            self._admitted = WriteSet()
+            spill, self._admitted_spill, self._admitted = self._admitted_spill, Spill(), WriteSet()
+        self._spill_log.free(spill)
 
     def sync(self, *, final: bool = False) -> EpochId:
         """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage.
@@ -265,13 +323,15 @@ class DiskStore:
             self._finish_batch()  # if an error has left one
             with self._memory:
                 outdated = abs(self._committed_time - self.time) > (0 if final else REFRESH)
+                changed = self._committed.count or self._committed_spill
                 # Any batch discards the overlay log. Only a later epoch may do so, and it must, even without writes.
-                if self._committed.count or (self._advanced if self.overlay_log.in_use else outdated):
-                    epoch = self.committed if self._committed.count else self.synced
+                if changed or (self._advanced if self.overlay_log.in_use else outdated):
+                    epoch, spill = self.committed if changed else self.synced, self._committed_spill
                     self._batch = Batch(
-                        self._next_number(), epoch, self._committed, self._samples, self._committed_time
+                        self._next_number(), epoch, self._committed, self._samples, self._committed_time, spill.records
                     )
-                    self._journalled = False
+                    self._batch_spill, self._committed_spill = spill, Spill()
+                    self._journalled, self._batch_written = False, 0
                     self._committed = WriteSet()
                 self._advanced = False
             self._finish_batch()
@@ -290,15 +350,17 @@ class DiskStore:
         """
         with self._files:  # so that no write is in progress
             with self._memory:
-                late = any(writes.touches(disk, offset, offset + length) for writes in self._in_memory())
+                spills = self._batch_spill, self._committed_spill, self._admitted_spill
+                pending = [*self._in_memory(), *(spill.covered for spill in spills)]
+                late = any(writes.touches(disk, offset, offset + length) for writes in pending)
             volume = self._volumes.get(disk)
             if late or self._closed or volume is None:
                 return None
-            with _errors_of(volume):
+            with errors_of(volume):
                 return volume.read(offset, length)
 
     def _in_memory(self) -> list[WriteSet]:
-        """Return all writes that are not on the volumes. The caller holds `_memory`."""
+        """Return all writes that are neither on the volumes nor spilled. The caller holds `_memory`."""
         return [self._admitted, self._committed, *([self._batch.writes] if self._batch else [])]
 
     def hand_over(self) -> EpochId:
@@ -324,7 +386,8 @@ class DiskStore:
             self.state = DiskState.UNKNOWN
             self._closed = True
             self.overlay_log.close()
-            for file in (self._journal, self._log.file, *self._volumes.values()):
+            self.discard_admitted()
+            for file in filter(None, (self._journal, self._log.file, self._spill_log.file, *self._volumes.values())):
                 file.close()
 
     # ------------------------------------------------------------ the secondary VM
@@ -347,15 +410,17 @@ class DiskStore:
         return Geometry(self.sizes[disk], self._volumes[disk].sector)
 
     def read_committed(self, disk: str, offset: int, length: int) -> bytearray:
-        """Read whole sectors of the committed epoch, without waiting for a sync(). Any thread may call this. A commit
-        during the call may be visible in part. Raises DiskError.
+        """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has spilled writes. Any
+        thread may call this. A commit during the call may be visible in part. Raises DiskError.
         """
+        if self._committed_spill or self._batch_spill:  # in this order, because sync() moves one to the other
+            self.sync()
         self._require_state(DiskState.CONSISTENT)
         with self._memory:  # first: a concurrent sync() then changes the volume only where these writes cover it
             batch = self._batch
             pending = [*([batch.writes] if batch else []), self._committed]
             written = [extent for writes in pending for extent in writes.within(disk, offset, offset + length)]
-        with _errors_of(self._volumes[disk]):
+        with errors_of(self._volumes[disk]):
             return apply_extents(bytearray(self._volumes[disk].read(offset, length)), offset, written)
 
     def new_snapshot(self, limit: int) -> DiskSnapshot:
@@ -365,6 +430,8 @@ class DiskStore:
     def take_snapshot(self, snapshot: DiskSnapshot) -> None:
         """Keep the committed epoch in `snapshot` until that is closed, or the next one is taken. Thread-safe."""
         with self._memory:  # as in read_committed()
+            if self._committed_spill or self._batch_spill:
+                snapshot.overflow()
             snapshot.take([*([batch.writes] if (batch := self._batch) else []), self._committed])
             self._snapshot = snapshot
 
@@ -392,7 +459,7 @@ class DiskStore:
     def merge_log(self, will_merge: Callable[[list[WriteSet]], None]) -> bool:
         """Like merge(), for the overlay log that an earlier store has left. Returns whether it had any writes."""
         self._require_state(DiskState.CONSISTENT)
-        with self._files, _errors_of(self.overlay_log.file or self._journal):
+        with self._files, errors_of(self.overlay_log.file or self._journal):
             writes, when = self.overlay_log.read(self.sizes)
         if found := writes.count > 0:
             will_merge([writes])
@@ -433,9 +500,9 @@ class DiskStore:
         with self._files:
             if self._closed or self._invalidated:
                 return None if self._closed else self.mismatch
-            problem = inspect() or _shrunk(self.sizes, self._volumes)
+            problem = inspect() or check_sizes(self.sizes, self._volumes)
             if not problem and self.state is DiskState.CONSISTENT and self._batch is None:
-                problem = _overwritten(self._samples.find_mismatch(self._volumes, WriteSet()))
+                problem = overwritten(self._samples.find_mismatch(self._volumes, WriteSet()))
             if problem:
                 self._invalidate(problem)
             return problem
@@ -468,13 +535,18 @@ class DiskStore:
             elif self.state is not DiskState.INCONSISTENT:
                 self._reset_content(UndoState.NONE)
             with self._memory:
-                self._committed.update(self._admitted)
-                self._admitted = WriteSet()
                 self.resume = self._resume_before = point
                 self.retained_overlay = None
             self._sync_volumes()  # samples must not be taken from data that a power failure can still lose
             self._store_resync_state(point, WriteSet())
             self.mismatch = None
+            for writes in self._read_spilled(self._admitted_spill):
+                self._save_previous(writes)
+                self._overwrite(writes, point)
+            self._spill_log.clear()
+            with self._memory:
+                self._committed.update(self._admitted)
+                self._admitted, self._admitted_spill, self._committed_spill = WriteSet(), Spill(), Spill()
 
     def queue_resync(self, new: WriteSet, point: ResumePoint | None = None) -> None:
         """Queue writes of the resync. sync() and finish_resync() write them together, which is faster for scattered
@@ -584,7 +656,7 @@ class DiskStore:
     def _using_undo_log(self) -> Iterator[None]:
         """Abandon the undo log if it turns out to be unusable. The next superblock records that."""
         try:
-            with _errors_of(self._log.file):
+            with errors_of(self._log.file):
                 yield
         except UndoLostError as error:
             self.undo_lost, self.undo = str(error), UndoState.OVERFLOWED
@@ -624,10 +696,10 @@ class DiskStore:
 
     def _read_superblock(self, *, untouched: bool) -> Superblock:
         """Return the newest valid superblock. Raises StateError if `untouched` and it lists other disks."""
-        with _errors_of(self._journal):
+        with errors_of(self._journal):
             # The last process may have been killed before a sync, and what is read here must survive a power failure.
             self._journal.sync()
-        slots = _superblocks(self._journal)
+        slots = read_slots(self._journal)
         valid = [superblock for superblock in slots if superblock is not None]
         if not valid:
             return Superblock(0, DiskState.UNKNOWN, EpochId(0, 0), _sizes_of(self._volumes), os.urandom(16).hex())
@@ -657,7 +729,7 @@ class DiskStore:
             superblock = replace(superblock, undo_end=self._log.end)
         if state is DiskState.INCONSISTENT and self._resume_stored:
             superblock = replace(superblock, resume=self._resume_stored.pack())
-        with _errors_of(self._journal):
+        with errors_of(self._journal):
             self._journal.write(slot * BLOCK, superblock.render())
             self._sync_journal(superblock.number)
         self._slot = slot
@@ -678,7 +750,7 @@ class DiskStore:
 
     def _recover(self, superblock: Superblock, *, untouched: bool, booted: bool) -> None:
         """Decide whether the volumes can be trusted, and replay the journal or reopen the interrupted resync."""
-        last = _last_batch(self._journal, superblock) if superblock.state is DiskState.CONSISTENT else None
+        last = last_batch(self._journal, superblock) if superblock.state is DiskState.CONSISTENT else None
         if last is not None:
             self._number = last.number
             self.overlay_log.begin(last.number)
@@ -688,8 +760,13 @@ class DiskStore:
             self._store_resync_state(None, WriteSet())
             return
         self._free_undo_log(superblock)
-        self._samples = _samples_of(superblock, last)
-        self.mismatch = _mismatch(superblock, last, self._volumes, self._mark)
+        self._samples = samples_of(superblock, last)
+        with errors_of(self._spill_log.file or self._journal):
+            spill = self._spill_log.recover(last.spilled) if last else Spill()
+        if spill is None:
+            self.mismatch, self.state = JOURNAL_DAMAGED, DiskState.UNKNOWN
+            return
+        self.mismatch = find_mismatch(superblock, last, self._volumes, self._mark, spill)
         if self.mismatch:
             self.state = DiskState.UNKNOWN
         elif superblock.state is DiskState.INCONSISTENT or superblock.undo is UndoState.OVERFLOWED:
@@ -697,7 +774,7 @@ class DiskStore:
         elif superblock.state is DiskState.IN_USE:
             self._write_superblock(DiskState.CONSISTENT, superblock.epoch)
         elif last is not None:  # all earlier batches are on the volumes
-            self._batch, self._journalled = last, True
+            self._batch, self._batch_spill, self._journalled = last, spill, True
             self._finish_batch()
 
     def _recover_resync(self, superblock: Superblock) -> None:
@@ -715,25 +792,42 @@ class DiskStore:
             return
         if not self._journalled:
             # Not earlier: this may read a volume, and admit() would have to wait for that.
-            samples = self._samples.outside(self._batch.writes, self._volumes)
+            samples = self._samples.outside(self._batch_spill.covered_with(self._batch.writes), self._volumes)
             self._batch = replace(self._batch, samples=samples)
             self._write_ahead(self._batch)
             self._journalled = True
             failpoints.point("disk.journalled")
-        self._write_volumes(self._batch.writes)
-        self._sync_volumes()
-        self._samples = self._batch.samples.after(self._batch.writes)
+        samples = self._batch.samples
+        for writes in chain(self._read_spilled(self._batch_spill), [self._batch.writes]):
+            self._write_volumes(writes)
+            self._sync_volumes()
+            samples = samples.after(writes)
+        self._samples = samples
         self.synced, self.time = self._batch.epoch, self._batch.time
         self.overlay_log.begin(self._batch.number)
-        self._batch = None
+        if spill := self._batch_spill:
+            self._samples = samples.completed(self._volumes)
+            self._write_superblock(DiskState.CONSISTENT, self.synced)
+        with self._memory:
+            self._batch, self._batch_spill = None, Spill()
+        self._spill_log.free(spill)
+
+    def _read_spilled(self, spill: Spill) -> Iterator[WriteSet]:
+        with errors_of(self._spill_log.file or self._journal):
+            yield from self._spill_log.read(spill.records)
+
+    def _wrote(self, nbytes: int) -> None:
+        self._batch_written += nbytes
+        self._progressed()
 
     def _write_ahead(self, batch: Batch) -> None:
         """Durably write a batch to the journal area that does not hold the previous one."""
-        with _errors_of(self._journal):
+        with errors_of(self._journal):
             at = AREAS + batch.number % 2 * self._area
             for piece in batch.render(self._volumes):
                 self._journal.write(at, piece)
                 at += len(piece)
+                self._wrote(len(piece))
             self._sync_journal(batch.number)
 
     def _sync_journal(self, number: int) -> None:
@@ -748,15 +842,18 @@ class DiskStore:
             groups = writes.grouped(disk)
             if (first := next(groups, None)) is None:
                 continue
-            with _errors_of(volume):
-                volume.write(*next(first.each()))  # separately, so that a crash at the failpoint leaves a mixture
+            with errors_of(volume):
+                offset, data = next(first.each())
+                volume.write(offset, data)  # separately, so that a crash at the failpoint leaves a mixture
+                self._wrote(len(data))
                 failpoints.point("disk.mid-apply")
                 for runs in chain([first.without_first()], groups):
                     volume.write_scattered(runs)
+                    self._wrote(len(runs.data))
 
     def _sync_volumes(self) -> None:
         for volume in self._volumes.values():
-            with _errors_of(volume):
+            with errors_of(volume):
                 volume.sync()
 
     # ------------------------------------------------------------ checks
@@ -788,132 +885,5 @@ class DiskStore:
                 )
 
 
-class StoredDiskState(NamedTuple):
-    """The state of a guest's closed volumes, as a DiskStore would recover them."""
-
-    state: DiskState
-    epoch: EpochId
-    time: float  # see Superblock.time
-    undo: UndoState
-    mismatch: Problem | None = None  # see DiskStore.mismatch
-    samples: VolumeFingerprint = VolumeFingerprint({})
-    name: str = ""  # see DiskStore.name
-
-
-def stored_state(
-    journal: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None
-) -> StoredDiskState | None:
-    """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError."""
-    superblock = max(filter(None, _superblocks(journal)), key=lambda each: each.number, default=None)
-    if superblock is None:
-        return None
-    last = _last_batch(journal, superblock) if superblock.state is DiskState.CONSISTENT else None
-    mismatch = _invalidated(superblock) or _mismatch(superblock, last, volumes, mark)
-    newest = last or superblock
-    state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
-    samples = _samples_of(superblock, last).after(last.writes if last else WriteSet())
-    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store)
-
-
-def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
-    """Return the stored_state() of the journal at `path` and the volumes at `paths`, by disk. None: there is no
-    readable journal. Takes no lock, so the result is valid only if no DiskStore writes meanwhile.
-    """
-    try:
-        with ExitStack() as files:
-            journal = files.enter_context(closing(DirectFile(path, read_only=True)))
-            volumes = {}
-            for disk, volume in paths.items():
-                with suppress(OSError):  # the next session reports it
-                    volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
-            return stored_state(journal, volumes, mark_of(path))
-    except (OSError, StateError):
-        return None
-
-
-def _samples_of(superblock: Superblock, last: Batch | None) -> VolumeFingerprint:
-    """Return the samples that the volumes have, whether or not the last batch is on them."""
-    return last.samples if last else VolumeFingerprint.unpack(superblock.samples, superblock.disks)
-
-
-def _mismatch(
-    superblock: Superblock, last: Batch | None, volumes: Mapping[str, File], mark: HighWaterMark | None
-) -> Problem | None:
-    """Check that the volumes belong to the journal that has this superblock and batch."""
-    if mark and mark.read(superblock.store) > (last or superblock).number:
-        return Problem("journal-outdated", "The journal of the guest's disks is damaged or was restored from a backup.")
-    writes = None if superblock.state is DiskState.INCONSISTENT else last.writes if last else WriteSet()
-    return _shrunk(superblock.disks, volumes) or _overwritten(
-        _samples_of(superblock, last).find_mismatch(volumes, writes)
-    )
-
-
 def _sizes_of(volumes: Mapping[str, File]) -> dict[str, int]:
     return {disk: volume.size for disk, volume in volumes.items()}
-
-
-def _shrunk(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> Problem | None:
-    for disk, volume in volumes.items():
-        if volume.size < sizes.get(disk, 0):
-            return Problem(
-                "volume-shrunk",
-                f"{volume.name} was shrunk to {volume.size} bytes, but the replica of {disk} has {sizes[disk]}.",
-            )
-    return None
-
-
-def _invalidated(superblock: Superblock) -> Problem | None:
-    """Report a superblock that DiskStore.invalidate() has written."""
-    if superblock.state is not DiskState.UNKNOWN or not superblock.number:
-        return None
-    return Problem(
-        "volume-invalidated",
-        "A volume was replaced, shrunk or modified by another program while the secondary used it.",
-    )
-
-
-def _overwritten(name: str) -> Problem | None:
-    """Report the volume `name`, whose samples differ; "": there is none."""
-    if not name:
-        return None
-    return Problem(
-        "volume-overwritten",
-        f"{name} does not contain what was written to it here: it was replaced, restored or modified by another "
-        "program.",
-    )
-
-
-def _area_of(journal: File) -> int:
-    """Return the size of each area of a journal, in bytes."""
-    return (journal.size - AREAS) // 2 // BLOCK * BLOCK
-
-
-def _superblocks(journal: File) -> list[Superblock | None]:
-    """Return the superblock in each slot; None: that slot has no valid one."""
-    with _errors_of(journal):
-        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK), journal.name) for slot in range(SLOTS)]
-
-
-def _last_batch(journal: File, superblock: Superblock) -> Batch | None:
-    """Return the newest valid batch after this superblock, if any."""
-    area = _area_of(journal)
-    found: list[Batch | None] = []
-    with _errors_of(journal):
-        for at in (AREAS, AREAS + area):
-            length = length_of(journal.read(at, BLOCK), area)
-            found.append(Batch.parse(journal.read(at, length), superblock.disks) if length else None)
-    after = [batch for batch in found if batch and batch.number > superblock.number]
-    return max(after, key=lambda batch: batch.number, default=None)
-
-
-@contextmanager
-def _errors_of(file: File) -> Iterator[None]:
-    """Convert an OSError on `file` to a DiskFailedError."""
-    try:
-        yield
-    except OSError as error:
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFullError(f"{file.name} has no space left. Free space on its storage.") from error
-        raise DiskFailedError(
-            f"I/O to {file.name} failed: {error.strerror}. Check the kernel log (`dmesg`), and replace the device."
-        ) from error

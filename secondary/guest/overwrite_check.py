@@ -30,7 +30,7 @@ from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Copy, Lineage, Owne
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.store import scan_journal
+from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 from checkpointd.wire.messages import Hello

@@ -14,7 +14,8 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
-from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
+from checkpointd.secondary.disk.errors import DiskFailedError
+from checkpointd.secondary.disk.store import DiskStore
 from deploy.demos.proof import prove_guest
 from tests.support.oracles.resources import value_of
 from tests.support.processes import send_signal, until, wait_exited

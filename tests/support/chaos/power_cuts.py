@@ -39,13 +39,15 @@ DISKS = {"xvda": 16 * SECTOR, "xvdb": 8 * SECTOR}
 JOURNAL = "journal"
 UNDO = "undo"
 OVERLAY = "overlay"
+SPILL = "spill"
 # Most epochs fit a journal area, and most resyncs fit the undo log, but not all.
-SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, **DISKS}
+SIZES = {JOURNAL: AREAS + 2 * 2 * BLOCK, UNDO: 5 * BLOCK, SPILL: 6 * BLOCK, **DISKS}
 # The model's regions, for resume points, are sectors: (disk, offset).
 REGIONS = [(disk, at) for disk, size in DISKS.items() for at in range(0, size, SECTOR)]
 RUNS = 10  # per scenario
 KILLS = 0.5  # share of runs that end with a kill instead of a power cut
 MERGES = 0.25  # share of runs with consistent disks that end with the merge of a disk overlay
+SPILLS = 0.25  # share of parts that are spilled although they may fit the journal
 ERRORS = (errno.EIO, errno.ENOSPC)
 
 Contents: TypeAlias = dict[str, bytearray]
@@ -156,7 +158,7 @@ class LoggedFile:
         self.read, self.close = file.read, file.close
         self._file, self._log = file, log
         # What the next sync covers: the last write, or the writes of an earlier process.
-        self._kind = {JOURNAL: "left", UNDO: "undo", OVERLAY: OVERLAY}.get(name, "volume")
+        self._kind = {JOURNAL: "left", UNDO: "undo", OVERLAY: OVERLAY, SPILL: SPILL}.get(name, "volume")
         self.limit = file.size  # of the undo log
 
     def clear(self) -> None:
@@ -164,7 +166,12 @@ class LoggedFile:
         if self.read(0, self.size) != bytes(self.size):
             self.write(0, bytes(self.size))
 
+    def punch_hole(self, offset: int, length: int) -> None:
+        self.write(offset, bytes(length))
+
     def write(self, offset: int, data: BytesLike) -> None:
+        if self.name == SPILL and offset + len(data) > self.size:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         if self.name == JOURNAL:
             self._kind = "mark" if offset < AREAS else "batch"
         fails = self._fails()
@@ -316,7 +323,9 @@ class PowerCutScenario:
         if not untouched:  # this host is the former primary now
             self.was[EpochId(0, 0)] = self._contents(self.volumes)
             guarantee = guarantee._replace(least=EpochId(0, 0))
-        self.store = DiskStore(files[JOURNAL], self.volumes, files[UNDO], untouched=untouched, booted=True)
+        self.store = DiskStore(
+            files[JOURNAL], self.volumes, files[UNDO], spill_file=files[SPILL], untouched=untouched, booted=True
+        )
         self._check(guarantee, untouched=untouched)
         if self.store.state is DiskState.INCONSISTENT:
             self._check_copy(files, guarantee)
@@ -409,11 +418,7 @@ class PowerCutScenario:
             self.epoch = self.epoch._replace(number=self.epoch.number + 1)
             writes = [*self._missing(), *self._writes()]
             try:
-                try:
-                    self.store.admit(WriteSet(writes))
-                except JournalFullError:
-                    self._sync()
-                    self.store.admit(WriteSet(writes))
+                self._admit(WriteSet(writes))
             except TooLargeError:
                 self._begin_copy(None)
                 self._lay(writes, None)
@@ -426,6 +431,18 @@ class PowerCutScenario:
             if not aborted:
                 self._remember()
                 self.store.commit(self.epoch)
+            elif self.rng.random() < SPILLS:  # this frees earlier records of the spill file, and keeps later ones
+                self._sync()
+
+    def _admit(self, writes: WriteSet) -> None:
+        if self.rng.random() < SPILLS:
+            self.store.spill(writes)
+            return
+        try:
+            self.store.admit(writes)
+        except JournalFullError:
+            self._sync()
+            self.store.admit(writes)
 
     def _sync(self) -> None:
         self._call(self.store.sync, DiskState.CONSISTENT)

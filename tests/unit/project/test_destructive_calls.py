@@ -25,7 +25,7 @@ DESTRUCTIVE = re.compile(
     # The product's own functions that write to any path.
     r"|.*\.(atomic\.(put|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
 )
-WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile"}
+WRITING_CLASSES = {"DirectFile", "DiskStore", "UndoFile", "OverlayFile", "SpillFile"}
 PROGRAMS = (
     "lvremove|lvreduce|lvresize|lvrename|lvconvert|vgremove|pvcreate|pvremove|blkdiscard|wipefs|mkfs|mke2fs|mkswap|e2fsck"
     "|sfdisk|sgdisk|parted|shred|dd|truncate|fallocate|rsync"
@@ -44,10 +44,11 @@ REVIEWED = {
     },
     "It completes or rolls back a volume from its own journal. No epoch is lost.": {
         "admin.ownership_overrides": "recover",
-        "secondary.disk.recovery": "DiskStore OverlayFile UndoFile open_exclusively open_exclusively",
+        "secondary.disk.recovery": "DiskStore OverlayFile SpillFile UndoFile open_exclusively open_exclusively",
     },
     "It checks the proof against each open volume before it creates the store, and copies the journal to resize it.": {
-        "secondary.disk.replica": "DirectFile DiskStore OverlayFile UndoFile write_journal" + 2 * " open_exclusively"
+        "secondary.disk.replica": "DirectFile DiskStore OverlayFile SpillFile UndoFile write_journal"
+        + 2 * " open_exclusively"
     },
     "It writes no bytes, or the word is not a command that it runs.": {
         "devices.block.tracking.storage_probe": "O_WRONLY pwrite",
@@ -55,7 +56,8 @@ REVIEWED = {
         "hypervisor.xen.scratch.domain": "rm",
     },
     "Its callers are checked.": {
-        "secondary.disk.files": "DirectFile O_RDWR O_RDWR O_TRUNC ftruncate ftruncate open pwritev replace unlink",
+        "secondary.disk.files": "DirectFile O_RDWR O_RDWR O_TRUNC fallocate ftruncate ftruncate open pwritev replace "
+        "unlink",
         "util.atomic": "O_TRUNC O_WRONLY ftruncate unlink",
     },
     "The operator names the path, and the file must be new or of the kind that is written.": {

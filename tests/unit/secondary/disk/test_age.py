@@ -10,7 +10,8 @@ import pytest
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskStore, Write, make_journal
-from checkpointd.secondary.disk.store import REFRESH, scan_journal
+from checkpointd.secondary.disk.store import REFRESH
+from checkpointd.secondary.disk.stored_state import scan_journal
 from tests.support.chaos.power_cuts import MemoryLog
 
 UUID = "12345678-1234-4234-8234-123456789abc"

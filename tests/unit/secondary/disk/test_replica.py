@@ -17,9 +17,10 @@ from checkpointd.devices.block.journal_superblock import AREAS, EpochId, journal
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError
+from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import DiskFailedError, DiskStore
+from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
@@ -168,7 +169,7 @@ def test_admit_full_journal_or_budget_succeeds_after_sync(host: Host) -> None:
     host.disks.sync()
     host.epoch(3, written(0, 0, b"y" * (AREA // 2), 3))
     host.budget.limit = host.budget.used
-    with pytest.raises(JournalFullError, match="receive-buffer"):
+    with pytest.raises(JournalFullError, match="memory for disk writes"):
         host.disks.admit(4, [written(0, 0, b"z" * 512, 4)], final=True, no_replica=False)
     host.disks.sync()
     host.epoch(4, written(0, 0, b"z" * 512, 4))

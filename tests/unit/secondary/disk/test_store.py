@@ -102,7 +102,7 @@ def is_found(seed: int, skip_sync: str = "", exchanges: float = 0.0) -> bool:
     return False
 
 
-@pytest.mark.parametrize("skip_sync", ["batch", "volume", "mark", "left"])
+@pytest.mark.parametrize("skip_sync", ["batch", "volume", "mark", "left", "spill"])
 def test_planted_missing_sync_is_found(skip_sync: str) -> None:
     assert any(is_found(seed, skip_sync) for seed in range(PLANTED))
 

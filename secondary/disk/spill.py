@@ -1,0 +1,164 @@
+"""The spill file: disk writes that fit neither the journal nor memory (docs/design/disks.md).
+
+The file is a series of records, in the format of the journal's batches. A record's number is its offset, plus a random
+value that changes whenever the file is empty. So no record of another file or an earlier use is valid in its place.
+
+Records take effect only through a batch of the journal that names their range, and are synced before it is written.
+That batch therefore commits any amount of writes atomically.
+"""
+
+from __future__ import annotations
+
+import errno
+import secrets
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
+from typing import TYPE_CHECKING, Final
+
+from checkpointd.devices.block.journal_superblock import BLOCK
+from checkpointd.devices.block.write_set import RUN, Extent, WriteSet
+from checkpointd.secondary.disk.fingerprint import HEAD_BYTES, VolumeFingerprint
+from checkpointd.secondary.disk.journal import NO_EPOCH, NO_SPILL, Batch, SpillRange, batch_bytes, length_of
+
+if TYPE_CHECKING:
+    from checkpointd.secondary.disk.files import SparseLogFile
+
+RECORD_BYTES: Final = 8 << 20  # a record ends at this size. One at a time is in memory, and each costs a volume sync
+
+
+class Spill:
+    """Consecutive records of the spill file. False if there are none."""
+
+    def __init__(self, records: SpillRange = NO_SPILL) -> None:
+        self.records = records
+        # Extents without data that include all writes. Whole MiB bound their number. They are exact in the head of a
+        # disk, where the fingerprint needs the sectors that do not change.
+        self.covered = WriteSet()
+
+    def __bool__(self) -> bool:
+        return self.records.size > 0
+
+    def cover(self, writes: WriteSet) -> None:
+        """Add writes to `covered`."""
+        spans = {
+            (disk, start, end) if start < HEAD_BYTES else (disk, start - start % RUN, end + -end % RUN)
+            for disk, start, end in writes.spans()
+        }
+        for disk, start, end in sorted(spans):
+            self.covered.add(disk, Extent(start, end, None))
+
+    def covered_with(self, later: WriteSet) -> WriteSet:
+        """Return extents that include these records' writes and `later`. Only their ranges are meaningful."""
+        if not self:
+            return later
+        both = WriteSet()
+        both.update(self.covered)
+        both.update(later)
+        return both
+
+    def extend(self, following: Spill) -> None:
+        """Add the records that follow these in the file."""
+        if following:
+            self.records = self.records._replace(end=following.records.end) if self else following.records
+            self.covered.update(following.covered)
+
+
+class SpillLog:
+    """The records of one guest's spill file. Thread-safe."""
+
+    def __init__(self, file: SparseLogFile | None, disks: Iterable[str]) -> None:
+        """`file`: None refuses all writes. `disks` names all disks of the guest."""
+        self.file = file
+        self._disks = sorted(disks)
+        self._lock = threading.Lock()  # held while the file or `_used` changes
+        self._used = NO_SPILL
+
+    def append(self, sets: Iterable[WriteSet], progressed: Callable[[], object]) -> Spill:
+        """Durably add these writes, oldest first. Calls `progressed` after each write. Raises OSError, and then adds
+        nothing.
+        """
+        with self._lock:
+            file, spill = self._open(), Spill()
+            used = self._used if self._used.size else SpillRange(secrets.randbits(63), 0, 0)
+            at = used.end
+            try:
+                for writes in _in_records(sets):
+                    spill.cover(writes)
+                    for piece in Batch(used.salt + at, NO_EPOCH, writes, VolumeFingerprint({})).render(self._disks):
+                        file.write(at, piece)
+                        at += len(piece)
+                        progressed()
+                    file.sync()
+            except OSError:
+                self._deallocate(used.end, at)
+                raise
+            spill.records, self._used = SpillRange(used.salt, used.end, at), used._replace(end=at)
+            return spill
+
+    def read(self, records: SpillRange) -> Iterator[WriteSet]:
+        """Yield the writes of each record, oldest first. Raises OSError; EBADMSG if a record is missing or damaged."""
+        at = records.start
+        while at < records.end:
+            file = self._open()
+            length = length_of(file.read(at, BLOCK), records.end - at) if records.end <= file.size else 0
+            record = Batch.parse(file.read(at, length), self._disks) if length else None
+            if record is None or record.number != records.salt + at:
+                raise OSError(errno.EBADMSG, f"the record at byte {at} is damaged")
+            yield record.writes
+            at += length
+
+    def recover(self, records: SpillRange) -> Spill | None:
+        """Verify the records of an earlier process, and keep them until free(). None: they are damaged. Raises
+        OSError.
+        """
+        spill, self._used = Spill(records), records
+        try:
+            for writes in self.read(records):
+                spill.cover(writes)
+        except OSError as error:
+            if error.errno != errno.EBADMSG:
+                raise
+            return None
+        return spill
+
+    def free(self, spill: Spill) -> None:
+        """Free the oldest or the newest records. No batch that could be replayed may name them."""
+        if not spill:
+            return
+        _, start, end = spill.records
+        with self._lock:
+            used = self._used
+            self._used = used._replace(start=end) if start == used.start else used._replace(end=start)
+            self._deallocate(start, end)
+
+    def clear(self) -> None:
+        """Like free(), for the entire file."""
+        with self._lock:
+            self._used = NO_SPILL
+            self._deallocate(0, 0)
+
+    def _deallocate(self, start: int, end: int) -> None:
+        with suppress(OSError):  # only space is at stake
+            if self._used.size:
+                self._open().punch_hole(start, end - start)
+            else:
+                self._open().clear()
+
+    def _open(self) -> SparseLogFile:
+        if self.file is None:
+            raise OSError(errno.ENOENT, "there is no spill file")
+        return self.file
+
+
+def _in_records(sets: Iterable[WriteSet]) -> Iterator[WriteSet]:
+    """Regroup writes into sets of about RECORD_BYTES."""
+    record = WriteSet()
+    for disk, extent in chain.from_iterable(sets):
+        record.add(disk, extent)
+        if batch_bytes(record.count, record.size) >= RECORD_BYTES:
+            yield record
+            record = WriteSet()
+    if record.count:
+        yield record

@@ -1,0 +1,163 @@
+"""Epochs that exceed the journal or the memory for writes, and volumes that are slower than the guest.
+
+test_store.py has the power cuts.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.native import DigestKey
+from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, files, spill, store
+from checkpointd.secondary.disk.recovery import recover
+from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.receive.budget import Budget
+from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.wire.frames import BytesLike
+from checkpointd.wire.messages import IN_MEMORY
+from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.fakes.proof import ANY_VOLUME
+
+UUID = "12345678-1234-4234-8234-123456789abc"
+PART, AREA, SIZE = 32 << 10, 512 << 10, 3 << 20  # bytes
+LARGE = 3 * AREA // PART  # parts
+INFO = DomainInfo(UUID, 4, "web", 1000, 1000, "fake", HostIdentity("boot", 1, 1), disks={"xvda": SIZE})
+
+
+class Replica:
+    """A protected guest's disk, and the content that it must have."""
+
+    def __init__(self, directory: Path, memory: int) -> None:
+        self.volume, self.spill = directory / "xvda", journal_of(directory, UUID).with_suffix(".spill")
+        self.volume.write_bytes(bytes(SIZE))
+        self.budget, self._random = Budget(memory), Random(1)
+        self.disks = GuestDisks(UUID, directory, AREA, self.budget, lambda _: {"xvda": self.volume}, undo_limit=SIZE)
+        self.disks.begin(INFO, 1, 1, ANY_VOLUME)
+        self.disks.admit(1, [zeroed(0, 0, SIZE)], final=True, no_replica=True)
+        self.epoch, self._content = 0, bytearray(SIZE)
+        self.commit()
+
+    def write(self, parts: int, *, final: bool = False, no_replica: bool = False) -> None:
+        for _ in range(parts):
+            at, data = self._random.randrange(0, SIZE - PART, 4096), self._random.randbytes(PART)
+            self.disks.admit(self.epoch + 1, [written(0, at, data, self.epoch + 1)], final=final, no_replica=no_replica)
+            self._content[at : at + PART] = data
+            assert self.budget.used <= 2 * AREA
+
+    def commit(self) -> None:
+        self.epoch += 1
+        self.disks.commit(self.epoch)
+        self.committed = bytes(self._content)
+
+    def is_on_volume(self) -> bool:
+        return self.volume.read_bytes() == self.committed
+
+
+@pytest.fixture
+def replica(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Replica]:
+    monkeypatch.setattr(spill, "RECORD_BYTES", 2 * PART)
+    monkeypatch.setattr("os.fdatasync", lambda _: None)
+    replica = Replica(tmp_path, getattr(request, "param", SIZE))
+    yield replica
+    replica.disks.close()
+
+
+@pytest.mark.parametrize("replica", [SIZE, 3 * PART, 1024], indirect=True, ids=["journal", "memory", "no memory"])
+def test_large_epoch_reaches_the_volume_only_after_its_commit(replica: Replica) -> None:
+    replica.write(LARGE)
+    assert replica.disks.sync()
+    assert replica.is_on_volume()
+    assert replica.disks.digests(DigestKey(bytes(32)), 0, 0, 3) == (1, 3 * IN_MEMORY)
+    replica.commit()
+    replica.write(LARGE)
+    allocated = replica.spill.stat().st_blocks
+    assert replica.disks.sync_for_failover(2) == (1, 2)
+    assert replica.spill.stat().st_blocks < allocated, "the file must not grow under a continuous load"
+    replica.disks.hand_over()
+    assert replica.is_on_volume()
+    assert replica.spill.stat().st_size == 0
+
+
+def test_large_epoch_is_visible_to_a_secondary_vm_and_ends_a_snapshot(replica: Replica) -> None:
+    replica.write(LARGE)
+    replica.commit()
+    opened = replica.disks.store
+    assert opened is not None
+    opened.take_snapshot(snapshot := opened.new_snapshot(SIZE))
+    assert snapshot.overflowed
+    assert opened.overlay().read("xvda", 0, SIZE) == replica.committed
+
+
+def test_full_state_directory_falls_back_to_a_direct_resync(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    replica.write(LARGE)
+    monkeypatch.setattr(files, "RESERVE", 1 << 60)
+    with pytest.raises(TooLargeError, match="No space left"):
+        replica.write(1)
+    replica.write(AREA // PART + 4, no_replica=True)
+    replica.write(1, final=True, no_replica=True)
+    replica.commit()
+    assert replica.is_on_volume()
+    assert replica.spill.stat().st_size == 0
+
+
+@pytest.mark.parametrize("damage", ["removed", "changed"])
+def test_replay_requires_an_intact_spill_file(
+    replica: Replica, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, damage: str
+) -> None:
+    replica.write(LARGE)
+    replica.commit()
+    with monkeypatch.context() as broken:
+        broken.setattr(DirectFile, "write_scattered", Mock(side_effect=OSError(errno.EIO, "broken")))
+        assert not replica.disks.sync()
+        steps = replica.disks.steps
+        assert not replica.disks.sync()
+        assert replica.disks.steps == steps, "a retry is no progress"
+    replica.disks.close()
+    intact = replica.spill.read_bytes()
+    replica.spill.write_bytes(b"" if damage == "removed" else intact[:-PART] + bytes(512) + intact[512 - PART :])
+    with pytest.raises(DiskError, match="damaged"), recover(tmp_path, UUID, {"xvda": replica.volume}):
+        pass
+    replica.spill.write_bytes(intact)
+    with recover(tmp_path, UUID, {"xvda": replica.volume}) as recovered:
+        assert recovered.epoch == (1, 2)
+    assert replica.is_on_volume()
+
+
+@pytest.mark.parametrize("burst", [AREA // PART - 1, LARGE])
+def test_slow_volume_delays_each_ack_briefly(replica: Replica, monkeypatch: pytest.MonkeyPatch, burst: int) -> None:
+    """The guest is infinitely fast. Time is the bytes written to the volume."""
+    monkeypatch.setattr(store, "LARGE_BATCH", 2 * PART)
+    monkeypatch.setattr("checkpointd.devices.block.write_set.RUN", PART)
+    write, now, acks = DirectFile.write, 0, [0]
+
+    def write_slowly(file: DirectFile, offset: int, data: BytesLike) -> None:
+        nonlocal now
+        write(file, offset, data)
+        if file.name == str(replica.volume):
+            now += len(data)
+            with suppress(JournalFullError):
+                while True:
+                    replica.write(1, final=True)
+                    replica.commit()
+                    acks.append(now)
+
+    replica.write(burst)
+    replica.commit()
+    with monkeypatch.context() as slow:
+        slow.setattr(files, "write_concurrently", lambda *_: False)
+        slow.setattr(DirectFile, "write", write_slowly)
+        for _ in range(8):
+            assert replica.disks.sync()
+    assert max(later - earlier for earlier, later in pairwise([*acks, now])) <= 6 * PART
+    assert replica.budget.used <= 6 * PART, "a failover has little to flush"
+    assert replica.disks.sync()
+    assert replica.is_on_volume()
