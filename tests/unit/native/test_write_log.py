@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, Wr
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 from tests.support.fakes.disks import Writer, records
+from tests.support.processes import TIMEOUT, until
 
 DISKS = (8 << 20, 3 << 20)  # bytes
 RING = 2 << 20  # bytes
@@ -85,6 +87,28 @@ def test_overflow_requests_checkpoint_and_keeps_regions(sides: tuple[KillableWri
     engine.start()
     writer.write(1, 2 << 20, b"y" * 512)
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 2 << 20, b"y" * 512)]
+
+
+@pytest.mark.parametrize("end", ["reclaimed", "ended", "expired", "stopped"])
+def test_full_ring_blocks_the_writer_only_during_the_lease(
+    sides: tuple[KillableWriter, WriteLog, int], monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    writer, engine, _ = sides
+    engine.renew_backpressure()
+    with ThreadPoolExecutor() as pool:
+        write = pool.submit(writer.write, 0, 0, b"x" * RING)
+        until(lambda: engine.waiting, "backpressure")
+        if end == "reclaimed":
+            engine.reclaim(engine.take(engine.close_epoch())[1])
+        elif end == "ended":
+            engine.end_backpressure()
+        elif end == "expired":
+            monkeypatch.setattr("checkpointd.native.write_log.LEASE_TIMEOUT", 0.01)
+            engine.renew_backpressure()
+        else:
+            engine.stop()
+        write.result(TIMEOUT)
+    assert engine.lost == (end in ("ended", "expired"))
 
 
 def test_restart_within_epoch_keeps_later_writes(sides: tuple[KillableWriter, WriteLog, int]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import select
 import signal
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,6 +17,7 @@ import pytest
 
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
+from checkpointd.devices.block.nbd_device import TIMEOUT
 from tests.support.processes import until, wait_stopped
 from tests.system.uml.inside.mirrored_guest import DEVICE, SIZE, Guest
 
@@ -34,6 +36,41 @@ short_dead_timeout = pytest.mark.parametrize("guest", [3], indirect=True)
 def test_secondary_slower_than_disk_receives_all_of_it(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.use_ring(4 << 20, monkeypatch)
     assert guest.copy(every=1.5 * RING_FULL_TIMEOUT) >= SIZE
+    guest.require_equal()
+
+
+@pytest.mark.parametrize("ring", [32 << 20, 4 << 20], ids=["delays", "full ring"])
+def test_resync_under_backpressure_completes_without_an_overflow(
+    guest: Guest, monkeypatch: pytest.MonkeyPatch, ring: int
+) -> None:
+    """The guest writes as fast as it can, and each ack takes longer than the kernel waits for a reply. The small ring
+    fills up in that time, so the kernel drops the server.
+    """
+    guest.use_ring(ring, monkeypatch)
+    write_log, server = guest.disks.write_log, guest.host.wait_nbd_pid()
+    guest.copy()
+    write_log.renew_backpressure()
+    write = f"dd if=/dev/urandom of={guest.disk} bs=1M count={SIZE >> 20} oflag=direct status=none"
+    stop = guest.run_dir / "stop"
+    with subprocess.Popen(["sh", "-ec", f"until [ -e {stop} ]; do {write}; done"]) as writer:
+        try:
+            for part in range(100):
+                for _ in range(30):
+                    write_log.renew_backpressure()
+                    write_log.close_epoch()  # otherwise the same records would be overwritten
+                    time.sleep(TIMEOUT / 10)
+                if not part:
+                    guest.disks.copy(0, range(ring >> 21))
+                guest.epoch()
+                if part > 1 and not write_log.copy_left:
+                    break
+        finally:
+            stop.touch()
+        while writer.poll() is None:
+            write_log.renew_backpressure()
+            guest.epoch()
+    assert (writer.returncode, write_log.copy_left) == (0, 0)
+    assert ring < 32 << 20 or guest.host.wait_nbd_pid() == server
     guest.require_equal()
 
 

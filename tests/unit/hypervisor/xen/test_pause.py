@@ -341,6 +341,14 @@ def test_refusal_ends_the_wait_and_can_be_retried(guest: SuspendRig) -> None:
     assert (guest.facts.resumes, guest.facts.mapped, guest.asked, guest.foreign) == (1, 0, 0, False)
 
 
+def test_backpressure_ends_the_wait_and_leaves_the_suspend_pending(guest: SuspendRig) -> None:
+    guest.facts.manner, writes_wait = FREEZES, guest.ffi.new("uint64_t *", 1)
+    guest.lib.xen_domain_watch_writes(guest.domain, writes_wait)
+    assert guest.suspend(HOUR) == -errno.EINPROGRESS
+    guest.lib.fake_stop(SUSPEND)
+    assert guest.resume() == 1
+
+
 def test_refusal_is_detected_at_each_position_of_the_ring(guest: SuspendRig) -> None:
     guest.facts.manner = FREEZES
     for position in range(2**32 - 1024, 2**32):

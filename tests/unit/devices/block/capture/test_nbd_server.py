@@ -157,6 +157,20 @@ def test_full_write_log_requests_an_epoch_and_does_not_block_the_guest(host: Hos
     assert device.reconnects == 0
 
 
+def test_write_above_the_soft_limit_is_delayed_unless_the_guest_suspends(
+    host: HostWithDisks, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.native.write_log.SOFT_LIMIT", 0)
+    write_log, device = host.start_engine().write_log, host.kernel.devices[0]
+    write_log.start()
+    write_log.renew_backpressure()
+    assert device.ask(WRITE, 0, bytes(BLOCK)) == (0, b"")
+    until(lambda: write_log.waiting, "the delay")
+    write_log.renew_backpressure(suspending=True)
+    assert device.ask(WRITE, BLOCK, bytes(BLOCK)) == (0, b"")
+    assert (write_log.waiting, device.reconnects) == (False, 0)
+
+
 @pytest.mark.parametrize("disks", [DISKS, {"xvda": 8 << 20}], ids=["two disks", "one disk"])
 def test_server_killed_or_stopped_is_replaced_without_losing_writes(host: HostWithDisks, disks: dict[str, int]) -> None:
     replica, load = Replica(list(disks.values()), host.start_engine(**disks).write_log), host.load(disks, AHEAD)
