@@ -438,8 +438,8 @@ class SecondaryOptions(CommonOptions):
     disk_journal: int = setting(
         size("1MiB", "64GiB"),
         "256MiB",
-        "maximum size of a guest's disk writes that are not yet on its replica volumes. Each guest with disks needs "
-        "twice this much space in the state directory",
+        "space that is reserved for a guest's disk writes that are not yet on its replica volumes. Each guest with "
+        "disks needs twice this much in the state directory. A larger epoch uses free space there",
         advanced=True,
     )
     disk_undo_log: int = setting(
