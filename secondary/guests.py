@@ -144,6 +144,7 @@ class GuestTable:
                 buffer.writes,
                 self._hypervisor.volumes,
                 undo_limit=self._options.disk_undo_log,
+                progressed=buffer.parts.progressed,
             ),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
             spill_dir=self._options.state_dir,

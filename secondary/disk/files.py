@@ -296,7 +296,7 @@ class OverlayFile(_GrowingFile):
         super().__init__(journal, sys.maxsize, calls)  # checkpoints bound its size
 
 
-class SpillFile(_GrowingFile):
+class WriteSpillFile(_GrowingFile):
     """The spill file (spill.py). It takes space only while writes exceed the journal or the memory for them."""
 
     kind = "spill"

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError
-from checkpointd.secondary.disk.files import OverlayFile, SpillFile, UndoFile, open_exclusively
+from checkpointd.secondary.disk.files import OverlayFile, UndoFile, WriteSpillFile, open_exclusively
 from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskStore
 
@@ -52,7 +52,7 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         }
         undo_file = files.enter_context(closing(UndoFile(path, limit=0)))  # a rollback only reads the log
         overlay_file = files.enter_context(closing(OverlayFile(path)))
-        spill_file = files.enter_context(closing(SpillFile(path)))
+        spill_file = files.enter_context(closing(WriteSpillFile(path)))
         stamps = ReplicaStamps(path)
         if modified := next(filter(stamps.is_modified, paths.values()), None):
             raise DiskError(

@@ -39,8 +39,8 @@ from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, Journa
 from checkpointd.secondary.disk.files import (
     DirectFile,
     OverlayFile,
-    SpillFile,
     UndoFile,
+    WriteSpillFile,
     has_log_space,
     make_journal,
     open_exclusively,
@@ -82,17 +82,18 @@ class GuestDisks:
         find: Callable[[DomainInfo], Mapping[str, Path]],
         *,
         undo_limit: int,
+        progressed: Callable[[], object] = lambda: None,
     ) -> None:
         """`area`: the minimum bytes of writes that the journal holds. `budget`: for writes that wait in memory. `find`
         returns the volumes of the guest's disks on this host, or raises HypervisorError. `undo_limit`: the maximum size
-        of the undo log, in bytes.
+        of the undo log, in bytes. `progressed` is called on the writing thread after each write, unless a sync fails.
         """
         self.sync_problem: Problem | None = None  # the error of the last sync()
         # Read errors by disk and offset, until the region is readable again. The guest would get the same error.
         self.unreadable: dict[tuple[str, int], Problem] = {}
         self.volume_problem: Problem | None = None  # the result of the last verify(); cleared by close()
         self.calls = PendingCalls()  # times all I/O to the volumes and the journal
-        self.steps = 0  # grows with each write to them, unless a sync is failing
+        self._on_progress = progressed
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
@@ -147,7 +148,7 @@ class GuestDisks:
 
     def _progressed(self) -> None:
         if not self.sync_problem:  # each retry repeats the writes before the one that fails
-            self.steps += 1
+            self._on_progress()
 
     def retain(self, overlay: DiskOverlay) -> None:
         """Keep the overlay of a secondary VM before its first output ack, even if that VM ends, and log it at each
@@ -459,7 +460,7 @@ class GuestDisks:
         `resync`: the regions of a resync that starts with this part. `no_replica`: there is no memory replica whose
         epoch the volumes must keep.
 
-        Raises JournalFullError: retry once `steps` has grown or a sync() has returned.
+        Raises JournalFullError: retry after `progressed` or a sync().
         TooLargeError: retry once the memory replica is invalidated.
         DiskError: the volumes have failed, the received data is invalid, or a final part leaves a resync incomplete.
         """
@@ -797,7 +798,7 @@ class GuestDisks:
             )
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
-            spill_file = undo.enter_context(closing(SpillFile(self._journal, self.calls)))
+            spill_file = undo.enter_context(closing(WriteSpillFile(self._journal, self.calls)))
             if untouched:  # the store may replay its journal
                 ReplicaStamps(self._journal).remove()
             store = DiskStore(

@@ -140,6 +140,7 @@ class EpochReceiver:
         # Waits for a disk sync if the journal is full. Otherwise it waits for the primary's next message, because the
         # replica may be dropped only while the primary is alive.
         self._blocked: BlockedPart | None = None
+        self._disk_steps = 0  # Budget.steps at the last tick
 
     # ------------------------------------------------------------ from the driver
 
@@ -220,6 +221,9 @@ class EpochReceiver:
     def tick(self) -> None:
         if self._machine.accepts_epochs and self.assembler:
             self._reply(self.assembler.tick())
+        if self._disk_steps != self._budget.steps:  # a large batch makes space before it is complete
+            self._disk_steps = self._budget.steps
+            self.on_disks_synced()
 
     def yield_memory(self) -> None:
         """Drop an unreachable primary's partial part if other guests wait for its memory."""

@@ -40,7 +40,16 @@ class Replica:
         self.volume, self.spill = directory / "xvda", journal_of(directory, UUID).with_suffix(".spill")
         self.volume.write_bytes(bytes(SIZE))
         self.budget, self._random = Budget(memory), Random(1)
-        self.disks = GuestDisks(UUID, directory, AREA, self.budget, lambda _: {"xvda": self.volume}, undo_limit=SIZE)
+        self.progressed = Mock()
+        self.disks = GuestDisks(
+            UUID,
+            directory,
+            AREA,
+            self.budget,
+            lambda _: {"xvda": self.volume},
+            undo_limit=SIZE,
+            progressed=self.progressed,
+        )
         self.disks.begin(INFO, 1, 1, ANY_VOLUME)
         self.disks.admit(1, [zeroed(0, 0, SIZE)], final=True, no_replica=True)
         self.epoch, self._content = 0, bytearray(SIZE)
@@ -118,9 +127,10 @@ def test_replay_requires_an_intact_spill_file(
     with monkeypatch.context() as broken:
         broken.setattr(DirectFile, "write_scattered", Mock(side_effect=OSError(errno.EIO, "broken")))
         assert not replica.disks.sync()
-        steps = replica.disks.steps
+        replica.progressed.assert_called()
+        replica.progressed.reset_mock()
         assert not replica.disks.sync()
-        assert replica.disks.steps == steps, "a retry is no progress"
+        assert not replica.progressed.called, "a retry is no progress"
     replica.disks.close()
     intact = replica.spill.read_bytes()
     replica.spill.write_bytes(b"" if damage == "removed" else intact[:-PART] + bytes(512) + intact[512 - PART :])
