@@ -367,5 +367,5 @@ class Checkpointer:
         self._metrics.failed()
         if outcome.step == "suspend" and (state := _DELAYED_SUSPENDS.get(outcome.status)):
             self._suspend_state = state
-            return e.SuspendDelayed(state, outcome.suspend_ns)
+            return e.SuspendDelayed(state, outcome.suspend_ns, self._disks is not None and self._disks.is_half_full)
         return e.StageFailed(str(outcome.problem), outcome.pause_ns, output_closed)

@@ -492,6 +492,9 @@ class PrimaryService:
         while result is not None:
             instructions = self._machine.handle(result, self._clock())
             self._trace.record(result, instructions, self._machine.state)
+            if self._disk_capture:
+                suspending = any(isinstance(step, e.Checkpoint | e.SuspendGuest) for step in instructions)
+                self._disk_capture.set_backpressure(enabled=self._machine.backpressure, suspending=suspending)
             result = None
             for step in instructions:
                 assert result is None, "an instruction with an immediate result must be the last of its batch"

@@ -87,6 +87,17 @@ class DiskCapture:
         """Bytes of writes that no part has."""
         return self._write_log.untaken
 
+    @property
+    def is_half_full(self) -> bool:
+        return self._write_log.used > self._write_log.ring_bytes // 2
+
+    def set_backpressure(self, *, enabled: bool, suspending: bool) -> None:
+        """See WriteLog.renew_backpressure()."""
+        if enabled:
+            self._write_log.renew_backpressure(suspending=suspending)
+        else:
+            self._write_log.end_backpressure()
+
     def guest_error(self) -> Problem | None:
         """Return the I/O error that the guest may have received before this call. Raises HypervisorError."""
         return None if self._disks.retries_errors else self._disks.io_error()

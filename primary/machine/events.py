@@ -156,6 +156,7 @@ class SuspendDelayed(PrimaryEvent):
 
     state: SuspendState
     waited_ns: int = 0  # how long the Checkpoint has waited; 0: this is a later change
+    disks_full: bool = False  # the write log is half full
 
 
 @dataclass(frozen=True, slots=True)

@@ -199,6 +199,12 @@ class FlowControl:
         """Treat the backlog as full until the next checkpoint, whatever parts of disk writes precede that."""
         self._log_full = self._ceiling is None
 
+    def suspend_awaits_writes(self) -> None:
+        """Record that the guest suspends only after its disk writes. The write log slows them, so their transfer is
+        progress. The next chance may be as far away, so the guest then stays suspended until the checkpoint.
+        """
+        self._ceiling, self._log_full = None, True
+
     def writes_staged(self) -> None:
         """Record a part that has only disk writes."""
         self._writes = 0

@@ -174,8 +174,16 @@ class PrimaryMachine:
 
     @property
     def suspend_problem(self) -> Problem | None:
-        """Why the guest does not suspend for the checkpoint that is due."""
-        return self._next.suspend.problem if self.state in REPLICATING else None
+        """Why the guest does not suspend for the checkpoint that is due. Its own disk writes are no problem."""
+        return self._next.suspend.problem if self.state in REPLICATING and not self._next.is_flushing else None
+
+    @property
+    def backpressure(self) -> bool:
+        """Whether the guest's disk writes wait for space in the write log, because replication is going to free it."""
+        if self._capture_stopped or not self.policy.max_throttle:
+            return False
+        is_idle = self.state in REPLICATING and not self.in_flight
+        return is_idle or self._now - self.flow.progress_ns <= self.policy.ack_timeout_ns
 
     @property
     def guest_stopped(self) -> bool:
@@ -563,7 +571,7 @@ class PrimaryMachine:
         if epoch.must_suspend(self._now, has_arena=arena is not None):
             self._emit(e.SuspendGuest(self.policy.buffered_suspend_timeout_ns))
             return
-        if arena is None or (self._now < epoch.start and not self._last_epoch_due):
+        if arena is None or (self._now < epoch.start and (epoch.suspend.problem or not self._last_epoch_due)):
             return
         throttled = self.flow.is_suspended
         if epoch.phase is CapturePhase.PRECOPY:
@@ -696,7 +704,7 @@ class PrimaryMachine:
             and self.output.buffering
             and self._delay_limit.is_exceeded(waiting_ns, limit_ns, interval_ns, self._now)
         ):
-            cause = problems.SUSPEND_TIMEOUT if self.suspend_problem else problems.OUTPUT_DELAY_EXCEEDED
+            cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
             self._emit(e.Alarm(problems.releasing_output(cause)))
             reason, backoff_ns = self._delay_limit.exceeded(cause, self._now)
             self._invalidate(PendingInvalidation(e.SendInvalidate(cause, keep_pages=True), reason, backoff_ns))

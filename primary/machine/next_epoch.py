@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from checkpointd.hypervisor.base import SuspendState
+from checkpointd.hypervisor.base import PAGE_SIZE, SuspendState
 from checkpointd.primary.machine.flow_control import FlowControl
 from checkpointd.primary.machine.scheduler import Scheduler, Trigger
 from checkpointd.primary.machine.suspend_retry import SuspendRetry
@@ -19,6 +19,9 @@ QUEUE_POLL_NS = 50_000_000  # the same for a sync that waits; the default heartb
 # If the write log is half full and no checkpoint can start within this time, the log is drained without one. The guest
 # may be unable to suspend because its writes wait for space in the log.
 WRITE_LOG_GRACE_NS = 100_000_000
+# In multiples of the guest's memory. No fsync writes more than the page cache holds, and a guest that refuses to
+# suspend may need a few of them until one ends during an attempt.
+MAX_FLUSH = 4
 
 
 class StallTimer:
@@ -87,6 +90,13 @@ class NextEpoch:
         self._to_copy = 0  # bytes that the disk resync had left at the last capture
         self._sync_waits = False  # `_not_before` is only the next poll of a sync that waits
         self._after_disks = CapturePhase.PRECOPY  # the phase that follows DISKS
+        self._log_full = False  # the write log has been half full since the last part
+        self._flushed: int | None = None  # bytes of writes since that has first delayed this epoch's suspend
+
+    @property
+    def is_flushing(self) -> bool:
+        """Whether the guest's disk writes explain why it has not suspended in time."""
+        return self._flushed is not None and self._flushed <= MAX_FLUSH * self._policy.ram_pages * PAGE_SIZE
 
     @property
     def start(self) -> int:
@@ -128,7 +138,7 @@ class NextEpoch:
     def advance(self) -> None:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
-        self.part = 0
+        self.part, self._flushed = 0, None
         self.has_resync = self._sync_waits = False
 
     def discard(self) -> None:
@@ -153,8 +163,22 @@ class NextEpoch:
         """Drain the write log without a checkpoint if the next one is not due soon, or `awaits_acks`."""
         if awaits_acks:  # further writes would always leave a part in flight
             self.flow.write_log_full()
-        delayed = awaits_acks or self.start - now > WRITE_LOG_GRACE_NS
-        if self.phase is CapturePhase.CHECKPOINT and delayed:
+        self._log_full = True
+        if self.suspend.problem:
+            self._flush()
+        if awaits_acks or self.suspend.problem or self.start - now > WRITE_LOG_GRACE_NS or self._sync_waits:
+            self._drain_log(now)
+
+    def _flush(self) -> None:
+        """Keep flow control in effect while the guest's writes delay its suspend, except in the middle of a sync."""
+        self._flushed = self._flushed or 0
+        if not self.is_flushing:
+            self.flow.interrupt()
+        elif not self.has_resync or CapturePhase.CHECKPOINT in (self.phase, self._after_disks):
+            self.flow.suspend_awaits_writes()
+
+    def _drain_log(self, now: int) -> None:
+        if self.phase is CapturePhase.CHECKPOINT:
             self.phase, self._after_disks = CapturePhase.DISKS, CapturePhase.CHECKPOINT
             self._not_before = now
         elif self._sync_waits:
@@ -180,15 +204,18 @@ class NextEpoch:
 
     def staged(self, event: Staged, now: int) -> None:
         """Record a staged part, and choose the phase of the next one."""
-        self._sync_waits = event.sync_waits
+        self._sync_waits, self._log_full = event.sync_waits, False
+        if self._flushed is not None:
+            self._flushed += event.writes
         self.flow.captured(now)
         if event.sync_waits or self.phase in (CapturePhase.DISKS, CapturePhase.DRAIN):
             self._disks_staged(event, now)
             return
         self.stall.progressed(now)
         if self.phase is CapturePhase.CHECKPOINT:
+            late_ns = self.suspend.finished()
+            pause_ns = event.pause_ns + (0 if self.is_flushing else late_ns)  # a flush is the guest's own work
             self.advance()
-            pause_ns = event.pause_ns + self.suspend.finished()
             self.scheduler.taken(now, pause_ns, event.pages / self._policy.arena_pages)
             self.flow.checkpointed(event, now)
             self.stall.progressed(now + pause_ns)  # nothing is attempted until then
@@ -228,13 +255,17 @@ class NextEpoch:
         self._not_before = now + self.scheduler.policy.ns
         if self.phase is CapturePhase.CHECKPOINT:
             self.suspend.finished()
+            if self._log_full:  # the writer signals that only once
+                self._drain_log(now)
 
     def suspend_delayed(self, event: SuspendDelayed, now: int, *, buffering: bool) -> None:
         """Schedule the retry. --stall-timeout does not apply until then: work in the guest must not end the engine."""
         self.scheduler.failed(now)
-        if event.state is SuspendState.RUNNING:  # otherwise its tasks are frozen, and add nothing to the backlog
+        if event.state is SuspendState.RUNNING and not self.is_flushing:  # frozen tasks add nothing to the backlog
             self.flow.interrupt()
-        self.stall.progressed(self.suspend.delayed(event, now, buffering=buffering))
+        self.stall.progressed(self.suspend.delayed(event, now, buffering=buffering, flushing=self.is_flushing))
+        if self.suspend.problem and (self._log_full or event.disks_full):
+            self.disks_full(now, awaits_acks=False)
 
     def back_off(self, now: int, backoff_ns: int) -> None:
         """Delay the next full sync by `backoff_ns`."""

@@ -45,9 +45,9 @@ PEER_HAS_NO_REPLICA = Problem("no-replica", "The secondary has no replica.")
 REPLICA_INVALIDATED = Problem("replica-invalidated", "The secondary has invalidated its replica.")
 WRITE_LOG_OVERFLOW = Problem(
     "write-log-overflow",
-    "The write log overflowed: the guest wrote to its disks faster than the secondary accepted the writes. "
-    "A disk resync is in progress.",
-    "If this recurs, reduce other load on the replication link and on the secondary's disks.",
+    "The write log is incomplete, because replication was interrupted or --max-throttle is 0. A disk resync is in "
+    "progress.",
+    "If this recurs, check the log for a lost secondary or a failed mirror.",
 )
 REPLICA_DROPPED = Problem(
     "replica-dropped",

@@ -39,14 +39,18 @@ class SuspendRetry:
         self._first_refusal_ns: int | None = None  # since the guest last suspended
         self._late_ns = 0  # how long the guest has taken to suspend late for the current checkpoint
 
-    def delayed(self, event: SuspendDelayed, now: int, *, buffering: bool) -> int:
-        """Set and return `retry_at`. `buffering`: the guest's output waits for the checkpoint."""
+    def delayed(self, event: SuspendDelayed, now: int, *, buffering: bool, flushing: bool = False) -> int:
+        """Set and return `retry_at`. `buffering`: the guest's output waits for the checkpoint. `flushing`: a task is in
+        a long fsync. Another may follow at once, so a request should be pending when it ends.
+        """
         requested_ns = now - event.waited_ns if event.waited_ns or self._requested_ns is None else self._requested_ns
         stalled_ns, self._requested_ns = now - requested_ns, None
         match event.state:
             case SuspendState.PENDING:
                 self._requested_ns = requested_ns
                 self.problem, delay_ns = problems.SUSPEND_PENDING, max(PENDING_LIMIT_NS - stalled_ns, MIN_RUN_NS)
+            case SuspendState.RUNNING if flushing:
+                self.problem, delay_ns = problems.SUSPEND_REFUSED, MIN_RUN_NS
             case SuspendState.RUNNING:
                 self.problem, delay_ns = problems.SUSPEND_REFUSED, self._refused(stalled_ns, now, buffering=buffering)
             case SuspendState.SUSPENDED:  # use this suspend, because the next one may take as long

@@ -6,6 +6,9 @@ The guests of test_kills.py also have disks.
 from __future__ import annotations
 
 import signal
+import threading
+import time
+from pathlib import Path
 
 import pytest
 
@@ -14,15 +17,23 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
+from checkpointd.primary.machine.flow_control import FlowControl
+from checkpointd.primary.machine.scheduler import NEVER
+from checkpointd.secondary.disk import DirectFile
+from checkpointd.secondary.disk import store as store_module
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.store import DiskStore
 from deploy.demos.proof import prove_guest
+from tests.support.chaos.kill_plans import MACHINE, Phase, Plan
+from tests.support.chaos.kills import Report, Scenario
 from tests.support.oracles.resources import value_of
-from tests.support.processes import send_signal, until, wait_exited
+from tests.support.processes import TIMEOUT, send_signal, until, wait_exited
+from tests.support.rigs.installation import Installation, wait_failover
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary, reserved_ports
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
+SATURATING = "disk:1500@100"
 SIZE = 8 << 20  # bytes
 KEYS = 100  # enough to touch most regions of the disk
 
@@ -139,9 +150,63 @@ def test_scrub_rewrites_a_region_that_the_secondary_cannot_read(
     assert_consistent(secondary, store)
 
 
+@pytest.mark.slow
+def test_slow_link_and_volume_keep_a_saturating_guest_protected(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The initial sync competes with the guest. Then the link, and later the volume, stop until its writes wait."""
+    guest, secondary = pair.guest(SATURATING, disk=SIZE), pair.secondary(disk_journal=1 << 20)
+    engine = protected(pair.engine(guest, secondary))
+    assert engine.domain.disks is not None
+    write_log, volume_works, write = engine.domain.disks.write_log, threading.Event(), DirectFile.write_scattered
+
+    def outlast_overflow() -> None:
+        until(lambda: write_log.waiting, "backpressure")
+        end = time.monotonic() + 1  # twice as long as a write waits without it
+        until(lambda: write_log.lost or time.monotonic() > end, "the time of an overflow")
+
+    monkeypatch.setattr(FlowControl, "suspend_at", NEVER)  # as if the guest could not be throttled
+    engine.gate.hold(lambda header: True)
+    outlast_overflow()
+    engine.gate.let_go()
+    engine.committed()
+    monkeypatch.setattr(store_module, "LARGE_BATCH", 256 << 10)
+    monkeypatch.setattr(DirectFile, "write_scattered", lambda *call: volume_works.wait(TIMEOUT) and write(*call))
+    until(lambda: secondary.driver(guest).waits_for_sync, "an ack that waits for the volume")
+    outlast_overflow()
+    volume_works.set()
+    engine.committed()
+    assert not write_log.lost
+    assert not value_of(engine.metrics, "alarms_total")
+    assert secondary.states.count("standby") == 1
+    assert_consistent(secondary, guest)
+
+
+@pytest.mark.slow
+def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tmp_path: Path) -> None:
+    report = Report(plan := Plan(1, Phase.STEADY, MACHINE))
+    with Installation(short_tmp_path, seed=plan.seed, interval="5s") as on:
+        on.start_guest("--disk", "16MiB", "--program", SATURATING)
+        on.start_secondary("--disk-journal", "1MiB")
+        primary = on.start_primary()
+        primary.state("protected")
+        (spill,), changes = short_tmp_path.rglob("*.spill"), set()
+
+        def has_spilled() -> bool:
+            changes.add(spill.stat().st_mtime_ns)
+            return len(changes) > 4
+
+        until(has_spilled, "spilled epochs")
+        assert "protected ->" not in primary.log.read_text()
+        Scenario(plan, on, report).kill(MACHINE)
+        epochs = wait_failover(on)
+        assert epochs is not None
+        assert not on.prove_replica(epochs.epoch)
+        assert not on.prove_guest("secondary")
+
+
 def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
-    """The link stalls for longer than a write may wait. The guest keeps writing, and is protected again afterwards."""
-    guest, secondary, engine = pair.protected(WIDE, disk=SIZE)
+    """The link stalls without backpressure. The guest keeps writing, and is protected again afterwards."""
+    guest, secondary = pair.guest(WIDE, disk=SIZE), pair.secondary()
+    engine = protected(pair.engine(guest, secondary, max_throttle=0))
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.write_log
     engine.gate.hold(lambda header: True)

@@ -180,7 +180,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     be no failover.
     """
     guest, secondary = pair.guest(WIDE, disk=SIZE), pair.secondary(disk_journal=JOURNAL)
-    engine = pair.engine(guest, secondary)
+    engine = pair.engine(guest, secondary, max_throttle=0)
     engine.wait("protected")
     engine.committed()
     disks = secondary.driver(guest)._worker.disks
