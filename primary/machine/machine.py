@@ -697,6 +697,8 @@ class PrimaryMachine:
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one if output has been buffered for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
+        if self._switchover.guest_stopped:  # flow control has ended, but the last epoch is certain to complete
+            waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         if self._invalidation is not None:
             self._repeat_request(self._invalidation)
         elif (

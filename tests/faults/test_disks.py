@@ -203,6 +203,7 @@ def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tm
         assert not on.prove_guest("secondary")
 
 
+@pytest.mark.slow
 def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
     """The link stalls without backpressure. The guest keeps writing, and is protected again afterwards."""
     guest, secondary = pair.guest(WIDE, disk=SIZE), pair.secondary()
