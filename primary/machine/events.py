@@ -216,7 +216,7 @@ class FramesMissing(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class Deferred(PrimaryEvent):
-    """The secondary's receive buffer is full. It will accept the part after those of other guests."""
+    """The part waits on the secondary, for memory or behind a long commit, and that work is advancing."""
 
     epoch: int
     part: int

@@ -649,8 +649,7 @@ class PrimaryMachine:
         self._emit(abort)
         self._peer_progressed()
         if self.acked_epoch is not None:
-            return  # guests with a replica have priority, so the wait is short
-        self._alarm_once(event, problems.SYNC_DEFERRED)
+            return  # no full sync is waiting
         if self.state is PrimaryState.SYNCING:
             self.reason = problems.SYNC_DEFERRED
 

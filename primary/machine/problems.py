@@ -52,13 +52,12 @@ WRITE_LOG_OVERFLOW = Problem(
 REPLICA_DROPPED = Problem(
     "replica-dropped",
     "The secondary dropped its replica to receive a large epoch. The guest is unprotected until that completes.",
-    "Increase --receive-buffer on the secondary.",
+    "Free some space in its state directory. `checkpointd status` on that host shows the cause.",
 )
 SYNC_DEFERRED = Problem(
     "sync-deferred",
-    "The full sync is waiting for those of other guests: the secondary's receive buffer is full.",
-    "To sync guests in parallel, set --receive-buffer on the secondary to at least --checkpoint-buffer plus 3 MiB for "
-    "each guest.",
+    "The full sync is waiting while the secondary stores earlier data, of this guest or of others.",
+    "No action is needed.",
 )
 
 
@@ -390,8 +389,8 @@ STALLED = Problem(
 def receive_buffer_too_small(limit_bytes: int, part_bytes: int) -> Problem:
     return Problem(
         "receive-buffer-too-small",
-        f"The secondary accepts {limit_bytes} bytes per epoch, but a checkpoint can take {part_bytes}.",
-        "Reduce --checkpoint-buffer, or increase --receive-buffer on the secondary.",
+        f"The secondary accepts {limit_bytes} bytes per part, but a checkpoint can take {part_bytes}.",
+        "Omit --checkpoint-buffer here and --receive-buffer on the secondary: their defaults fit each other.",
     )
 
 

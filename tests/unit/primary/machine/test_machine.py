@@ -312,7 +312,7 @@ def ack_next(machine: p.PrimaryMachine, now: int) -> None:
 def test_dropped_replica_leaves_protected_until_next_ack() -> None:
     machine = protected()
     (alarm,) = machine.handle(e.ReplicaDropped(), MS)
-    assert "--receive-buffer" in str(alarm)
+    assert "state directory" in str(alarm)
     assert (str(machine.state), machine.acked_epoch) == ("syncing", None)
     machine.handle(e.Tick(1), 2000 * MS)
     assert str(machine.state) == "disconnected"
@@ -607,12 +607,12 @@ def test_deferred_full_sync_does_not_stall() -> None:
     machine = welcomed(arenas=1)
     machine.handle(e.Staged(0, ARENA_PAGES, PAGES), 0)
     epoch = machine.epoch
-    assert kinds(machine.handle(e.Deferred(epoch, 0), 0)) == [e.AbortSend, e.Alarm]
-    assert "--receive-buffer" in str(machine.reason)
+    assert kinds(machine.handle(e.Deferred(epoch, 0), 0)) == [e.AbortSend]
+    assert "is waiting" in str(machine.reason)
     machine.handle(e.Sent(epoch, 0), MS)
     for now in range(MS, 2 * BASE.stall_timeout_ns, 600 * MS):
         if e.QueryMissing(epoch, 0) in machine.handle(e.Tick(now), now):
-            assert kinds(machine.handle(e.Deferred(epoch, 0), now)) == [e.AbortSend], "only one alarm"
+            assert kinds(machine.handle(e.Deferred(epoch, 0), now)) == [e.AbortSend]
     assert str(machine.state) == "syncing"
     assert kinds(machine.handle(e.FramesMissing(epoch, 0, None), now)) == [e.SendPart]
 
