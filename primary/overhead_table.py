@@ -37,7 +37,6 @@ class OverheadThread:
 
     def __init__(self, run_dir: Path, spent_ns: Callable[[], int]) -> None:
         """`spent_ns` returns the guest's total cost. It is called on the thread."""
-        self.used = 0.0  # this guest's share of a CPU in the last period
         self.neighbours: tuple[float, ...] = ()  # the same for the other guests
         self._run_dir = run_dir
         self._spent_ns = spent_ns
@@ -57,6 +56,6 @@ class OverheadThread:
         with OverheadTable(self._run_dir) as table:
             while not self._closed.wait(PERIOD):
                 now, spent = time.monotonic_ns(), self._spent_ns()
-                self.used = (spent - spent_then) / (now - then)
+                used = (spent - spent_then) / (now - then)
                 then, spent_then = now, spent
-                self.neighbours = table.exchange(self.used, now)
+                self.neighbours = table.exchange(used, now)

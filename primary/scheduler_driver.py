@@ -41,11 +41,6 @@ class SchedulerDriver:
         self._engine_cpu_ns = 0  # the total at the last checkpoint
         self._vcpus_ns: list[int] = []  # the same for each vCPU
 
-    @property
-    def overhead(self) -> float | None:
-        """The share of a CPU that counts against --max-overhead. None: the interval is fixed. Thread-safe."""
-        return thread.used if (thread := self._overhead) else None
-
     def start(self) -> None:
         disks = self._domain.disks
         signals = {disks.fileno(): Trigger.DISKS_FULL} if disks else {}

@@ -249,7 +249,6 @@ class PrimaryService:
             fitness=self._fitness,
             fencer=self._fencer,
             paths=self._paths,
-            scheduling=self._scheduling,
             sync=self._sync,
             colo=self._colo,
             observer=self._observer,

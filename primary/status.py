@@ -25,7 +25,6 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.late_acks import LateAcks
 from checkpointd.primary.peer import SecondaryPeer
 from checkpointd.primary.reload import Configuration
-from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.primary.send import Sender
 from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.sync_driver import SyncDriver
@@ -100,7 +99,6 @@ class EngineReporter:
         fitness: FitnessMonitor,
         fencer: SecondaryFencer,
         paths: VolumePathMonitor | None,
-        scheduling: SchedulerDriver,
         sync: SyncDriver,
         colo: ColoDriver,
         observer: EngineObserver,
@@ -118,7 +116,6 @@ class EngineReporter:
         self._fitness = fitness
         self._fencer = fencer
         self._paths = paths
-        self._scheduling = scheduling
         self._sync = sync
         self._colo = colo
         self._observer = observer

@@ -23,12 +23,12 @@ SCHEMA = 2  # of --json; increases when a field is removed or changes its meanin
 EVERYDAY_OPTIONS = ("guest", "secondary", "mode")
 OTHER_OPTIONS = (
     *("domid", "uuid", "namespace", "hypervisor", "config", "run_dir", "state_dir"),
-    *("interval", "max_interval"),
+    *("interval", "max_interval", "max_overhead"),
     *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
     *("on_peer_loss", "fence_command", "fence_check", "unsafe_disk", "unsafe_output", "unsafe_untested_xen"),
 )
 _FORWARDED = (
-    *("uuid", "mode", "interval", "max_interval"),
+    *("uuid", "mode", "estimate", "interval", "max_interval", "max_overhead"),
     *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
 )
 
@@ -39,6 +39,11 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
 
   checkpointd check web --secondary beta.lan
   checkpointd check web --secondary beta.lan --mode colo
+  checkpointd check web --secondary beta.lan --estimate
+
+--estimate samples the guest and the link for about five seconds, and predicts the latency, bandwidth and slowdown of
+protection. That suspends the guest briefly up to 30 times, as checkpoints would. Run it under a typical load. For a
+protected guest it only prints what the primary measures.
 
 In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
 it has one. It also checks that etcd would keep its quorum after the loss of either host.
@@ -49,8 +54,9 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--secondary HOST] [--json] [option ...]"
+    parser.usage = "%(prog)s GUEST [--secondary HOST] [--estimate] [--json] [option ...]"
     options.add_arguments(parser, PrimaryOptions, EVERYDAY_OPTIONS, OTHER_OPTIONS)
+    parser.add_argument("--estimate", action="store_true", help="also estimate the cost of protection")
     declare(parser, Kind.QUERY, on=Role.OWNER, forward=_FORWARDED)
 
 
@@ -66,12 +72,25 @@ def run(args: argparse.Namespace) -> int:
         parsed = replace(parsed, namespace=membership.name)
     facts = gather_for_standby(parsed) if membership else gather(parsed)
     results = list(run_checks(facts))
+    standby = cost = None
     if membership and facts.domain and not isinstance(facts.domain, CheckpointdError):
         from checkpointd.admin.cluster.quorum_check import check_quorum  # only a member needs the etcd client
 
-        results.append(check_quorum(membership, facts.domain.info.uuid))
+        quorum, standby = check_quorum(membership, facts.domain.info.uuid)
+        results.append(quorum)
+    if args.estimate:
+        from checkpointd.primary.preflight.estimate import estimate
+
+        args.result.progress("Sampling.")
+        cost, found = estimate(parsed, facts, standby)
+        results += found
     code = exit_code(results)
-    args.result.data = {"schema": SCHEMA, "exit_code": code, "items": [asdict(result) for result in results]}
+    args.result.data = {
+        "schema": SCHEMA,
+        "exit_code": code,
+        "items": [asdict(result) for result in results],
+        "cost": asdict(cost) if cost else None,
+    }
     args.result.line("\n".join(lines(results)))
     return code
 

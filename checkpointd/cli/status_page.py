@@ -233,7 +233,7 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
         yield from (f"UNSAFE: {problem}" for problem in primary.unsafe)
         yield from output_notes(primary)
         if primary.throttle:
-            yield f"{primary.throttle.note} See `checkpointd runbook CheckpointdGuestThrottled`."
+            yield f"{primary.throttle.note} See `checkpointd runbook guest-throttled`."
         elif primary.latency_limit is LatencyLimit.PAUSE:
             yield (
                 "Pauses exceed half of the interval. Checkpoints are postponed, so that the guest keeps half of its "

@@ -414,6 +414,16 @@ class Hypervisor(Protocol):
         """
         ...
 
+    def keep_shutdown_actions(self, info: DomainInfo) -> None:
+        """Ensure that the guest is still restarted or destroyed at its shutdown after this process has attached to it
+        and has exited or died. Call this before attach(), in place of handle_shutdown(). Raises HypervisorError.
+        """
+        ...
+
+    def written_bytes(self, info: DomainInfo) -> int:
+        """Return a counter of the bytes that a running guest writes to `info.disks`. Raises HypervisorError."""
+        ...
+
     def unblock_output(self, info: DomainInfo) -> None:
         """Release the output that a dead engine has left blocked, and stop buffering. Call this only when no secondary
         can have a valid replica. Raises DomainBusyError while an engine is attached, and HypervisorError.

@@ -52,6 +52,11 @@ class NoSuchDomainError(HypervisorError):
     problem_code = "no-such-domain"
 
 
+ENGINE_ATTACHED_HINT = (
+    "Wait for `checkpointd check --estimate` or `checkpointd save` to finish, or stop the guest's primary."
+)
+
+
 class DomainBusyError(HypervisorError):
     """Another engine protects this domain."""
 

@@ -174,9 +174,9 @@ ProblemCode: TypeAlias = (
         "shared-link", "link-unknown", "no-secondary", "no-keys", "suspend-not-advertised", "possible-network-disk",
         "map-count-limit", "policer-burst", "outdated-driver", "autostart", "no-peer-fence", "fence-untested",
         "clock-skew", "untestable-requirement", "cpu-unknown", "version-unknown", "peer-memory-tight",
-        "peer-spill-space-low",
-        "bridge-runs-stp",
+        "peer-spill-space-low", "bridge-runs-stp", "no-estimate",
     ], "Check reports a warning"]
+    | Annotated[Literal["guest-throttled"], "Guest is throttled"]
     | Annotated[Literal[
         "guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term",
         "peer-restarted", "peer-reconnected", "peer-timeout-raised", "no-replica", "replica-invalidated", "claim-won",

@@ -123,12 +123,20 @@ def _domain(hypervisor: Hypervisor, options: PrimaryOptions) -> DomainFacts | Ch
 
 def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> EngineFacts:
     """Add what the guest's primary reports. Returns `engine` unchanged if no primary responds."""
+    if (found := primary_status(info, run_dir)) is None:
+        return engine
+    pid, status = found
+    return replace(engine, pid=pid, secondary=status.secondary, problem=status.not_ready)
+
+
+def primary_status(info: DomainInfo, run_dir: Path) -> tuple[int, PrimaryStatus] | None:
+    """Return the pid and the status of the guest's primary. None: no primary responds."""
     with suppress(CheckpointdError, codec.CodecError):
         for entry in registry.running(run_dir):
             if (entry.role, entry.id, entry.domid) == ("primary", info.uuid, info.domid):
                 status = codec.decode(PrimaryStatus, control.send_command(entry, requests.Status()), lenient=True)
-                return replace(engine, pid=entry.pid, secondary=status.secondary, problem=status.not_ready)
-    return engine
+                return entry.pid, status
+    return None
 
 
 def _lineage(hypervisor: Hypervisor, state_dir: Path, info: DomainInfo) -> Lineage:

@@ -17,7 +17,7 @@ from checkpointd.native import DIGEST_SIZE
 from checkpointd.primary.memory.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight.peer_checks import check_secondary
 from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
-from checkpointd.util.errors import CheckpointdError, DomainBusyError, UnsupportedGuestError
+from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, DomainBusyError, UnsupportedGuestError
 
 if TYPE_CHECKING:
     from checkpointd.primary.preflight.facts import Facts, PrimaryConfig
@@ -119,8 +119,9 @@ def _engine(domain: DomainFacts) -> CheckResult:
         message = f"{who} is attached, but the guest is not protected: {engine.problem}"
         return refused("engine", "engine-not-ready", message, "See `checkpointd status`.", DomainBusyError)
     if engine.alive:
-        hint = "A guest can have only one primary. Stop that process first."
-        return refused("engine", "engine-attached", f"{who} already protects the guest.", hint, DomainBusyError)
+        return refused(
+            "engine", "engine-attached", f"{who} is attached to the guest.", ENGINE_ATTACHED_HINT, DomainBusyError
+        )
     return warning(
         "engine",
         "engine-died",

@@ -68,6 +68,7 @@ LENGTHENED = {
     "primary.main": ("DESTROY_TIMEOUT", "RECREATE_TIMEOUT"),
     "primary.overhead_table": ("CLOSE_TIMEOUT",),
     "primary.preflight.client": ("TIMEOUT",),
+    "primary.preflight.link_sample": ("TIMEOUT",),
     "primary.send.sender": ("SEND_TIMEOUT",),
     "secondary.disk.monitor": ("FENCE_TIMEOUT",),
     "secondary.disk.quiesce": ("START_TIMEOUT",),

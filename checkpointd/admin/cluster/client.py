@@ -13,6 +13,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from checkpointd.cluster import etcd, rpc
+from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
 from checkpointd.cluster.store import ClusterStore
@@ -105,6 +107,13 @@ class Survey:
             for uuid, guest in sorted(self.state.guests.items(), key=lambda item: item[1].spec.name)
             if guest.spec.desired is not Desired.UNMANAGED and host in (guest.record.owner, guest.record.standby)
         ]
+
+    def candidates(self, owner: HostId, uuid: str) -> list[Host]:
+        """Return the hosts that can be the standby of a guest on `owner`, best first."""
+        local = self.reports.get(owner, HostReport())
+        return Placement(View(host=owner, cluster=self.state, quorum=True, local=local, peers=self.reports)).candidates(
+            uuid
+        )
 
     def alternatives_to(self, host: HostId) -> list[Host]:
         """Return the other hosts that are up and not drained."""

@@ -12,8 +12,6 @@ from typing import Final, Self
 
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
 from checkpointd.cluster.machine import problems
-from checkpointd.cluster.machine.actions import View
-from checkpointd.cluster.machine.placement import Placement
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline, Output
@@ -68,11 +66,8 @@ class Procedure:
 
     def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None) -> Host:
         """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
-        view = View(
-            host=owner.id, cluster=survey.state, quorum=True, local=survey.reports[owner.id], peers=survey.reports
-        )
         refusals = []
-        for host in [wanted] if wanted else Placement(view).candidates(spec.info.uuid):
+        for host in [wanted] if wanted else survey.candidates(owner.id, spec.info.uuid):
             try:
                 problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner))
                 if problem is None:

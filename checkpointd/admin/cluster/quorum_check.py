@@ -7,6 +7,7 @@ from typing import Final
 from checkpointd.admin.cluster.client import ClusterClient, Survey
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.summary import host_name, on_host, spare_quorum_of
+from checkpointd.ha.schema import Host
 from checkpointd.ha.term import HostId
 from checkpointd.util.check_result import CheckResult, failed, ok, refused, unknown
 from checkpointd.util.errors import CheckpointdError, ClusterError
@@ -14,13 +15,16 @@ from checkpointd.util.errors import CheckpointdError, ClusterError
 _NAME: Final = "etcd"
 
 
-def check_quorum(membership: Membership, uuid: str) -> CheckResult:
-    """Survey the cluster, and check a guest that runs on this host. Raises nothing."""
+def check_quorum(membership: Membership, uuid: str) -> tuple[CheckResult, Host | None]:
+    """Survey the cluster, and check a guest that runs on this host. Also return the standby that `protect` would try
+    first. Raises nothing.
+    """
     try:
         with ClusterClient(membership, saves_copy=False) as client:
-            return quorum_result(client.survey(), membership.host, uuid)
+            survey = client.survey()
     except CheckpointdError as error:
-        return failed(_NAME, error)
+        return failed(_NAME, error), None
+    return quorum_result(survey, membership.host, uuid), next(iter(survey.candidates(membership.host, uuid)), None)
 
 
 def quorum_result(survey: Survey, owner: HostId, uuid: str) -> CheckResult:

@@ -254,6 +254,12 @@ def number(name: str) -> Device:
     return os.major(device), os.minor(device)
 
 
+def written_bytes(name: str) -> int:
+    """Return the bytes that were written to a device since its creation. Raises OSError."""
+    counters = Path("/sys/dev/block/{}:{}/stat".format(*number(name))).read_bytes().split()
+    return int(counters[6]) * SECTOR  # Documentation/block/stat.rst
+
+
 def is_busy(name: str) -> bool:
     """Return whether a device exists and has requests in flight."""
     with suppress(OSError):

@@ -28,7 +28,7 @@ from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, li
 from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, EmbeddedVolume
 from checkpointd.util import codec, failpoints
-from checkpointd.util.errors import DomainBusyError, HypervisorError
+from checkpointd.util.errors import ENGINE_ATTACHED_HINT, DomainBusyError, HypervisorError
 
 # The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20
@@ -370,9 +370,7 @@ class GuestHost:
 
     def _attach(self, connection: socket.socket) -> None:
         if self._engine is not None:
-            raise DomainBusyError(
-                f"Domain {self.info.domid} is already protected by another engine. Stop that engine first."
-            )
+            raise DomainBusyError(f"Domain {self.info.domid} is in use by another engine. {ENGINE_ATTACHED_HINT}")
         mapper = ffi.new("int *")
         check(lib.host_attach(self._pointer, mapper), "Cannot attach")
         self._engine = connection

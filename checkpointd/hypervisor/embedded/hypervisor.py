@@ -248,6 +248,21 @@ class EmbeddedHypervisor:
         """Attach an engine. `output_limit` has no effect, because the guest's host buffers the output."""
         return EmbeddedDomain(self.find(domid=domid))
 
+    def keep_shutdown_actions(self, info: DomainInfo) -> None:
+        """Do nothing: the guest's host applies them."""
+
+    def written_bytes(self, info: DomainInfo) -> int:
+        """Count all writes of the guest's process. Those to other files than its disk are small."""
+        if not info.disks:
+            return 0
+        try:
+            counters = Path(f"/proc/{info.host.pid}/io").read_text(encoding="ascii").split()
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot count the disk writes of domain {info.domid}: {error}. Check `checkpointd guest list`."
+            ) from error
+        return int(counters[counters.index("wchar:") + 1])
+
     def unblock_output(self, info: DomainInfo) -> None:
         with closing(self.attach(info.domid)) as domain:
             domain.output.unplug()

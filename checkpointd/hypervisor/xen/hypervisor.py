@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.net import state as output_state
@@ -50,6 +51,7 @@ from checkpointd.hypervisor.xen.toolstack import (
     config_file,
     eligibility,
     lifecycle,
+    monitor,
     permissions,
     requirements,
     xl,
@@ -172,6 +174,23 @@ class XenHypervisor:
         except BaseException:
             lock.close()
             raise
+
+    def keep_shutdown_actions(self, info: DomainInfo) -> None:
+        try:
+            monitor.start(self._run_dir, info.domid, info.uuid, as_backup=True)
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot start a monitor process for domain {info.domid}: {error}. The guest is unchanged. Check that "
+                f"{self._run_dir} is writable."
+            ) from error
+
+    def written_bytes(self, info: DomainInfo) -> int:
+        try:
+            return sum(dm.written_bytes(dm.device_name(info.uuid, disk)) for disk in info.disks)
+        except OSError as error:
+            raise HypervisorError(
+                f"Cannot count the disk writes of domain {info.domid}: {error}. Check `dmsetup ls --tree`."
+            ) from error
 
     def unblock_output(self, info: DomainInfo) -> None:
         unplug.force_unplug(self._run_dir, info.domid, info.uuid)

@@ -142,6 +142,7 @@ def test_roles_do_not_distinguish_a_pair_from_a_cluster() -> None:
     mode = re.compile(r"ArbiterKind\.|(Pair|Cluster)(Owner|Standby)Arbiter|\b(in_cluster|in_pair)\b|\.managed\b")
     found = {module_name(each) for each in (*sources("primary"), *sources("secondary")) if code_matches(mode, each)}
     assert {name.removeprefix("checkpointd.") for name in found} == {
+        "primary.preflight.estimate",  # `check` does not sample a guest for which an agent may start a primary
         "primary.preflight.gather",  # `check` finds the standby that the agent has chosen
         "secondary.machine.events",  # a default value
     }

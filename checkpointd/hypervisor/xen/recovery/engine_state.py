@@ -18,7 +18,7 @@ from typing import Final
 
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import DomainBusyError, HypervisorError
+from checkpointd.util.errors import ENGINE_ATTACHED_HINT, DomainBusyError, HypervisorError
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot, start_time
 
@@ -185,7 +185,7 @@ class DomainLock(Closing):
                         f"Run `checkpointd recover --domid {domid} --force` to kill the supervisor."
                     )
                 raise DomainBusyError(
-                    f"Domain {domid} is already protected by an engine (pid {holder or 'unknown'}). Stop it first."
+                    f"Domain {domid} is in use by another engine (pid {holder or 'unknown'}). {ENGINE_ATTACHED_HINT}"
                 )
             time.sleep(LOCK_RETRY)
         if shared is not None:

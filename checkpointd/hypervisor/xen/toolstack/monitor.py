@@ -1,10 +1,13 @@
 """Destroys or restarts a domain when it shuts down, like the monitor process that `xl create` leaves.
 
-    python -m checkpointd.hypervisor.xen.toolstack.monitor RUN_DIR DOMID UUID
+    python -m checkpointd.hypervisor.xen.toolstack.monitor RUN_DIR DOMID UUID [--backup-for PID]
 
 A promoted secondary VM has no such process: xl's would exit at the first rollback, or boot a VM that has crashed. This
 one follows the guest across reboots. It exits when the domain is gone, and when an engine attaches, which applies the
 shutdown actions from then on (lifecycle.py).
+
+`checkpointd check --estimate` attaches for only a few seconds, and its suspends may end the guest's monitor process. So
+it first starts a *backup*, which ignores that engine, and acts only on a shutdown that no other toolstack has handled.
 """
 
 from __future__ import annotations
@@ -12,8 +15,10 @@ from __future__ import annotations
 import argparse
 import fcntl
 import logging
+import os
 import select
 import sys
+import time
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
@@ -23,7 +28,13 @@ from typing import Final
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs, shutdown_reason
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
-from checkpointd.hypervisor.xen.toolstack.lifecycle import ShutdownAction, Toolstack, XlToolstack, decide
+from checkpointd.hypervisor.xen.toolstack.lifecycle import (
+    MONITOR_TIMEOUT,
+    ShutdownAction,
+    Toolstack,
+    XlToolstack,
+    decide,
+)
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.spawn import module_command, start_detached
@@ -33,9 +44,14 @@ log = logging.getLogger(__name__)
 _MODULE: Final = "checkpointd.hypervisor.xen.toolstack.monitor"
 
 
-def start(run_dir: Path, domid: int, uuid: str) -> None:
-    """Start the monitor process of a domain. It exits if the domain already has one. Raises OSError."""
-    start_detached(module_command(_MODULE, str(run_dir), str(domid), uuid), run_dir / "xen" / f"{uuid}.monitor.log", {})
+def start(run_dir: Path, domid: int, uuid: str, *, as_backup: bool = False) -> None:
+    """Start the monitor process of a domain. It exits if the domain already has one, unless it is the backup for this
+    process. Raises OSError.
+    """
+    backup = ("--backup-for", str(os.getpid())) if as_backup else ()
+    start_detached(
+        module_command(_MODULE, str(run_dir), str(domid), uuid, *backup), run_dir / "xen" / f"{uuid}.monitor.log", {}
+    )
 
 
 def follow(
@@ -45,13 +61,19 @@ def follow(
     is_ours: Callable[[int], bool],
     wait: Callable[[], None],
     on_end: Callable[[EndReason], None],
+    defer: Callable[[], None] | None = None,
 ) -> None:
     """Apply the guest's shutdown actions until it has no domain for which `is_ours` returns True. `wait` returns when
-    a domain may have shut down or disappeared. `on_end` gets the reason before a domain is removed. Raises
-    HypervisorError.
+    a domain may have shut down or disappeared. `on_end` gets the reason before a domain is removed. `defer` waits for
+    another toolstack to act first. Raises HypervisorError.
     """
     while is_ours(domid):
         stopped = toolstack.stopped(domid, uuid)
+        if stopped and defer:
+            defer()
+            if not is_ours(domid):
+                return
+            stopped = toolstack.stopped(domid, uuid)
         if stopped is None or stopped.paused:  # paused: another toolstack is destroying it
             wait()
             continue
@@ -74,6 +96,7 @@ def main() -> int:
     parser.add_argument("run_dir", type=Path)
     parser.add_argument("domid", type=int)
     parser.add_argument("uuid")
+    parser.add_argument("--backup-for", type=int, metavar="PID")
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     try:
@@ -81,7 +104,8 @@ def main() -> int:
 
         def is_ours(domid: int) -> bool:
             exists = lib.xen_domain_state(libs, domid, ffi.new("struct xen_dominfo *")) == 0
-            return exists and engine_state.load(args.run_dir, domid) is None
+            state = engine_state.load(args.run_dir, domid) if exists else None
+            return exists and (state is None or state.engine.pid == args.backup_for)
 
         with closing(Xenstore(libs)) as store, (args.run_dir / "xen" / f"{args.domid}.monitor").open("ab") as lock:
 
@@ -89,10 +113,11 @@ def main() -> int:
                 select.select([store], [], [])
                 store.fired()
 
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock, fcntl.LOCK_EX | (0 if args.backup_for else fcntl.LOCK_NB))
             store.watch("@releaseDomain", "monitor")  # it also fires at each checkpoint of an engine
             on_end = partial(LastDomains(args.run_dir / "xen").ended, args.uuid)
-            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_end)
+            defer = partial(time.sleep, MONITOR_TIMEOUT) if args.backup_for else None
+            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_end, defer)
     except BlockingIOError:  # started twice, by a promotion that was retried
         pass
     except (HypervisorError, OSError) as error:

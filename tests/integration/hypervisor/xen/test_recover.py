@@ -244,7 +244,7 @@ def test_domain_lock_can_be_taken_over_through_shared_descriptor(host: PrimaryHo
 def test_domain_lock_excludes_second_engine(host: PrimaryHost) -> None:
     with (
         closing(engine_state.DomainLock(host.run_dir, DOMID)),
-        pytest.raises(DomainBusyError, match=rf"Domain 4 is already protected by an engine \(pid {os.getpid()}\)"),
+        pytest.raises(DomainBusyError, match=rf"Domain 4 is in use by another engine \(pid {os.getpid()}\)"),
     ):
         engine_state.DomainLock(host.run_dir, DOMID, timeout=0)
     engine_state.DomainLock(host.run_dir, DOMID, timeout=0).close()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import subprocess
 import time
 from collections.abc import Iterator
@@ -120,8 +121,8 @@ def test_check_autostart_guest_is_reported(tmp_path: Path, idle: int) -> None:
     assert str(entry) in items["autostart"][0]["message"]
 
 
-def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path, idle: int) -> None:
-    """Not a real configuration, but it runs every check of the secondary on real Xen."""
+def check_with_secondary(tmp_path: Path, domid: int, *options: str) -> tuple[int, dict[str, list[dict[str, Any]]]]:
+    """Run check() with a secondary on this host. That is no real configuration, but runs all its checks on real Xen."""
     secondary = subprocess.Popen(
         [
             *("checkpointd", "secondary", "--no-metrics", "--unsafe-no-fencing"),
@@ -132,13 +133,32 @@ def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path
     )
     try:
         deadline = time.monotonic() + LIMIT
-        code, items = check(tmp_path, idle, "--secondary", "127.0.0.1:10946:10947")
+        code, items = check(tmp_path, domid, "--secondary", "127.0.0.1:10946:10947", *options)
         while "ports" not in items or items["ports"][0]["verdict"] != "ok":
             assert time.monotonic() < deadline, items
-            code, items = check(tmp_path, idle, "--secondary", "127.0.0.1:10946:10947")
+            code, items = check(tmp_path, domid, "--secondary", "127.0.0.1:10946:10947", *options)
     finally:
         secondary.terminate()
         secondary.wait(LIMIT)
+    return code, items
+
+
+def test_estimate_frees_the_dirty_log_and_keeps_the_reboot_action(tmp_path: Path) -> None:
+    with running(OTHER, Guest(OTHER, pages=64, rate=0).config(), tmp_path) as domid:
+        deadline = time.monotonic() + LIMIT
+        while "latency" not in (items := check_with_secondary(tmp_path, domid, "--estimate")[1]):  # it is still booting
+            assert time.monotonic() < deadline, items["estimate"]
+        items = check(tmp_path, domid)[1]
+        assert [items[name][0]["verdict"] for name in ("state", "engine", "dirty log")] == ["ok"] * 3
+        xl("reboot", OTHER)
+        deadline = time.monotonic() + LIMIT
+        while not re.search(rf"^{OTHER} +(?!{domid} )\d+ .* [r-][b-]---- ", xl("list"), re.MULTILINE):
+            assert time.monotonic() < deadline, xl("list")
+            time.sleep(POLL_INTERVAL)
+
+
+def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path, idle: int) -> None:
+    code, items = check_with_secondary(tmp_path, idle)
     assert (code, refused(items)) == (RefusedError.exit_code, {"peer guest"})
     assert items["peer CPU"][0]["verdict"] == "ok", items["peer CPU"]
     assert items["peer Xen"][0]["verdict"] == items["peer memory"][0]["verdict"] == "ok"

@@ -59,3 +59,13 @@ def test_follow_leaves_a_preserved_domain() -> None:
 def test_follow_leaves_the_domain_to_an_engine_or_another_toolstack() -> None:
     assert Host([None]).run() == []
     assert Host([StoppedDomain(REBOOT.code, paused=True)]).run() == []
+
+
+def test_backup_acts_only_on_a_shutdown_that_no_other_toolstack_handles() -> None:
+    def run(*later: StoppedDomain) -> list[str]:
+        host = Host([POWEROFF, *later])
+        follow(4, "uuid", host, lambda _: host.ours, host.wait, host.done.append, defer=host.wait)
+        return host.done
+
+    assert run(POWEROFF) == Host([POWEROFF]).run() != []
+    assert run() == run(StoppedDomain(POWEROFF.code, paused=True)) == []
