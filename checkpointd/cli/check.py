@@ -54,7 +54,7 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.usage = "%(prog)s GUEST [--secondary HOST] [--estimate] [--json] [option ...]"
+    parser.usage = "%(prog)s GUEST [--secondary HOST] [--estimate] [option ...]"
     options.add_arguments(parser, PrimaryOptions, EVERYDAY_OPTIONS, OTHER_OPTIONS)
     parser.add_argument("--estimate", action="store_true", help="also estimate the cost of protection")
     declare(parser, Kind.QUERY, on=Role.OWNER, forward=_FORWARDED)
