@@ -204,14 +204,33 @@ def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tm
 
 
 @pytest.mark.slow
-def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair) -> None:
-    """The link stalls without backpressure. The guest keeps writing, and is protected again afterwards."""
-    guest, secondary = pair.guest(WIDE, disk=SIZE), pair.secondary()
-    engine = protected(pair.engine(guest, secondary, max_throttle=0))
+def test_daemons_in_colo_mode_stay_protected_while_writes_fill_the_overlay(short_tmp_path: Path) -> None:
+    report = Report(plan := Plan(1, Phase.STEADY, MACHINE))
+    with Installation(short_tmp_path, seed=plan.seed, interval=None) as on:
+        on.start_guest("--disk", "16MiB", "--program", SATURATING)
+        on.start_secondary("--disk-journal", "1MiB")
+        primary = on.start_primary("--mode", "colo")
+        primary.state("protected")
+        until(lambda: "overlay-full" in str(on.rig.status("primary")), "a checkpoint for the overlay")
+        end = on.guest_view().step + 5000  # writes; many times the overlay
+        until(lambda: on.guest_view().step > end, "further writes")
+        assert "protected ->" not in primary.log.read_text()
+        Scenario(plan, on, report).kill(MACHINE)
+        assert wait_failover(on)
+        assert not on.prove_guest("secondary")
+
+
+@pytest.mark.slow
+def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The link stalls until backpressure ends. The guest keeps writing, and is protected again afterwards."""
+    guest, secondary, engine = pair.protected(WIDE, disk=SIZE)
+    monkeypatch.setattr(FlowControl, "suspend_at", NEVER)
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.write_log
     engine.gate.hold(lambda header: True)
-    until(lambda: recorder.lost, "the write log's overflow")
+    with monkeypatch.context() as timed_out:
+        timed_out.setattr("checkpointd.primary.machine.PrimaryMachine.backpressure", False)
+        until(lambda: recorder.lost, "the write log's overflow")
     step = guest.step
     until(lambda: guest.step > step + 300, "more writes of the guest")
     engine.gate.let_go()

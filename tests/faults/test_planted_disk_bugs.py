@@ -17,6 +17,7 @@ from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.replay import _newest, disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
+from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.assembler import PartBuffer
@@ -180,7 +181,7 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
     be no failover.
     """
     guest, secondary = pair.guest(WIDE, disk=SIZE), pair.secondary(disk_journal=JOURNAL)
-    engine = pair.engine(guest, secondary, max_throttle=0)
+    engine = pair.engine(guest, secondary)
     engine.wait("protected")
     engine.committed()
     disks = secondary.driver(guest)._worker.disks
@@ -195,8 +196,11 @@ def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monk
 
     assert engine.domain.disks is not None
     recorder = engine.domain.disks.write_log
-    engine.gate.hold(lambda header: True)
-    until(lambda: recorder.lost, "the write log's overflow")
+    with monkeypatch.context() as timed_out:
+        timed_out.setattr("checkpointd.primary.machine.PrimaryMachine.backpressure", False)
+        timed_out.setattr("checkpointd.primary.machine.flow_control.FlowControl.suspend_at", NEVER)
+        engine.gate.hold(lambda header: True)
+        until(lambda: recorder.lost, "the write log's overflow")
     engine.gate.hold(lambda header: in_resync())
     until(in_resync, "the resync")
     guest.kill()

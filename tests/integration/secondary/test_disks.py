@@ -10,14 +10,16 @@ from pathlib import Path
 import pytest
 
 from checkpointd.admin import ownership_overrides
-from checkpointd.secondary.disk import DirectFile
+from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.secondary.disk import DirectFile, DiskStore
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.replica import Replica
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
+from checkpointd.wire.frames import RESYNC_ENTRY, Kind
 from tests.support.fakes.disk_writes import written, zeroed
-from tests.support.processes import until
+from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 from tests.support.status import problem_text
 
@@ -138,14 +140,56 @@ def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab)
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
+def test_part_behind_a_large_batch_is_acked_before_that_ends(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first epoch exceeds the journal. The volume stops before and after its first record."""
+    lab.restart_secondary(disk_journal=MIB)
+    engine = protected(lab)
+    started, writes, flushes = threading.Event(), threading.Event(), threading.Event()
+    write_volumes = DiskStore._write_volumes
+
+    def write_slowly(store: DiskStore, batch: WriteSet) -> None:
+        if is_large := store.has_large_batch:
+            started.set()
+            writes.wait(TIMEOUT)
+        write_volumes(store, batch)
+        if is_large:
+            flushes.wait(2 * TIMEOUT)
+
+    def send(epoch: int, part: int = 0, *, final: bool = True) -> m.Ack:
+        data = written(0, part * MIB // 2, Y * 1024, epoch)
+        engine.send(engine.frames(epoch, {}, part=part, final=final, writes=data))
+        return m.Ack(epoch, part, final)
+
+    def wait(ack: m.Ack) -> None:
+        until(lambda: ack in engine.got, str(ack))
+
+    monkeypatch.setattr("checkpointd.secondary.disk.store.LARGE_BATCH", MIB // 4)
+    monkeypatch.setattr(DiskStore, "_write_volumes", write_slowly)
+    try:
+        for part in range(6):
+            wait(send(5, part, final=part == 5))
+        assert started.wait(TIMEOUT)
+        wait(send(6))
+        ack = send(7)
+        until(lambda: lab.secondary.service._guests.drivers[GUEST.uuid].waits_for_sync, "the part that waits")
+        writes.set()
+        wait(ack)
+    finally:
+        flushes.set()
+    lab.secondary.wait_state(SecondaryState.STANDBY)
+
+
 def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
     lab.restart_secondary(disk_journal=MIB)
     protected(lab).close()
     engine = lab.engine(session=8, info=GUEST, first_epoch=3)
     assert engine.wait(m.HelloAck).disks.epoch > 0
     for part in range(3):
-        data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1000, 5) for half in (0, 1))
-        engine.send(engine.frames(5, {}, part=part, final=False, writes=data))
+        data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1024, 5) for half in (0, 1))
+        resync = [] if part else [(Kind.RESYNC, RESYNC_ENTRY.pack(0, 0, 3))]
+        engine.send(engine.frames(5, {}, part=part, final=False, writes=data, more=resync))
         engine.wait(m.Ack, part + 1)
     assert "more in one epoch than the journal holds" in problem_text(
         lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
