@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections.abc import Iterator
@@ -107,7 +108,7 @@ def _predict(options: PrimaryOptions, domain: DomainFacts, standby: Host | None)
             f"{format_rate(link.bytes_per_s)} to {standby.name if standby else endpoint.host} with encryption, and a "
             f"round trip of {_ms(link.round_trip_ns)}.",
         ),
-        ok(_NAME, "For Remus at the present load, with one client that waits for each reply:"),
+        reliability(os.getloadavg()[0] / (os.cpu_count() or 1)),
         *cost_results(cost),
     ]
 
@@ -130,6 +131,14 @@ def _sample(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts,
         closing(hypervisor.attach(info.domid)) as domain,
     ):
         return guest_sample.sample_guest(domain, options, cache_bytes, partial(hypervisor.written_bytes, info))
+
+
+def reliability(load_per_cpu: float) -> CheckResult:
+    """Return the line that precedes a prediction. The model assumes that no thread waits for a CPU. Pure."""
+    if load_per_cpu <= 1:
+        return ok(_NAME, "For Remus at the present load, with one client that waits for each reply:")
+    message = f"This host has a load average of {load_per_cpu:.1f} per CPU. The latency can be far higher than below."
+    return unknown(_NAME, "no-estimate", message, "Give it more CPUs, or repeat this at a lower load.")
 
 
 def cost_results(cost: Cost) -> Iterator[CheckResult]:
