@@ -30,6 +30,10 @@ if TYPE_CHECKING:
 RUN_FACTOR: Final = 3
 MIN_RUN_NS: Final = 1_000_000  # a shorter time is lost in waking the vCPUs
 SUSPEND_SAMPLES: Final = 8  # the fastest of these suspends counts; the others may have waited for a disk
+# Thawing its tasks dirties pages of a guest, which no throttle reduces. They are counted after the least run time, and
+# are at most this many bytes per ns that a suspend takes: 1,000 threads dirty 19 MiB, and suspend in 3 ms or more.
+MAX_THAW_RATE: Final = 8
+THAW_MARGIN: Final = 0.25  # of the window; a guest may always write this much beyond those pages
 # A throttled guest runs for up to this long after an ack, while the link is idle. Otherwise it would miss the requests
 # that the released replies cause, and each round trip would take two epochs.
 RUN_AFTER_ACK_NS: Final = 15_000_000
@@ -58,6 +62,7 @@ class FlowControl:
         # The backlog, in bytes:
         self._memory = self._writes = 0
         self._ceiling: float | None = math.inf  # None: the window is the limit
+        self._thawed: int | None = 0  # see MAX_THAW_RATE; None: not counted yet in this run
         self._log_full = False  # see write_log_full()
         self._counted_ns = now
         self._peak_rate = 0.0  # bytes/ns
@@ -128,6 +133,8 @@ class FlowControl:
         """When the driver has to call counted()."""
         if self.is_suspended or self._ceiling == math.inf or self.is_full:
             return NEVER
+        if self._thawed is None:
+            return self._run_until
         step = max(self._room, MIN_COUNT_STEP * self.window.nbytes)
         gap_ns = min(step / self._peak_rate, MAX_COUNT_GAP_NS) if self._peak_rate else MAX_COUNT_GAP_NS
         return max(self._counted_ns + max(round(gap_ns), MIN_RUN_NS), self._run_until)
@@ -188,12 +195,15 @@ class FlowControl:
 
     def counted(self, pages: int, writes: int, now: int) -> None:
         """Record the backlog: the dirty pages, and the bytes of disk writes."""
+        if self._thawed is None:
+            self._thawed = min(pages * PAGE_SIZE, self._max_thawed)
+            self._memory = max(self._memory, self._thawed)  # they predict no further writes
         if (elapsed_ns := now - self._counted_ns) > 0:
             rate = (pages * PAGE_SIZE + writes - self._memory - self._writes) / elapsed_ns
             self._peak_rate = max(rate, self._peak_rate * 0.5 ** (elapsed_ns / PEAK_HALF_LIFE_NS))
         self._memory, self._writes, self._counted_ns = pages * PAGE_SIZE, writes, now
-        if pages == self._policy.nr_pfns and self.is_oversized:
-            self.interrupt()  # even the holes are dirty: the log is lost or the memory map has changed
+        if self._is_log_lost:
+            self.interrupt()
 
     def write_log_full(self) -> None:
         """Treat the backlog as full until the next checkpoint, whatever parts of disk writes precede that."""
@@ -246,6 +256,13 @@ class FlowControl:
         """Let the guest run freely until the next part of memory is captured."""
         self._ceiling, self._log_full = math.inf, False
 
+    def catch_up(self) -> None:
+        """End an interruption while output is buffered. Clients wait anyway, so the guest stays suspended for all of
+        its backlog, unless that would outlast --stall-timeout.
+        """
+        if not self._is_log_lost and self.window.transfer_ns(self._memory) <= self._policy.stall_timeout_ns:
+            self._ceiling = None
+
     # ------------------------------------------------------------ the secondary
 
     def captured(self, now: int) -> None:
@@ -281,10 +298,22 @@ class FlowControl:
     def _start_run(self, now: int) -> None:
         self._run_started = self._counted_ns = now
         self._run_until = now + min_run_ns(min(self._suspend_times))
+        self._thawed = None if self._max_thawed > (1 - THAW_MARGIN) * self.window.nbytes else 0
+
+    @property
+    def _max_thawed(self) -> int:
+        return MAX_THAW_RATE * min(self._suspend_times)
+
+    @property
+    def _is_log_lost(self) -> bool:
+        """Whether even the holes are dirty. That also follows each change of the memory map."""
+        return self._memory // PAGE_SIZE == self._policy.nr_pfns and self.is_oversized
 
     @property
     def _room(self) -> float:
         """The bytes that the guest may still write."""
         if self._ceiling is None:
-            return self.window.nbytes - self._memory - self._writes
+            least = (self._thawed or 0) + THAW_MARGIN * self.window.nbytes
+            limit = min(max(self.window.nbytes, least), MAX_CHECKPOINT_FILL * self._policy.checkpoint_bytes)
+            return limit - self._memory - self._writes
         return max(self._ceiling, self.window.nbytes) - self._memory

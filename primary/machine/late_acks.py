@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-# An epoch may take this long per byte, so that the guest's own load is not attributed to the secondary. It is 20 MB/s,
-# a sixth of a gigabit link.
-NS_PER_BYTE: Final = 50
+# An epoch may take this long per byte, so that the guest's own load is not attributed to the secondary. It is 5 MB/s,
+# the share of a gigabit link beside twenty busy neighbours.
+NS_PER_BYTE: Final = 200
 # In multiples of --peer-timeout (1 s), which is longer on slow hosts and links:
 LATE: Final = 0.4  # an ack normally takes milliseconds
 STALL_MAX: Final = 4  # that one late ack counts for, so that one or two outages are no pattern

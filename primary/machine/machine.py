@@ -74,6 +74,9 @@ LAST_RETRY_NS = 30_000_000_000
 # ns; time limit for sending the last disk writes of a guest that has ended. They amount to tens of MiB, such as file
 # system journals, which takes seconds on a slow link. A rebooting guest waits meanwhile.
 LAST_WRITES_NS = 30_000_000_000
+# ns; a secondary may defer a full sync indefinitely, so a throttled guest waits only this long for such a part. Slow
+# volumes store a full write log in that time.
+MAX_DEFERRAL_NS = 15_000_000_000
 
 
 _PendingRequest = PendingInvalidation | PendingShutdown | PendingHandover
@@ -279,9 +282,9 @@ class PrimaryMachine:
             case e.Staged():
                 self._on_staged(event)
             case e.ArenaOverflow():
-                self._next.overflowed(event, self._now)
+                self._next.overflowed(event, self._now, buffering=self.output.buffering)
             case e.GuestSuspended():
-                self._next.suspended(event, self._now)
+                self._next.suspended(event, self._now, buffering=self.output.buffering)
             case e.StageFailed():
                 self._on_stage_failed(event)
             case e.WriteLogOverflow():
@@ -399,7 +402,7 @@ class PrimaryMachine:
 
     @property
     def _is_overdue(self) -> bool:
-        return self._next.is_overdue(self._now) and not self.awaits_storage
+        return self._next.is_overdue(self._now) and not (self.awaits_storage or self._switchover.ends_capture)
 
     def _check_heartbeat(self, last_contact_ns: int) -> None:
         """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return."""
@@ -451,7 +454,7 @@ class PrimaryMachine:
     def _peer_progressed(self) -> None:
         self._next.stall.progressed(self._now)
         self.flow.progress_ns = self._now
-        if self.flow.is_in_control(self._now) or self._switchover.guest_stopped:
+        if self.flow.is_in_control(self._now) or self._switchover.ends_capture:
             self._switchover.progressed(self.policy.ack_timeout_ns, self._now)
 
     # ------------------------------------------------------------ session
@@ -498,6 +501,7 @@ class PrimaryMachine:
             current = self.acked_epoch is not None and not self._is_overdue
             self._enter(PrimaryState.PROTECTED if current else PrimaryState.SYNCING, problems.PEER_RECONNECTED)
         self._in_flight.reset_timers(self._now)
+        self.flow.window.reconnected(self._now)
         head = self._in_flight.head
         if head and head.sent:
             self._emit(head.query(self._now))
@@ -650,6 +654,8 @@ class PrimaryMachine:
         self._peer_progressed()
         if self.acked_epoch is not None:
             return  # no full sync is waiting
+        if (head := self._in_flight.head) and self._now - head.staged_ns > MAX_DEFERRAL_NS:
+            self.flow.interrupt()
         if self.state is PrimaryState.SYNCING:
             self.reason = problems.SYNC_DEFERRED
 
@@ -696,7 +702,7 @@ class PrimaryMachine:
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one if output has been buffered for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
-        if self._switchover.guest_stopped:  # flow control has ended, but the last epoch is certain to complete
+        if self._switchover.ends_capture:  # flow control has ended, but the last parts are certain to complete
             waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
         if self._invalidation is not None:
             self._repeat_request(self._invalidation)

@@ -191,10 +191,12 @@ class NextEpoch:
             self.phase = CapturePhase.DRAIN
             self._not_before = now
 
-    def suspended(self, event: GuestSuspended, now: int) -> None:
+    def suspended(self, event: GuestSuspended, now: int, *, buffering: bool) -> None:
         """Record that flow control has suspended the guest."""
         self.flow.counted(event.dirty, event.writes, now)
         self.flow.suspended(event.suspend_ns + self.suspend.finished(), now)
+        if buffering:
+            self.flow.catch_up()
         if self.flow.is_oversized:
             self.phase = CapturePhase.PRECOPY
 
@@ -240,12 +242,14 @@ class NextEpoch:
             self.phase = self._after_disks
             self._not_before = now
 
-    def overflowed(self, event: ArenaOverflow, now: int) -> None:
+    def overflowed(self, event: ArenaOverflow, now: int, *, buffering: bool) -> None:
         """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena."""
         self.stall.progressed(now)
         self.suspend.finished()
         self.scheduler.overflowed(now, event.dirty / self._policy.arena_pages)
         self.flow.overflowed(event.dirty, now)
+        if buffering:
+            self.flow.catch_up()
         self.phase = CapturePhase.PRECOPY
 
     def failed(self, event: StageFailed, now: int) -> None:

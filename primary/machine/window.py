@@ -49,6 +49,10 @@ class Window:
             self._started = now
         self.parts.append(nbytes)
 
+    def reconnected(self, now: int) -> None:
+        """Keep an outage out of the measured rate."""
+        self._started = now
+
     def completed(self, delivered: int, now: int) -> None:
         """Record the ack of the oldest part, whose last frame has arrived at the time `delivered`."""
         nbytes, elapsed_ns, self._started = self.parts.popleft(), now - self._started, now

@@ -40,6 +40,7 @@ class Guest:
     interval: IntervalPolicy = field(default_factory=OutputDriven)
     max_throttle: float = 1.0
     think_ns: int = 0  # the least time between two requests
+    thaw_bytes: int = 0  # that each resume dirties
 
     def __post_init__(self) -> None:
         pages = {"arena_pages": min(self.arena, self.ram) // PAGE_SIZE, "ram_pages": self.ram // PAGE_SIZE}
@@ -53,6 +54,7 @@ class Guest:
         self.unsent = self.sent = 0.0  # bytes: left of the part on the wire, and delivered in total
         self.part: e.SendPart | None = None  # on the wire
         self.inbox: list[tuple[int, e.PrimaryEvent]] = [(0, e.HelloAcked(same_process=False, has_image=False))]
+        self.failures: list[e.PrimaryEvent] = []  # the results of the next attempts to suspend
         self._unread = 0  # bytes that the first pass has left
         self._dirty = self._writes = 0.0  # bytes
         self._arenas: dict[int, tuple[int, int]] = {}  # the bytes of memory and of writes in each
@@ -85,6 +87,8 @@ class Guest:
         if self.suspended or (ns := end - max(start, self._works_from)) <= 0:
             return
         self.work_ns += ns
+        if start <= self._works_from:
+            self._dirty = max(self._dirty, self.thaw_bytes)
         self._dirty = max(self._dirty, min(self._dirty + self.load.rate * ns / SECOND, self.load.working_set))
         self._writes += min(self.load.disk_rate * ns / SECOND, RING - self._ring_used)
         if self._ring_used > RING / 2 and not self._log_signalled:
@@ -122,6 +126,8 @@ class Guest:
             case e.Precopy(arena):
                 pages = min(self._pages, self.machine.policy.arena_pages, step.max_pages or NEVER)
                 self._result = now + _copy_ns(pages), self._stage(arena, pages)
+            case e.Checkpoint() | e.SuspendGuest() if self.failures and not self.suspended:
+                self._result = now, self.failures.pop(0)
             case e.Checkpoint():
                 self._checkpoint(step, now)
             case e.SuspendGuest():
@@ -146,9 +152,8 @@ class Guest:
                 self._unread, self._dirty = self.ram, 0
             case e.ProbeGuest():
                 self._result = now, e.GuestProbed(alive=True, ended=False)
-            case e.StoreHandover(epoch):
-                assert self.suspended
-                assert not self._pages
+            case e.StoreHandover(epoch, fault):
+                assert fault or (self.suspended and not self._pages)
                 self._result = now, e.HandoverStored(epoch)
             case e.SendSwitchoverRequest():
                 self.inbox.append((now, e.SwitchoverAnswered(None)))

@@ -9,10 +9,11 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.daemon.status import ThrottleCause
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.primary.machine import PrimaryState, flow_control, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
+from checkpointd.util.fitness import OK, Evidence, Fitness
 from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, RING, SECOND, Guest, Host, Load
 from tests.support.rigs.primary_machine import MS, kinds
 
@@ -20,6 +21,9 @@ HEAVY = Load(GIB, 2e9)
 COPY = Load(GIB, 3e8, disk_rate=5e8)
 IDLE = Load(MIB // 4, 1e9)
 ALWAYS_PROTECTED = [PrimaryState.SYNCING, PrimaryState.PROTECTED]
+each_failure = pytest.mark.parametrize(
+    "failure", [e.SuspendDelayed(SuspendState.RUNNING, MS), e.StageFailed("EBUSY")], ids=["refusal", "error"]
+)
 each_schedule = pytest.mark.parametrize("interval", [OutputDriven(), Fixed(100 * MS)], ids=["output", "fixed"])
 
 
@@ -147,6 +151,18 @@ def test_throttle_begins_and_ends_with_the_load(interval: IntervalPolicy) -> Non
     assert (guest.throttles, guest.suspended, guest.machine.flow.status(host.now)) == (0, False, None)
 
 
+@pytest.mark.parametrize("suspend_ms", [5, 50])
+def test_pages_that_each_resume_dirties_do_not_sustain_the_throttle(suspend_ms: int) -> None:
+    host, guest = protected(Guest(HEAVY, 256 * MIB, 32 * MIB, suspend_ms * MS, thaw_bytes=19 * MIB))
+    guest.load = IDLE
+    host.run(4)
+    host.measure(3)
+    assert not guest.throttles
+    guest.load = HEAVY
+    host.measure(3)
+    assert guest.throttles
+
+
 def test_busy_guest_at_most_doubles_the_wait_of_a_quiet_neighbour() -> None:
     quiet, busy = Guest(IDLE, ram=64 * MIB), Guest(IDLE, ram=256 * MIB)
     host = Host([quiet, busy])
@@ -201,6 +217,73 @@ def test_short_outage_under_load_keeps_the_replica() -> None:
     host.link, host.heartbeats = GIGABIT, True
     host.run(10)
     assert guest.states == [*ALWAYS_PROTECTED, PrimaryState.DISCONNECTED, PrimaryState.PROTECTED]
+
+
+def outage(load: Load, seconds: int, stall_timeout_ns: int = 60 * SECOND) -> Guest:
+    """Return a guest 11 s after an outage of the link."""
+    host, guest = protected(Guest(IDLE, ram=GIB, interval=Fixed(100 * MS)))
+    guest.inbox.append((host.now, e.PolicyChanged(replace(guest.machine.policy, stall_timeout_ns=stall_timeout_ns))))
+    guest.load = load
+    host.run(2)
+    host.link, host.heartbeats = 0, False
+    host.run(seconds)
+    host.link, host.heartbeats = GIGABIT, True
+    host.measure(11)
+    return guest
+
+
+@pytest.mark.parametrize(("rate", "seconds"), [(2e9, 8), (1e12, 8), (GIGABIT / 2, 20)])
+def test_backlog_of_a_long_outage_is_sent_as_one_epoch(rate: float, seconds: int) -> None:
+    guest = outage(Load(GIB, rate), seconds)
+    assert e.SendInvalidate not in kinds(guest.log)
+    assert guest.machine.state is PrimaryState.PROTECTED
+    assert guest.waits
+
+
+def test_clients_do_not_wait_for_a_backlog_that_outlasts_the_stall_timeout() -> None:
+    assert PrimaryState.INVALIDATING in outage(HEAVY, 8, stall_timeout_ns=3 * SECOND).states
+
+
+@each_failure
+def test_passing_failure_under_load_keeps_the_protection(failure: e.PrimaryEvent) -> None:
+    host, guest = throttled(oversized=False)
+    guest.failures = 5 * [failure]
+    host.run(12)
+    assert guest.states == ALWAYS_PROTECTED
+
+
+@each_failure
+def test_lasting_failure_under_load_releases_output(failure: e.PrimaryEvent) -> None:
+    host, guest = throttled(oversized=False)
+    guest.failures = 5 * [failure]
+    while not guest.machine.flow.is_oversized:
+        host.run(0.01)
+    guest.failures = 1000 * [failure]
+    host.run(16)
+    assert e.SendInvalidate in kinds(guest.log)
+
+
+def test_deferred_sync_does_not_keep_the_guest_suspended() -> None:
+    host = Host([guest := Guest(HEAVY, 256 * MIB)])
+    while not (guest.suspended and guest.part):
+        host.run(0.01)
+    host.link = 0
+    for _ in range(40):
+        guest.inbox.append((host.now, e.Deferred(guest.part.epoch, guest.part.part)))
+        host.measure(0.5)
+    assert guest.work_ns == SECOND / 2
+    host.link = GIGABIT
+    host.protect()
+
+
+def test_yield_waits_for_a_large_part_on_a_shared_link() -> None:
+    host, guest = protected(Guest(IDLE, ram=256 * MIB), GIGABIT / 11)
+    guest.load = Load(100 * MIB, 1e12)
+    unfit = Fitness(OK, OK, Evidence.of(problems.STALLED))
+    guest.inbox.append((host.now, e.FitnessChanged(unfit, Fitness(OK, OK, OK))))
+    host.run(22)
+    assert guest.states == [*ALWAYS_PROTECTED, PrimaryState.HANDED_OVER]
+    assert e.SwitchoverFailed not in kinds(guest.log)
 
 
 @pytest.mark.parametrize("oversized", [False, True])

@@ -17,6 +17,7 @@ MS, SECOND = 10**6, 10**9
         pytest.param(200, 300, 50, 0, False, id="long round trip"),
         pytest.param(2, 9000, 50, 0, False, id="two outages"),
         pytest.param(50, 800, 50, 80 << 20, False, id="large epochs"),
+        pytest.param(50, 1900, 50, 19 << 20, False, id="ten busy neighbours"),
         pytest.param(50, 800, 800, 0, False, id="owner stalls"),
     ],
 )
