@@ -435,13 +435,19 @@ def test_complete_shutdown_applies_on_reboot_only_with_permit(
 
 
 def test_inspect_reports_type_and_state_of_the_domain(
-    hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: inspection.XenDomainFacts(0, None, CpuPolicy()))
     monkeypatch.setattr(xl, "configuration", lambda _: xl.XlConfig.of(xl_config("pvh")))
     assert "was tested in the lab" in hypervisor.check_release().message
     facts = hypervisor.inspect(info_of(), 0)
     assert (facts.state, facts.engine, facts.eligibility[0].message) == ("running", None, "PVH")
+    hypervisor.pause(info_of())
+    assert hypervisor.inspect(info_of(), 0).state == "paused"
+    engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, identify()))
+    dom0.guest.flags = 0
+    dom0.stop(SUSPEND)  # throttled
+    assert hypervisor.inspect(info_of(), 0).state == "running"
     hypervisor.pause(info_of())
     assert hypervisor.inspect(info_of(), 0).state == "paused"
 
