@@ -19,7 +19,7 @@ from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, LabError, Place, digest
 from tests.support.lab.requirements import run
 from tests.support.lab.rig import FAILOVER_LIMIT, Rig, RunningGuest
-from tests.support.processes import TIMEOUT, until
+from tests.support.processes import until
 
 FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"
@@ -154,4 +154,4 @@ def boot(rig: Rig, host: Machine, guest: DatabaseGuest = DATABASE) -> RunningGue
 
 def shut_down(rig: Rig, host: Machine) -> None:
     host.ssh(f"xl shutdown -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
-    until(lambda: not rig.state(host, DATABASE.name), "xl has not destroyed the domain", TIMEOUT)
+    until(lambda: not rig.state(host, DATABASE.name), "xl has not destroyed the domain", FAILOVER_LIMIT)
