@@ -20,7 +20,7 @@ from tests.support.chaos.kills import EpochScenario, Report, Scenario
 from tests.support.clock import NEVER_NS
 from tests.support.processes import TIMEOUT, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire
-from tests.support.rigs.installation import Installation, resume
+from tests.support.rigs.installation import FAILOVER_STATES, Installation, resume
 from tests.support.rigs.switchover import NAME, two_hosts
 
 pytestmark = pytest.mark.slow
@@ -134,6 +134,10 @@ class BusyScenario(EpochScenario):
         if self.plan.victims in (ENGINE, SECONDARY_ONLY):
             wait_rewritten(self.on, self._load)  # a throttled guest would wait for an ack
         return known
+
+    def expect_protected(self, since: int, forbidden: tuple[str, ...] = FAILOVER_STATES) -> None:
+        self.on.process_of(PRIMARY).state("protected", since=since, timeout=SYNC_TIMEOUT)
+        super().expect_protected(since, forbidden)
 
 
 @pytest.mark.parametrize("load", [SMALL, pytest.param(LARGE, marks=pytest.mark.campaign)], ids=["small", "large"])
