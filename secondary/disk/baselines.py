@@ -144,7 +144,7 @@ class Baselines:
         point = sync_point(sessions, synced)
         # Pending writes of another session may be another primary's.
         if point is None or (
-            store.unsynced and _session_of(sessions, store.committed) != _session_of(sessions, synced)
+            store.has_pending_writes and _session_of(sessions, store.committed) != _session_of(sessions, synced)
         ):
             return {}
         return {n: Baseline((point,), stored.merged(synced, *disk)) for n, disk in enumerate(self._sizes.items())}

@@ -253,6 +253,7 @@ class _GrowingFile(DirectFile):
     """A log beside a journal. It grows as it is written, and never fills its file system."""
 
     kind: str  # the suffix of its name
+    headroom = 0  # bytes that it leaves free in addition to RESERVE
 
     def __init__(self, journal: Path, limit: int, calls: PendingCalls | None = None) -> None:
         """Open the log, and create it if it is missing. Raises StateError."""
@@ -269,8 +270,8 @@ class _GrowingFile(DirectFile):
             ) from error
 
     def write(self, offset: int, data: BytesLike) -> None:
-        """Write to the log. Raises OSError; ENOSPC if less than RESERVE would remain free."""
-        if not has_log_space(self._fd, len(data)):
+        """Write to the log. Raises OSError; ENOSPC if too little would remain free."""
+        if not has_log_space(self._fd, len(data) + self.headroom):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         super().write(offset, data)
         self.size = max(self.size, offset + len(data))
@@ -300,6 +301,7 @@ class WriteSpillFile(_GrowingFile):
     """The spill file (spill.py). It takes space only while writes exceed the journal or the memory for them."""
 
     kind = "spill"
+    headroom = 192 << 20  # for the undo and overlay logs of all guests; the spill file for pages leaves as much
 
     def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
         super().__init__(journal, sys.maxsize, calls)

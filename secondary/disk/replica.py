@@ -520,7 +520,7 @@ class GuestDisks:
         may_spill = not no_replica and not (self._large_resync and store.admitted_bytes + size > self._area)
         if not (may_spill and store.is_spilling):
             try:
-                self._reserve(store, size, may_wait=final and not may_spill)
+                self._reserve(store, size)
                 self._account(store.admit, self._writes(frames), final=final)
             except JournalFullError:
                 if not (may_spill and store.has_large_batch):
@@ -590,13 +590,13 @@ class GuestDisks:
 
     # ------------------------------------------------------------ memory
 
-    def _reserve(self, store: DiskStore, more: int, *, may_wait: bool) -> None:
-        """Reserve memory for received writes. Raises JournalFullError if a sync() will free some, or if they `may_wait`
-        for other guests. Otherwise raises TooLargeError.
+    def _reserve(self, store: DiskStore, more: int) -> None:
+        """Reserve memory for received writes. Raises JournalFullError if a sync() will free some, and otherwise
+        TooLargeError. They never wait for other guests, whose volumes may have failed.
         """
         if self._resize_reservation(store, more):
             return
-        if store.unsynced or (may_wait and not store.waiting):
+        if store.unsynced:
             raise JournalFullError(_NO_MEMORY)
         raise TooLargeError(
             "The resync of the guest's disks does not fit in memory. The guest is unprotected while it is written "

@@ -46,8 +46,10 @@ class Spill:
             (disk, start, end) if start < HEAD_BYTES else (disk, start - start % RUN, end + -end % RUN)
             for disk, start, end in writes.spans()
         }
+        added = WriteSet()  # separate, because each insertion into a long list would shift half of it
         for disk, start, end in sorted(spans):
-            self.covered.add(disk, Extent(start, end, None))
+            added.add(disk, Extent(start, end, None))
+        self.covered.update(added)
 
     def covered_with(self, later: WriteSet) -> WriteSet:
         """Return extents that include these records' writes and `later`. Only their ranges are meaningful."""

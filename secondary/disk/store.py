@@ -137,6 +137,9 @@ class DiskStore:
         # The spilled writes that precede `_batch`, `_committed` and `_admitted`. Guarded by `_memory`.
         self._batch_spill, self._committed_spill, self._admitted_spill = Spill(), Spill(), Spill()
         self._journalled = False  # `_batch` is durable in the journal, and must not be rewritten there
+        # `_batch` is durable on the volumes, and must not be rewritten there: its older writes would return, while a
+        # superblock may have ended its replay.
+        self._applied = False
         self._resync_queued = 0  # bytes that wait to be written to the volumes, including zeros
         self._resync_writing = 0  # bytes of data that are being written to the volumes
         self._log = UndoLog(undo_file, volumes)
@@ -193,6 +196,12 @@ class DiskStore:
         return self._committed.count > 0 or self._resync_writing > 0 or self._batch is not None
 
     @property
+    def has_pending_writes(self) -> bool:
+        """Whether committed writes, in memory or spilled, may be missing from the volumes."""
+        with self._memory:
+            return self.unsynced or bool(self._committed_spill)
+
+    @property
     def admitted(self) -> list[tuple[str, int, int]]:
         """The WriteSet.spans() that include all writes that were admitted and are not committed."""
         with self._memory:
@@ -218,7 +227,7 @@ class DiskStore:
         """
         with self._memory:
             if (batch := self._batch) is None or not self.has_large_batch:
-                return False
+                return self._committed_spill.records.size >= LARGE_BATCH  # a large batch has yet to start
             size = batch.spilled.size + batch.writes.size
             done = min(1.0, self._batch_written / (size + batch.writes.size))  # unless spilled, it is written twice
             later = self._committed_spill.records.size + self._committed.size + self.admitted_bytes
@@ -331,7 +340,7 @@ class DiskStore:
                         self._next_number(), epoch, self._committed, self._samples, self._committed_time, spill.records
                     )
                     self._batch_spill, self._committed_spill = spill, Spill()
-                    self._journalled, self._batch_written = False, 0
+                    self._journalled, self._applied, self._batch_written = False, False, 0
                     self._committed = WriteSet()
                 self._advanced = False
             self._finish_batch()
@@ -387,6 +396,8 @@ class DiskStore:
             self._closed = True
             self.overlay_log.close()
             self.discard_admitted()
+            self._spill_log.free(self._committed_spill)
+            self._committed_spill = Spill()
             for file in filter(None, (self._journal, self._log.file, self._spill_log.file, *self._volumes.values())):
                 file.close()
 
@@ -797,16 +808,17 @@ class DiskStore:
             self._write_ahead(self._batch)
             self._journalled = True
             failpoints.point("disk.journalled")
-        samples = self._batch.samples
-        for writes in chain(self._read_spilled(self._batch_spill), [self._batch.writes]):
-            self._write_volumes(writes)
-            self._sync_volumes()
-            samples = samples.after(writes)
-        self._samples = samples
+        if not self._applied:
+            samples = self._batch.samples
+            for writes in chain(self._read_spilled(self._batch_spill), [self._batch.writes]):
+                self._write_volumes(writes)
+                self._sync_volumes()
+                samples = samples.after(writes)
+            self._samples, self._applied = samples, True
         self.synced, self.time = self._batch.epoch, self._batch.time
         self.overlay_log.begin(self._batch.number)
         if spill := self._batch_spill:
-            self._samples = samples.completed(self._volumes)
+            self._samples = self._samples.completed(self._volumes)
             self._write_superblock(DiskState.CONSISTENT, self.synced)
         with self._memory:
             self._batch, self._batch_spill = None, Spill()

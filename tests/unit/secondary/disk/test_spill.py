@@ -11,25 +11,28 @@ from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.block.write_set import RUN, Extent, Write, WriteSet
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, files, spill, store
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.receive.budget import Budget
-from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from checkpointd.secondary.receive.budget import Budget, Reservation
+from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
+from checkpointd.util.high_water import HighWaterMark
 from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.messages import IN_MEMORY
-from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 PART, AREA, SIZE = 32 << 10, 512 << 10, 3 << 20  # bytes
 LARGE = 3 * AREA // PART  # parts
+EIO = OSError(errno.EIO, "broken")
 INFO = DomainInfo(UUID, 4, "web", 1000, 1000, "fake", HostIdentity("boot", 1, 1), disks={"xvda": SIZE})
 
 
@@ -125,7 +128,7 @@ def test_replay_requires_an_intact_spill_file(
     replica.write(LARGE)
     replica.commit()
     with monkeypatch.context() as broken:
-        broken.setattr(DirectFile, "write_scattered", Mock(side_effect=OSError(errno.EIO, "broken")))
+        broken.setattr(DirectFile, "write_scattered", Mock(side_effect=EIO))
         assert not replica.disks.sync()
         replica.progressed.assert_called()
         replica.progressed.reset_mock()
@@ -171,3 +174,96 @@ def test_slow_volume_delays_each_ack_briefly(replica: Replica, monkeypatch: pyte
     assert replica.budget.used <= 6 * PART, "a failover has little to flush"
     assert replica.disks.sync()
     assert replica.is_on_volume()
+
+
+def test_spill_is_not_applied_again_once_a_superblock_may_have_ended_its_replay(
+    replica: Replica, tmp_path: Path
+) -> None:
+    """Its first records have sectors that later ones overwrite."""
+    replica.write(LARGE)
+    replica.commit()
+    with patch.object(HighWaterMark, "write", side_effect=[None, EIO]):  # after the batch, and after the superblock
+        assert not replica.disks.sync()
+    with patch.object(DirectFile, "sync", side_effect=[None, None, None, SystemExit]), suppress(SystemExit):
+        replica.disks.sync()
+    replica.disks.close()
+    with recover(tmp_path, UUID, {"xvda": replica.volume}) as recovered:
+        assert recovered.epoch == (1, 2)
+    assert replica.is_on_volume()
+
+
+@pytest.mark.parametrize("parts", [1, LARGE])
+def test_no_baseline_is_reported_while_writes_of_another_session_are_pending(replica: Replica, parts: int) -> None:
+    replica.disks.begin(INFO, 1, 2, ANY_VOLUME)
+    replica.disks.admit(2, [], resync=IN_SYNC, final=False, no_replica=False)
+    replica.write(parts)
+    replica.commit()
+    replica.disks.begin(INFO, 1, 3, ANY_VOLUME)
+    assert (reported := replica.disks.synced_disks)
+    assert not reported.baselines
+
+
+def test_large_epochs_do_not_accumulate_behind_a_failed_volume(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "LARGE_BATCH", 2 * PART)
+    replica.write(1)
+    replica.commit()
+    with patch.object(DirectFile, "write_scattered", side_effect=EIO):
+        assert not replica.disks.sync()
+    replica.write(LARGE)
+    replica.commit()
+    with pytest.raises(JournalFullError):
+        replica.write(LARGE)
+    assert replica.disks.sync()
+    replica.write(LARGE)
+
+
+def test_spill_leaves_space_for_the_logs_of_all_guests(replica: Replica, tmp_path: Path) -> None:
+    with patch("os.statvfs", return_value=Mock(f_bavail=2 * files.RESERVE, f_frsize=1)):
+        with pytest.raises(TooLargeError, match="No space left"):
+            replica.write(LARGE)
+        assert files.has_log_space(tmp_path)
+
+
+def test_sync_completes_while_another_guest_has_all_memory_for_writes(replica: Replica) -> None:
+    replica.budget.limit = AREA
+    assert Reservation(replica.budget.account()).resize(AREA)
+    replica.write(1, final=True, no_replica=True)
+    replica.commit()
+    assert replica.disks.sync()
+    assert replica.is_on_volume()
+
+
+@pytest.mark.parametrize("ended", [None, EndReason.POWEROFF])
+def test_end_of_session_keeps_spilled_writes_only_after_a_shutdown(replica: Replica, ended: EndReason | None) -> None:
+    replica.write(LARGE)
+    replica.commit()
+    replica.write(LARGE)
+    if replica.disks.end(ended):
+        replica.commit()
+    assert (replica.epoch, replica.spill.stat().st_size) == (3 if ended else 2, 0)
+    assert replica.is_on_volume()
+
+
+def test_close_frees_the_records_that_no_batch_names(replica: Replica) -> None:
+    replica.write(LARGE)
+    replica.commit()
+    replica.write(LARGE)
+    replica.disks.close()
+    assert replica.spill.stat().st_size == 0
+
+
+def test_scattered_records_are_not_inserted_into_a_long_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each insertion would shift that list, so the replay of a few GiB on a large disk would take minutes."""
+    add, lengths, covering = WriteSet.add, [], spill.Spill()
+
+    def count(writes: WriteSet, disk: str, extent: Extent) -> None:
+        lengths.append(writes.count)
+        add(writes, disk, extent)
+
+    monkeypatch.setattr(WriteSet, "add", count)
+    for region in range(20, 0, -1):
+        covering.cover(WriteSet([Write("xvda", region * RUN, 512, None)]))
+    assert covering.covered.count == 20
+    assert not any(lengths)
