@@ -137,6 +137,7 @@ class Replica(Image):
             )
         with self.lock:
             self.state = ImageState.TORN
+            commit_disks()  # first: the writes are acknowledged, and merging a spill file takes long and can fail
             self._merge_precopy()
             failpoints.point("secondary.mid-commit")
             apply_part(part, self.address, self.nr_pfns, self.populated, self.checksums)
@@ -144,7 +145,6 @@ class Replica(Image):
             self.epoch = part.epoch
             self._mark_changed(part)
             self.state = ImageState.COMPLETE
-            commit_disks()
         self.discard_precopy()
         self._release_unused()
         with self.lock:

@@ -253,6 +253,14 @@ def test_spill_read_error_in_commit_leaves_no_promotable_replica(spilled: Replic
     assert not spilled.is_complete
 
 
+def test_acked_disk_writes_are_committed_even_if_the_spill_file_is_unreadable(spilled: Replica) -> None:
+    part, commit_disks = load(2, 1), Mock()
+    spilled.admit(part)
+    with patch.object(os, "pread", EIO), pytest.raises(SpillError):
+        spilled.commit(part, KEY, commit_disks)
+    commit_disks.assert_called_once()
+
+
 @pytest.mark.parametrize("fault", READ_FAULTS)
 def test_spill_read_error_in_invalidation_refuses_rest_of_epoch(spilled: Replica, fault: object) -> None:
     with patch.object(os, "pread", fault):
