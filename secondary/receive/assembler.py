@@ -196,8 +196,8 @@ class EpochAssembler:
     def query(self, epoch: int, part: int) -> Missing | Ack | None:
         """Return the reply to QUERY: the part's missing frames, or its ack. None: the part waits.
 
-        Missing without ranges restarts the primary's timeouts. While output may be waiting, it is returned only if
-        the work for which the part waits has advanced since the last query, so that hung storage does cause a timeout.
+        Missing without ranges restarts the primary's timeouts, also those that end a throttle and backpressure. So it
+        is returned only if the work for which the part waits has advanced since the last query.
         """
         buffer, budget, deferred = self._current, self._budget, Missing(epoch, part, ())
         advanced, others_advanced = budget.steps != self._steps, budget.shared_steps != self._shared_steps
@@ -212,7 +212,7 @@ class EpochAssembler:
             return Missing(epoch, part, PART_END_ONLY)  # its size is not known
         if buffer.starved and not buffer.claim_rest(urgent=self._urgent()):
             buffer.defer()
-            return deferred if advanced or others_advanced or not self._urgent() else None
+            return deferred if advanced or (others_advanced and not buffer.memory.awaits_own_guest) else None
         return Missing(epoch, part, buffer.gaps())
 
     def tick(self) -> Missing | None:

@@ -126,7 +126,7 @@ class Reservation:
 
     def claim(self, size: int, *, urgent: bool) -> bool:
         """Reserve at least `size` bytes in total. Return False if that exceeds the budget, or if others are queued
-        ahead. The reservation then stays queued until a later call succeeds.
+        ahead. The reservation then stays queued until a later call succeeds, except while it `awaits_own_guest`.
 
         `urgent`: the guest has a replica, so output may be waiting. Only then does its allowance apply.
         """
@@ -141,6 +141,8 @@ class Reservation:
                         self._ticket = next(pool.tickets) + (0 if urgent else 2 * MAX_OVERTAKES + 1)
                     pool.waiting[self] = self._ticket
                 if self._is_behind() or not self._resize(size):
+                    if self._others():  # a commit can take minutes. The ticket keeps this part's place
+                        pool.waiting.pop(self, None)
                     return False
                 pool.waiting.pop(self, None)
             pool.steps += bool(self._budget.charged)
@@ -159,6 +161,12 @@ class Reservation:
         return self._budget.charged > 0
 
     @property
+    def awaits_own_guest(self) -> bool:
+        """Whether an earlier part of the same guest still has memory. This one cannot be admitted until then."""
+        with self._pool.lock:
+            return self._others() > 0
+
+    @property
     def is_wanted(self) -> bool:
         """Whether others wait for memory."""
         with self._pool.lock:
@@ -174,9 +182,13 @@ class Reservation:
         waiting = self._pool.waiting
         return self in waiting and waiting[self] > min(waiting.values())
 
+    def _others(self) -> int:
+        """Return the bytes of the account's other reservations."""
+        return sum(other.size for other in self._budget.reservations if other is not self)
+
     def _charge(self, size: int) -> int:
         """Return the bytes that the account is charged if this reservation has `size` bytes."""
-        total = size + sum(other.size for other in self._budget.reservations if other is not self)
+        total = size + self._others()
         return total if total > self._allowance else 0
 
     def _resize(self, size: int) -> bool:

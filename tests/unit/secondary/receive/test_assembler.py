@@ -88,8 +88,8 @@ class Bench:
 
     def __init__(self, limit: int = 1 << 20, *, urgent: bool = False, beside: Bench | None = None) -> None:
         """`beside`: another one, whose budget they share."""
-        self.budget: Budget = beside.budget if beside else Budget(limit)
-        self.others = Reservation(self.budget)  # memory that other guests have
+        self.budget: Budget = beside.budget.account() if beside else Budget(limit)
+        self.others = Reservation(self.budget.account())  # memory that other guests have
         self.assembler = EpochAssembler(INFO, KEY, self.budget, first_epoch=1, urgent=lambda: urgent)
         self.parts: list[Part] = []
 
@@ -416,6 +416,28 @@ def test_concurrent_syncs_queue_without_wasting_bandwidth(guests: int, capacity:
     assert budget.used == 0
     wanted = guests * sum(len(payload) for part in parts for _, payload in part)
     assert nbytes < 1.25 * wanted
+
+
+def test_sync_that_waits_for_a_hung_guest_reports_no_progress(bench: Bench) -> None:
+    """Its primary would keep the guest suspended, or its disk writes blocked."""
+    assert bench.others.resize(bench.budget.limit)
+    assert bench.feed(*a_part()) == [LATER]
+    assert [bench.assembler.query(1, 0) for _ in range(3)] == [LATER, None, None]
+
+
+def test_part_that_waits_for_a_commit_of_its_own_guest_delays_no_other() -> None:
+    busy = Bench(60_000, urgent=True)
+    other = Bench(urgent=True, beside=busy)
+    busy.feed(*a_part(kinds=8))
+    busy.ack(busy.parts[0])
+    busy.feed(*a_part(2, kinds=8))
+    busy.assembler.query(2, 0)
+    assert isinstance(other.feed(*a_part(kinds=2))[-1], Part)
+    assert busy.assembler.query(2, 0) is None, "the commit has not advanced"
+    other.parts.pop().memory.release()
+    busy.parts.pop().memory.release()
+    assert busy.assembler.tick() == Missing(2, 0, ALL_OF_8.ranges)
+    busy.close()
 
 
 def test_urgent_part_bypasses_queue() -> None:
