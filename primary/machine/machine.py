@@ -185,7 +185,7 @@ class PrimaryMachine:
         """Whether the guest's disk writes wait for space in the write log, because replication is going to free it."""
         if self._capture_stopped or not self.policy.max_throttle:
             return False
-        is_idle = self.state in REPLICATING and not self.in_flight
+        is_idle = self.state in REPLICATING and not (self.in_flight or self._next.is_failing)
         return is_idle or self._now - self.flow.progress_ns <= self.policy.ack_timeout_ns
 
     @property

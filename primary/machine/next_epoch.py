@@ -84,6 +84,7 @@ class NextEpoch:
         self.stall = StallTimer(now, policy.stall_timeout_ns)
         self.starts_resync = False  # the next capture starts a disk resync
         self.has_resync = False  # the epoch includes one
+        self.is_failing = False  # a capture has failed, and none has succeeded since
         self.drained = False  # in the phase DRAIN: all disk writes are staged
         self._policy = policy
         self._not_before = now  # earliest start of a capture that is not a checkpoint
@@ -207,6 +208,7 @@ class NextEpoch:
     def staged(self, event: Staged, now: int) -> None:
         """Record a staged part, and choose the phase of the next one."""
         self._sync_waits, self._log_full = event.sync_waits, False
+        self.is_failing = False
         if self._flushed is not None:
             self._flushed += event.writes
         self.flow.captured(now)
@@ -254,6 +256,7 @@ class NextEpoch:
 
     def failed(self, event: StageFailed, now: int) -> None:
         """Retry a failed capture after at least one interval."""
+        self.is_failing = True
         self.scheduler.failed(now, event.pause_ns)
         self.flow.interrupt()
         self._not_before = now + self.scheduler.policy.ns

@@ -124,3 +124,15 @@ def test_backpressure_ends_without_progress_of_the_secondary(heartbeats: bool) -
         host.run(seconds)
         applied.append(guest.machine.backpressure)
     assert applied == [True, False]
+
+
+def test_backpressure_ends_while_no_capture_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
+    guest = Guest(Load(disk_rate=50e6))
+    host = Host([guest])
+    host.run(2)
+    with monkeypatch.context() as broken:
+        broken.setattr(guest, "_stage", lambda *_: e.StageFailed("cannot map a page"))
+        host.run(guest.machine.policy.ack_timeout_ns / SECOND + 5)
+    applied = guest.machine.backpressure
+    host.run(1)
+    assert (applied, guest.machine.backpressure) == (False, True)
