@@ -425,7 +425,7 @@ def test_sync_that_waits_for_a_hung_guest_reports_no_progress(bench: Bench) -> N
     assert [bench.assembler.query(1, 0) for _ in range(3)] == [LATER, None, None]
 
 
-def test_part_that_waits_for_a_commit_of_its_own_guest_delays_no_other() -> None:
+def test_part_that_waits_for_the_previous_commit_delays_no_other() -> None:
     busy = Bench(60_000, urgent=True)
     other = Bench(urgent=True, beside=busy)
     busy.feed(*a_part(kinds=8))
