@@ -172,7 +172,7 @@ def ack_timeout(epoch: int) -> Problem:
 
 
 def with_output_blocked(problem: Problem) -> Problem:
-    return _extended(problem, "The guest keeps running, but its network output is blocked.")
+    return _extended(problem, "The guest stays on this host, but its network output is blocked.")
 
 
 def peer_timeout_raised(round_trip_ns: int, timeout_ns: int) -> Problem:

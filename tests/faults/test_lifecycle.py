@@ -142,8 +142,11 @@ def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
 
 
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
-def test_hypervisor_call_failing_once_loses_no_dirty_pages(pair: Pair, point: str) -> None:
+def test_hypervisor_call_failing_once_loses_no_dirty_pages(
+    pair: Pair, point: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A budget of one extent makes each epoch map and unmap."""
+    monkeypatch.setattr("checkpointd.native.count_dirty", lambda *_: 0)  # so that a capture gets the failed harvest
     failpoints.arm(f"{point}@{SETTLED}=fail")
     guest, secondary, engine = pair.protected("dirty:256@20", memory=6 * MIB, mapping_budget=2 * MIB, audit_pages=0)
     until(lambda: _failed(engine), f"a failure of {point}")

@@ -60,7 +60,9 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     before = engine.service._sender.sent_bytes
     # The guest sends nothing, so simulate a buffered packet.
     engine.service._stats.output_waiting = lambda: 0 if "invalidating" in engine.states else EXPIRY_NS  # type: ignore[method-assign]
-    until(lambda: "invalidating" in engine.states, "the expiry of the maximum delay")
+    engine.gate.hold(lambda header: True)  # the limit counts from the secondary's last progress
+    engine.clock.expire(lambda: "invalidating" in engine.states, "the expiry of the maximum delay")
+    engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
     assert engine.service._sender.sent_bytes - before < sent / 10

@@ -14,6 +14,7 @@ from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvChecker, KvReply
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
+from checkpointd.native.library import lib
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged
 from checkpointd.primary.machine.inflight import InFlightParts
@@ -278,7 +279,7 @@ class LostDirtyBits:
                 kept = old | (seen & 1 if word == 0 else 0)
                 self.missed += (seen & ~kept).bit_count()
                 bitmap.words[word] = kept
-            self.on = not self.missed
+            self.on = not self.missed or mode == lib.CK_HARVEST_PEEK  # which leaves the bits in the log
         return rc
 
 

@@ -39,7 +39,7 @@ def parameters(engine: Engine) -> list[object]:
     return [
         *(machine.policy, machine.scheduler.policy, machine._next._policy, machine._yield._policy),
         machine._next.stall.limit_ns,
-        machine._next._precopy._max_pages,
+        *(machine.flow._policy, machine.flow.window._policy),
         service._control._session._heartbeat_ns,
         service._control._probe_ns,
         service._memory.suspend_timeout_ns,

@@ -148,7 +148,7 @@ def test_oversized_dirty_set_stages_and_closes_nothing(make_guest: Callable[...,
         guest.write(pfn, text(pfn))
     outcome = guest.pause()
     assert outcome.status == native.TOO_MANY
-    assert "11" in str(outcome.problem)
+    assert outcome.problem is None
     assert set(guest.pending) == set(range(11))
     assert not guest.carried
     assert is_empty(guest.arena)

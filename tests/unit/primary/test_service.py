@@ -6,6 +6,7 @@ import queue
 from unittest.mock import Mock
 
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.primary.service import FLUSH_TIMEOUT, TICK_NS, PrimaryService
 from checkpointd.util.clock import Clock
 
@@ -24,6 +25,7 @@ def handled_by_busy_loop(durations_ns: list[int]) -> list[type]:
     service = Mock(_clock=Clock(lambda: now[0]), _events=queue.Queue(), _ticked_ns=0, _progress=0, _tick_queued_ns=None)
     service._options.heartbeat = TICK_NS
     service._machine.deadline.return_value = service._colo.deadline = None
+    service._count_backlog.return_value = NEVER
     service._scheduling.read_output.return_value = False
     service._next_event = lambda: PrimaryService._next_event(service)
 
