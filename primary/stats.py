@@ -94,7 +94,7 @@ class RecentLatency:
 
 
 class RecentOverhead:
-    """The cost of protection over the last whole epochs, whatever has started them. Times are nanoseconds."""
+    """The cost of protection over the last complete epochs, whatever has started them. Times are nanoseconds."""
 
     def __init__(self, now: int, cpu_time: Callable[[], int] = time.process_time_ns) -> None:
         self._cpu_time = cpu_time

@@ -37,7 +37,7 @@ class Window:
         self.bottleneck = Bottleneck.LINK
         self.parts: deque[int] = deque()  # the size of each part in flight
         self._is_measured = False
-        self._started = 0  # when the first of them went on the wire
+        self._started = 0  # when the transmission of the first began
         self.reconfigure(policy)
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:

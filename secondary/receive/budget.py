@@ -71,7 +71,7 @@ class Budget:
     An account that stays within its allowance is never refused, and is not charged to the limit. So a quiet guest is
     independent of busy ones. The others are charged in full.
 
-    A part without memory joins a queue, and gives up what it is charged for, so that two parts cannot deadlock. At the
+    A part without memory joins a queue, and releases what it is charged for, so that two parts cannot deadlock. At the
     head of the queue it is reserved in full, so that it is retransmitted only once.
     """
 

@@ -295,7 +295,7 @@ def test_switchover_completes_under_load(oversized: bool) -> None:
 
 
 @pytest.mark.parametrize("limit", [0, 0.3, 0.8])
-def test_max_throttle_keeps_the_speed_and_gives_up_protection_until_the_load_ends(limit: float) -> None:
+def test_max_throttle_keeps_the_speed_and_loses_protection_until_the_load_ends(limit: float) -> None:
     host, guest = protected(Guest(IDLE, max_throttle=limit))
     guest.load = HEAVY
     host.measure(60)
