@@ -38,6 +38,7 @@ class _Digests:
 class _Staging:
     CK_SLOT_PAGES: int
     CK_TOO_MANY: int
+    CK_HARVEST_PEEK: int
     CK_OUTPUTS_MAX: int
     CK_DEVICES_SIZE: int
     CK_STEP_NONE: int
