@@ -31,6 +31,15 @@ struct ck_digest_key {
     uint64_t points[2]; /* each below 2^61 - 1 */
 };
 
+/* The term of a page's 8-byte word `index` (below 512) in nh of the first pass. A sum of these terms can be updated
+ * from the changed words alone. */
+static inline uint64_t ck_word_sum(const struct ck_digest_key *key, unsigned index, uint64_t word)
+{
+    uint32_t low = (uint32_t)word + key->words[2 * index], high = (uint32_t)(word >> 32) + key->words[2 * index + 1];
+
+    return (uint64_t)low * high;
+}
+
 void ck_digest(const struct ck_digest_key *key, const uint8_t *data, uint64_t length, uint8_t digest[CK_DIGEST_SIZE]);
 
 /* The digests of nr consecutive pages: nr * CK_DIGEST_SIZE bytes. */
