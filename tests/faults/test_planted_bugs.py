@@ -14,7 +14,6 @@ from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvChecker, KvReply
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
-from checkpointd.native.library import lib
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged
 from checkpointd.primary.machine.inflight import InFlightParts
@@ -28,6 +27,7 @@ from checkpointd.wire.frames import Kind
 from tests.support.fakes import parts
 from tests.support.oracles.resources import value_of
 from tests.support.processes import until
+from tests.support.rigs.backends import CLEAN
 from tests.support.rigs.pair import LIMIT, MS, Guest, Pair, Secondary, Table
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
@@ -279,7 +279,7 @@ class LostDirtyBits:
                 kept = old | (seen & 1 if word == 0 else 0)
                 self.missed += (seen & ~kept).bit_count()
                 bitmap.words[word] = kept
-            self.on = not self.missed or mode == lib.CK_HARVEST_PEEK  # which leaves the bits in the log
+            self.on = not self.missed or not mode & CLEAN  # which leaves the bits in the log
         return rc
 
 

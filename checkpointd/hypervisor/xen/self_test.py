@@ -124,6 +124,8 @@ class _SelfTest:
         """Suspend, read the log and the context, change a register, and resume."""
         self._suspend()
         _require(COUNTER in self._harvest(lib.CK_HARVEST_FINAL), "The final dirty log misses a write of the guest.")
+        kept = self._harvest(lib.CK_HARVEST_FINAL | lib.CK_HARVEST_CLEAN)
+        _require(COUNTER in kept, "Reading the dirty log also cleans it.")
         buffer = ffi.new("uint8_t[]", _CONTEXT_MAX)
         size = check(lib.xen_context(self._domain, buffer, len(buffer)), "Cannot read the HVM context")
         context = CheckpointContext.parse(bytes(ffi.buffer(buffer, size))).hvm
@@ -167,9 +169,9 @@ class _SelfTest:
         check(lib.xen_types_now(self._domain, words, 1), "Cannot query the type of a page")
         return int(words[0]) >> TYPE_SHIFT
 
-    def _harvest(self, mode: int) -> Bitmap:
+    def _harvest(self, flags: int) -> Bitmap:
         dirty = Bitmap(self._nr_pfns)
-        rc = lib.xen_harvest(self._domain, ffi.cast("struct ck_bitmap *", dirty.address), mode)
+        rc = lib.xen_harvest(self._domain, ffi.cast("struct ck_bitmap *", dirty.address), flags)
         check(rc, "Cannot read the dirty log")
         return dirty
 

@@ -55,6 +55,6 @@ def table() -> str:
 
 
 def table_and_modes() -> str:
-    """Return table() and the modes of harvest(), so that tests can call the table as the native pause does."""
-    modes = "".join(f"#define CK_HARVEST_{mode} ...\n" for mode in ("PEEK", "CLEAN", "FINAL"))
-    return modes + table()
+    """Return table() and the flags of harvest(), so that tests can call the table as the native pause does."""
+    flags = "".join(f"#define CK_HARVEST_{flag} ...\n" for flag in ("PEEK", "CLEAN", "FINAL"))
+    return flags + table()

@@ -31,10 +31,11 @@
 #define CK_EXTENT_SHIFT 9
 #define CK_EXTENT_PAGES 512u
 
-/* Modes of harvest(), named after Xen's log-dirty operations. */
-#define CK_HARVEST_PEEK  0   /* return the log, keep it */
-#define CK_HARVEST_CLEAN 1   /* return the log and clear it; the guest may be running (pre-copy) */
-#define CK_HARVEST_FINAL 2   /* CLEAN, plus what the hypervisor itself has mapped writable; guest suspended */
+/* Flags of harvest(), named after Xen's log-dirty operations. The log has every page written since the last CLEAN. A
+ * page in the log stays writable at no cost to the guest, so the log does not show whether it was written again. */
+#define CK_HARVEST_PEEK  0   /* no flag: return the log, and keep it */
+#define CK_HARVEST_CLEAN 1   /* then clear it; the guest's next write to each page faults */
+#define CK_HARVEST_FINAL 2   /* first add what the hypervisor itself has mapped writable; the guest is suspended */
 
 /* Page types as PAGE_DATA carries them in bits 63-60 of a pfn word (libxc stream, section PAGE_DATA). */
 #define CK_PFN_MASK      0x000fffffffffffffull
@@ -61,7 +62,7 @@ struct ck_hypervisor {
     /* OR the dirty log into `bitmap`. Never clears a bit there, so a partial failure loses none. -EAGAIN: nothing has
      * changed, retry. Any other error: the log is lost. After -ENOTRECOVERABLE, logging is off until the next
      * attach. */
-    int (*harvest)(void *domain, struct ck_bitmap *bitmap, int mode);
+    int (*harvest)(void *domain, struct ck_bitmap *bitmap, int flags);
 
     /* OR into `bitmap` each pfn whose backing changed (ballooned out, in, or exchanged) since the last call.
      * Returns their number. A mapping made before such a change shows the wrong page (invariant 8). A change is

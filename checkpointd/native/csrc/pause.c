@@ -45,8 +45,8 @@ static bool harvest(const struct ck_capture_request *q, struct ck_capture_result
 {
     struct ck_mappings *cache = q->mappings;
     const struct ck_hypervisor *hypervisor = cache->hypervisor;
-    int64_t changes = mode == CK_HARVEST_FINAL ? ck_mappings_detect_changes(cache)
-                                               : ck_mappings_refresh(cache);
+    int64_t changes = mode & CK_HARVEST_FINAL ? ck_mappings_detect_changes(cache)
+                                              : ck_mappings_refresh(cache);
     int rc;
 
     ck_mappings_take_changed(cache, q->pending);
@@ -166,7 +166,7 @@ static void close_outputs(const struct ck_capture_request *q, struct ck_capture_
 static void checkpoint(const struct ck_capture_request *q, struct ck_capture_result *out, int64_t mark)
 {
     uint64_t end;
-    bool ok = harvest(q, out, CK_HARVEST_FINAL);
+    bool ok = harvest(q, out, CK_HARVEST_FINAL | CK_HARVEST_CLEAN);
 
     out->harvest_ns = lap(&mark);
     if (!ok)

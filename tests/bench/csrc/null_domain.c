@@ -29,11 +29,11 @@ static int resume(void *domain)
     return 0;
 }
 
-static int harvest(void *domain, struct ck_bitmap *bitmap, int mode)
+static int harvest(void *domain, struct ck_bitmap *bitmap, int flags)
 {
     struct null_domain *s = domain;
 
-    ck_bitmap_take(bitmap, s->log, mode != CK_HARVEST_PEEK);
+    ck_bitmap_take(bitmap, s->log, flags & CK_HARVEST_CLEAN);
     return 0;
 }
 

@@ -91,7 +91,7 @@ def test_suspended_guest_can_be_harvested_and_suspended_again_and_needs_one_resu
     domain.enable_dirty_log()
     assert table.suspend() == 0
     context = backend.timeless(table.context())
-    for mode in (PEEK, CLEAN, FINAL, CLEAN):
+    for mode in (PEEK, CLEAN, FINAL, FINAL | CLEAN, CLEAN):
         table.p2m_changes()
         table.harvest(mode)
         assert domain.is_alive()

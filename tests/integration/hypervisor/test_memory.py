@@ -50,8 +50,8 @@ def test_harvest_modes(backend: EmbeddedRig, client: socket.socket) -> None:
     send("a 2 get k")
     client.recv(2048)
     assert table.suspend() == 0
-    assert table.harvest(FINAL) == set(sorted(dirty)[:2])  # the header and the client
-    assert table.harvest(FINAL) == set()
+    assert table.harvest(FINAL | CLEAN) == set(sorted(dirty)[:2])  # the header and the client
+    assert table.harvest(FINAL | CLEAN) == set()
 
 
 @pytest.mark.embedded_only(
@@ -76,8 +76,9 @@ def test_harvest_with_invalid_arguments_fails(backend: EmbeddedRig) -> None:
     dirty = table.harvest(PEEK)
     assert table.harvest(PEEK) == dirty  # the guest is suspended, and PEEK keeps the log
     assert table.harvest(FINAL) >= dirty
+    assert table.harvest(FINAL | CLEAN) >= dirty  # so does FINAL
     # The backend may have marked canary pages itself (xen/csrc/dirty_log.c: XEN_CANARIES_OUT).
-    assert len(table.harvest(FINAL)) <= 4
+    assert len(table.harvest(FINAL | CLEAN)) <= 4
     assert table.resume() == 0
 
 
@@ -103,8 +104,8 @@ def test_copy_updated_from_dirty_log_equals_guest_memory(backend: EmbeddedRig) -
         harvested += len(pfns)
         copy |= {pfn: read(pfn) for pfn in pfns & copy.keys()}
     assert table.suspend() == 0
-    copy |= {pfn: read(pfn) for pfn in table.harvest(FINAL) & copy.keys()}
-    others = table.harvest(FINAL)  # pages that the hypervisor may write while the guest is suspended
+    copy |= {pfn: read(pfn) for pfn in table.harvest(FINAL | CLEAN) & copy.keys()}
+    others = table.harvest(FINAL | CLEAN)  # pages that the hypervisor may write while the guest is suspended
     assert len(others) <= 4
     assert [pfn for pfn in copy.keys() - others if read(pfn) != copy[pfn]] == []
     for first, count in extents.items():

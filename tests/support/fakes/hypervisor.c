@@ -95,22 +95,23 @@ static int resume(void *domain)
     return fault(f, RESUME, 1);
 }
 
-static int harvest(void *domain, struct ck_bitmap *bitmap, int mode)
+static int harvest(void *domain, struct ck_bitmap *bitmap, int flags)
 {
     struct fake *f = domain;
+    bool clean = flags & CK_HARVEST_CLEAN, final = flags & CK_HARVEST_FINAL;
     int rc = fault(f, HARVEST, 0);
 
-    note(f, mode == CK_HARVEST_FINAL ? 'F' : mode == CK_HARVEST_CLEAN ? 'C' : 'P');
+    note(f, final ? (clean ? 'F' : 'K') : clean ? 'C' : 'P'); /* K: the log is kept */
     if (rc)
         return rc;
-    if (bitmap->nr_bits != f->nr_pfns || (mode == CK_HARVEST_FINAL) != f->suspended)
+    if (bitmap->nr_bits != f->nr_pfns || final != f->suspended)
         return -EINVAL;
     rc = fault(f, HARVEST, 1); /* a late failure clears and loses the log, as the interface allows */
-    if (!rc && mode == CK_HARVEST_FINAL)
-        ck_bitmap_take(bitmap, f->held, false);
+    for (uint64_t i = 0; final && i < f->words; i++)
+        f->log[i] |= f->held[i];
     if (!rc)
         ck_bitmap_take(bitmap, f->log, false);
-    if (mode != CK_HARVEST_PEEK)
+    if (clean)
         memset(f->log, 0, f->words * sizeof *f->log);
     return rc;
 }

@@ -129,9 +129,9 @@ static int resume(void *d)
     return 0;
 }
 
-static int harvest(void *d, struct ck_bitmap *bitmap, int mode)
+static int harvest(void *d, struct ck_bitmap *bitmap, int flags)
 {
-    xc_logdirty_control(NULL, DOMID, mode == CK_HARVEST_PEEK ? XEN_LOG_PEEK : XEN_LOG_CLEAN, &domain.log, bitmap->nr_bits, 0, NULL);
+    xc_logdirty_control(NULL, DOMID, flags & CK_HARVEST_CLEAN ? XEN_LOG_CLEAN : XEN_LOG_PEEK, &domain.log, bitmap->nr_bits, 0, NULL);
     ck_bitmap_take(bitmap, log_words, false);
     return 0;
 }

@@ -30,7 +30,7 @@ def main(domid: int, interval: float, *, log: bool) -> None:
     due = time.monotonic()
     while not stop:
         assert table.suspend(table.domain, 10**10) == 0
-        assert not log or table.harvest(table.domain, pointer, lib.CK_HARVEST_FINAL) == 0
+        assert not log or table.harvest(table.domain, pointer, lib.CK_HARVEST_FINAL | lib.CK_HARVEST_CLEAN) == 0
         assert table.resume(table.domain) == 0
         due = max(due + interval, time.monotonic())
         time.sleep(max(0.0, due - time.monotonic()))

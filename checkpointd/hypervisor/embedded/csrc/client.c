@@ -121,7 +121,7 @@ static int hv_resume(void *domain)
     return gone(client);
 }
 
-static int hv_harvest(void *domain, struct ck_bitmap *bitmap, int mode)
+static int hv_harvest(void *domain, struct ck_bitmap *bitmap, int flags)
 {
     struct client *client = domain;
     struct control *c = client->control;
@@ -129,12 +129,12 @@ static int hv_harvest(void *domain, struct ck_bitmap *bitmap, int mode)
 
     if (fault_pass(&client->faults, FAULT_HARVEST) != 0)
         return -EIO;
-    if (bitmap->nr_bits != c->nr_pfns || mode < CK_HARVEST_PEEK || mode > CK_HARVEST_FINAL
-        || (mode == CK_HARVEST_FINAL && !suspended(client)))
+    if (bitmap->nr_bits != c->nr_pfns || (flags & ~(CK_HARVEST_CLEAN | CK_HARVEST_FINAL))
+        || ((flags & CK_HARVEST_FINAL) && !suspended(client)))
         return -EINVAL;
     log_lock(c);
     if (c->log_on) {
-        ck_bitmap_take(bitmap, control_dirty(c), mode != CK_HARVEST_PEEK);
+        ck_bitmap_take(bitmap, control_dirty(c), flags & CK_HARVEST_CLEAN);
         rc = 0;
     }
     log_unlock(c);

@@ -196,23 +196,23 @@ static int remark_pages(struct xen_domain *d)
     return 0;
 }
 
-int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode)
+int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags)
 {
     struct xen_domain *d = domain;
+    bool clean = flags & CK_HARVEST_CLEAN, final = flags & CK_HARVEST_FINAL;
     int rc;
 
-    if (!d->log_on || bitmap->nr_bits != d->nr_pfns || (mode == CK_HARVEST_FINAL && !d->suspended))
+    if (!d->log_on || bitmap->nr_bits != d->nr_pfns || (final && !d->suspended))
         return -EINVAL;
     /* xl save and xl migrate read the log once more after they have suspended the guest, so do not clear it. */
-    if ((mode == CK_HARVEST_CLEAN || (mode == CK_HARVEST_PEEK && d->suspended)) && xen_foreign_suspend(d))
+    if (!final && (clean || d->suspended) && xen_foreign_suspend(d))
         return -EAGAIN;
-    rc = read_log(d, mode == CK_HARVEST_PEEK ? XEN_LOG_PEEK : XEN_LOG_CLEAN,
-                  mode == CK_HARVEST_FINAL ? XEN_LOG_MODE_FINAL : 0);
+    rc = read_log(d, clean ? XEN_LOG_CLEAN : XEN_LOG_PEEK, final ? XEN_LOG_MODE_FINAL : 0);
     if (rc)
         return rc;
     ck_bitmap_take(bitmap, d->log.memory, false);
     rc = check_canaries(d);
-    if (mode != CK_HARVEST_PEEK) {
+    if (clean) {
         int back = rc == -ESTALE ? remark_ranges(d) : d->suspicions != d->resolved ? remark_pages(d) : 0;
         int sent = mark_canaries(d);
 

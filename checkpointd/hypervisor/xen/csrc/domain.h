@@ -97,7 +97,7 @@ void xen_domain_status(const struct xen_domain *domain, struct xen_status *statu
 /* Table functions other than those of the p2m; see hypervisor.h. */
 int xen_suspend(void *domain, int64_t timeout_ns);       /* suspend.c */
 int xen_resume_own(void *domain);
-int xen_harvest(void *domain, struct ck_bitmap *bitmap, int mode); /* dirty_log.c */
+int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags); /* dirty_log.c */
 int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity);       /* context.c */
 int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity);       /* emulator.c */
 

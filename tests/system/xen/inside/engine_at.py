@@ -35,7 +35,7 @@ def engine(domid: int, run_dir: Path, step: str) -> None:
     if step in ("harvested", "resumed"):
         bitmap = Bitmap(domain.info.nr_pfns)
         harvested = ffi.cast("struct ck_bitmap *", bitmap.address)
-        check(table.harvest(table.domain, harvested, lib.CK_HARVEST_FINAL), "harvest")
+        check(table.harvest(table.domain, harvested, lib.CK_HARVEST_FINAL | lib.CK_HARVEST_CLEAN), "harvest")
     if step == "resumed":
         check(table.resume(table.domain), "resume")
     sys.stdout.write("there\n")

@@ -292,7 +292,7 @@ def test_late_suspend_for_dead_engine_is_resumed(guest: SuspendRig, when: str) -
 
 def test_long_suspend_with_harvests_and_a_checkpoint_is_resumed_once(guest: SuspendRig) -> None:
     assert guest.begin_log() == guest.suspend() == 0
-    for pfn, mode in enumerate((PEEK, CLEAN, CLEAN, FINAL, PEEK, CLEAN), 1):
+    for pfn, mode in enumerate((PEEK, CLEAN, CLEAN, FINAL, FINAL | CLEAN, PEEK, CLEAN), 1):
         guest.lib.fake_dirty(pfn)  # by a backend
         assert guest.suspend() == 0
         status, dirty = guest.harvest(mode)
@@ -555,6 +555,15 @@ def test_peek_keeps_log_and_clean_clears_it(guest: SuspendRig) -> None:
     assert guest.harvest(PEEK) == guest.harvest(PEEK) == (0, {999} | CANARIES)
     assert guest.harvest(CLEAN) == (0, {999} | CANARIES)
     assert 999 not in guest.harvest(CLEAN)[1]
+
+
+def test_final_harvest_keeps_log_unless_it_cleans(guest: SuspendRig) -> None:
+    assert guest.begin_log() == guest.suspend() == 0
+    guest.lib.fake_dirty(998)
+    assert guest.harvest(FINAL) == (0, {998} | CANARIES)
+    guest.lib.fake_dirty(999)
+    assert guest.harvest(FINAL) == guest.harvest(FINAL | CLEAN) == (0, {998, 999} | CANARIES)
+    assert guest.harvest(FINAL)[1] <= CANARIES
 
 
 @pytest.mark.parametrize("error", [errno.EINTR, errno.EAGAIN, errno.EBUSY])
