@@ -6,59 +6,68 @@ machine, and go to the scheduler directly.
 
 from __future__ import annotations
 
+import os
 import time
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from checkpointd.hypervisor.base import Domain
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.events import CheckpointRequested
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.overhead_table import OverheadThread
-from checkpointd.primary.triggers import TriggerThread
 from checkpointd.util.clock import Clock
+from checkpointd.util.event_queue import EventQueue
 
 
 class SchedulerDriver:
-    """Follows the scheduler's policy, and runs only the threads that it needs. Epoch loop thread only."""
+    """Follows the scheduler's policy, and watches only the triggers that it needs. Epoch loop thread only."""
 
     def __init__(
-        self,
-        machine: PrimaryMachine,
-        domain: Domain,
-        run_dir: Path,
-        report: Callable[[CheckpointRequested | OSError], object],
-        clock: Clock,
+        self, machine: PrimaryMachine, domain: Domain, run_dir: Path, events: EventQueue[Any], clock: Clock
     ) -> None:
-        """`report`: see TriggerThread. For OUTPUT_WAITS, the epoch loop must call read_output()."""
+        """`events` polls the triggers, and receives CheckpointRequested. Its wait() raises OSError if one fails."""
         self._scheduler = machine.scheduler
         self._domain = domain
         self._run_dir = run_dir
-        self._report = report
+        self._events = events
         self._clock = clock
-        self._triggers: TriggerThread | None = None
+        self._triggers: dict[int, Trigger] = {}  # by descriptor
         self._overhead: OverheadThread | None = None  # None: the interval is fixed
         self._engine_cpu_ns = 0  # the total at the last checkpoint
         self._vcpus_ns: list[int] = []  # the same for each vCPU
 
     def start(self) -> None:
         disks = self._domain.disks
-        signals = {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
+        self._triggers = {disks.fileno(): Trigger.DISKS_FULL} if disks else {}
         if self._scheduler.share is not None:
-            signals[self._domain.output.fileno()] = Trigger.OUTPUT_WAITS
+            self._triggers[self._domain.output.fileno()] = Trigger.OUTPUT_WAITS
             self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
             self._overhead = OverheadThread(self._run_dir, lambda: self._scheduler.spent_ns)
             self._overhead.start()
-        if signals:
-            self._triggers = TriggerThread(signals, self._report)
-            self._triggers.start()
+        for fd in self._triggers:
+            self._events.watch(fd, partial(self._on_trigger, fd))
 
     def close(self) -> None:
-        """Stop the threads. Idempotent."""
-        for thread in (self._triggers, self._overhead):
-            if thread is not None:
-                thread.close()
-        self._triggers = self._overhead = None
+        """Undo start(). Idempotent."""
+        for fd in self._triggers:
+            self._events.unwatch(fd)
+        if self._overhead is not None:
+            self._overhead.close()
+        self._triggers, self._overhead = {}, None
+
+    def _on_trigger(self, fd: int) -> None:
+        trigger = self._triggers[fd]
+        try:
+            if not os.read(fd, 1 << 16):  # drains an eventfd or a FIFO
+                raise OSError(f"the descriptor for the trigger {trigger} is at end of file")
+        except BlockingIOError:
+            return
+        if trigger is Trigger.OUTPUT_WAITS:
+            self.read_output()
+        else:
+            self._events.put(CheckpointRequested(trigger))
 
     def read_output(self) -> bool:
         """Report the newest waiting packet. Return True if it has postponed a checkpoint that was due."""

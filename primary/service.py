@@ -8,9 +8,7 @@ The status and the metrics come from the StatusSnapshot that the loop publishes 
 from __future__ import annotations
 
 import logging
-import queue
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, assert_never
 
@@ -55,6 +53,7 @@ from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
+from checkpointd.util.event_queue import EventQueue
 from checkpointd.util.fitness import OK, Condition
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
@@ -143,7 +142,7 @@ class PrimaryService:
         self._handover_file = HandoverFile(record.store, options.run_dir, stored.uuid)
         self._switchover_requested = False  # SwitchoverRequested is queued
         self._metrics = metrics
-        self._events: queue.Queue[_Input] = queue.Queue()
+        self._events: EventQueue[_Input] = EventQueue()
         info, disks = domain.info, domain.disks
         self._attachments = attachments
         self._network_monitor = ClientNetworkMonitor(options.run_dir, clock)
@@ -222,7 +221,7 @@ class PrimaryService:
             metrics.sent_bytes,
             self._new_compressor(options),
         )
-        self._scheduling = SchedulerDriver(self._machine, domain, options.run_dir, self._events.put, clock)
+        self._scheduling = SchedulerDriver(self._machine, domain, options.run_dir, self._events, clock)
         self._colo = ColoDriver(
             self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
         )
@@ -391,27 +390,29 @@ class PrimaryService:
         """Wait for an event, or return None for a tick. A tick expires timeouts, so it must not overtake an ack: under
         load it joins the queue, and joins it again if the events ahead of it have taken long.
         """
-        now = self._clock()
-        tick_at = min(now + self._options.heartbeat, self._ticked_ns + TICK_NS)
+        idle_until = min(self._clock() + self._options.heartbeat, self._ticked_ns + TICK_NS)
         while True:
             count_at = self._count_backlog()
-            for deadline in (self._machine.deadline(), self._colo.deadline):
-                if deadline is not None:
-                    tick_at = min(tick_at, deadline)
+            has_event = self._events.wait(self._clock.seconds_until(min(self._tick_at(idle_until), count_at)))
+            now = self._clock()
+            if not has_event:
+                if now >= self._tick_at(idle_until):  # a trigger may have moved it
+                    return None
+                continue
             if now - self._ticked_ns >= TICK_NS and self._tick_queued_ns is None:
                 self._tick_queued_ns = now
                 self._events.put(None)
-            try:
-                event = self._events.get(timeout=self._clock.seconds_until(min(tick_at, count_at)))
-            except queue.Empty:
-                if tick_at <= count_at:
-                    return None
-                continue
-            if event is not None:
+            if (event := self._events.pop()) is not None:
                 return event
             queued_ns, self._tick_queued_ns = self._tick_queued_ns or 0, None
             if now - queued_ns < TICK_NS:
                 return None
+
+    def _tick_at(self, latest_ns: int) -> int:
+        for deadline in (self._machine.deadline(), self._colo.deadline):
+            if deadline is not None and deadline < latest_ns:
+                latest_ns = deadline
+        return latest_ns
 
     def _count_backlog(self) -> int:
         """Count the backlog if that is due, and return the next time. This only moves the state machine's deadline."""
@@ -432,9 +433,6 @@ class PrimaryService:
             event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)
         if isinstance(event, BaseException):
             raise event
-        if isinstance(event, e.CheckpointRequested) and event.trigger is Trigger.OUTPUT_WAITS:
-            self._scheduling.read_output()
-            return  # only the deadline has changed
         if isinstance(event, e.Sent):
             self._metrics.sent(self._clock() - self._send_started_ns)
         if isinstance(event, ReplicaDigests):
@@ -729,13 +727,12 @@ class PrimaryService:
         """After the end of protection, wait until the secondary has flushed the last epochs, and record that."""
         if (disks := self._disk_capture) is None:
             return
+        self._scheduling.close()
         deadline = self._clock() + round(FLUSH_TIMEOUT * 1e9)
-        with suppress(queue.Empty):
-            while not disks.all_synced and self._control.connected and (left := deadline - self._clock()) > 0:
-                if isinstance(event := self._events.get(timeout=left / 1e9), SessionMessage) and isinstance(
-                    event.message, messages.HeartbeatAck
-                ):
-                    self._on_message(event)  # calls DiskCapture.synced()
+        while not disks.all_synced and self._control.connected and (left := deadline - self._clock()) > 0:
+            event = self._events.pop() if self._events.wait(left / 1e9) else None
+            if isinstance(event, SessionMessage) and isinstance(event.message, messages.HeartbeatAck):
+                self._on_message(event)  # calls DiskCapture.synced()
         disks.narrow_change_logs()
 
     def _close(self) -> None:
@@ -752,6 +749,7 @@ class PrimaryService:
         self._control.close()
         self._state_probe.close()
         self._network_monitor.close()
+        self._events.close()
         self._checkpointer.requeue_all()
         try:
             self._memory.close()

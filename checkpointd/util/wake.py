@@ -1,4 +1,4 @@
-"""Wakes a thread that waits in a ZeroMQ poll."""
+"""Wakes a thread that waits in a poll."""
 
 from __future__ import annotations
 

@@ -1,0 +1,63 @@
+"""Counts the Python calls of other threads. Unlike a duration, a count does not depend on the machine's speed."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import TypeAlias
+
+Calls: TypeAlias = Counter[tuple[CodeType, CodeType]]  # by function and caller
+
+_TESTS = str(Path(__file__).parents[1])
+_INLINED = {"<listcomp>", "<dictcomp>", "<setcomp>"}  # no calls from Python 3.12 on
+
+
+class CallCounter:
+    """Each resumption of a generator counts as a call. Functions in C or in tests/ do not count."""
+
+    def __init__(self) -> None:
+        self._log: list[tuple[str, CodeType, CodeType]] = []
+        self._names = threading.local()
+
+    def take(self) -> dict[str, Calls]:
+        """Return the calls since the last take(), by the name of their thread."""
+        log, self._log = self._log, []
+        found: dict[str, Calls] = {}
+        for thread, function, caller in log:
+            if function.co_name not in _INLINED and not function.co_filename.startswith(_TESTS):
+                found.setdefault(thread, Counter())[function, caller] += 1
+        return found
+
+    def profile(self, frame: FrameType, event: str, _: object) -> None:
+        """See sys.setprofile()."""
+        if event == "call":
+            if not hasattr(self._names, "name"):  # current_thread() would register a thread again while it exits
+                self._names.name = threading.current_thread().name
+            self._log.append((self._names.name, frame.f_code, (frame.f_back or frame).f_code))
+
+
+@contextmanager
+def counting_calls() -> Iterator[CallCounter]:
+    """Count in the threads that start within the block, until they end."""
+    counter, previous = CallCounter(), threading.getprofile()
+    threading.setprofile(counter.profile)
+    try:
+        yield counter
+    finally:
+        threading.setprofile(previous)
+
+
+def top_callers(calls: Calls, per: float = 1, limit: int = 25) -> str:
+    """Return one line for each of the functions that make the most calls. The counts are divided by `per`."""
+    callers: dict[CodeType, Counter[str]] = {}
+    for (function, caller), count in calls.items():
+        callers.setdefault(caller, Counter())[function.co_name] += count
+    return "\n".join(
+        f"{made.total() / per:6.0f} {Path(caller.co_filename).name}:{caller.co_qualname} -> "
+        + ", ".join(f"{name} {count / per:.3g}" for name, count in made.most_common())
+        for caller, made in sorted(callers.items(), key=lambda item: -item[1].total())[:limit]
+    )

@@ -1,0 +1,58 @@
+"""The descriptors that request early checkpoints."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from checkpointd.primary.machine.events import CheckpointRequested
+from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.scheduler_driver import SchedulerDriver
+from checkpointd.util.clock import Clock
+from checkpointd.util.event_queue import EventQueue
+from checkpointd.util.wake import Wake
+
+NOW, QUIET_NS = 1000, 30
+
+
+@contextmanager
+def started(run_dir: Path, output: int, disks: int) -> Iterator[tuple[EventQueue[object], Mock]]:
+    """Yield the queue and the scheduler of a driver that watches these descriptors."""
+    scheduler = Mock(next_start=0, spent_ns=0)
+    domain = Mock(output=Mock(fileno=lambda: output, quiet_ns=lambda: QUIET_NS), disks=Mock(fileno=lambda: disks))
+    with (
+        closing(EventQueue[object]()) as events,
+        closing(SchedulerDriver(Mock(scheduler=scheduler), domain, run_dir, events, Clock(lambda: NOW))) as driver,
+    ):
+        driver.start()
+        yield events, scheduler
+
+
+def test_each_signal_is_reported_once(tmp_path: Path) -> None:
+    with (
+        closing(Wake()) as output,
+        closing(Wake()) as disks,
+        started(tmp_path, output.fd, disks.fd) as (events, scheduler),
+    ):
+        output.set()
+        assert not events.wait(0)
+        disks.set()
+        assert events.wait(0)
+        assert events.pop() == CheckpointRequested(Trigger.DISKS_FULL)
+        assert not events.wait(0)
+    scheduler.output_waits.assert_called_once_with(NOW - QUIET_NS, NOW)
+
+
+def test_descriptor_at_end_of_file_raises(tmp_path: Path) -> None:
+    """Otherwise the loop would spin, and output would wait for the longest interval."""
+    with (
+        Path(os.devnull).open("rb") as file,
+        started(tmp_path, file.fileno(), -1) as (events, _),
+        pytest.raises(OSError, match="end of file"),
+    ):
+        events.wait(0)
