@@ -50,7 +50,6 @@ class SessionMessage:
 
     session: int
     message: messages.Message
-    replica_dropped: bool = False  # for HEARTBEAT_ACK: the secondary no longer has its epoch of this session
 
 
 class SecondaryPeer:
@@ -69,10 +68,7 @@ class SecondaryPeer:
         self.hello_ack: messages.HelloAck | None = None  # the latest, of any session
         self.disks_accepted = False  # one of them has described the secondary's volumes
         self._process: HostIdentity | None = None  # the process that accepted the last session
-        # Used only by receive(): the session in which the secondary last reported a committed epoch, and its last
-        # synced epoch.
-        self._has_epoch_of: int | None = None
-        self._synced_epoch = 0
+        self._synced_epoch = 0  # in the last HEARTBEAT_ACK; used only by receive()
         self.heartbeat_ack: messages.HeartbeatAck | None = None  # the latest; any thread may read it
         self.begin_session()
 
@@ -116,30 +112,20 @@ class SecondaryPeer:
     def receive(self, session: int, message: messages.Message) -> SessionMessage | None:
         """Return the message with its session if the epoch loop needs it. Runs on the control link's thread.
 
-        Every HEARTBEAT_ACK repeats the committed and the synced epoch. It is forwarded only if the synced epoch has
-        changed, or the secondary has dropped its replica.
+        A HEARTBEAT_ACK is forwarded only if the synced epoch has changed, or the secondary has no replica.
         """
-        match message:
-            case messages.HeartbeatAck():
-                self.heartbeat_ack = message
-                dropped = message.committed_epoch is None and self._has_epoch_of == session
-                self._has_epoch_of = None if message.committed_epoch is None else session
-                synced = message.synced_epoch not in (0, self._synced_epoch)
-                self._synced_epoch = message.synced_epoch
-                return SessionMessage(session, message, dropped) if dropped or synced else None
-            case messages.Committed():
-                self._has_epoch_of = session
-            case messages.Ack(final=True):
-                self._has_epoch_of = None  # until COMMITTED for this epoch arrives
+        if isinstance(message, messages.HeartbeatAck):
+            self.heartbeat_ack = message
+            synced = message.synced_epoch not in (0, self._synced_epoch)
+            self._synced_epoch = message.synced_epoch
+            if not synced and message.dropped_epoch is None:
+                return None
         return SessionMessage(session, message)
 
     def to_event(self, received: SessionMessage) -> e.PrimaryEvent | None:
         """Translate a message of the current session into an event. None: it needs no event."""
-        match received.message:
-            case messages.HelloAck() as ack:
-                return self._on_hello_ack(ack)
-            case messages.HeartbeatAck() if received.replica_dropped:
-                return e.ReplicaDropped()
+        if isinstance(received.message, messages.HelloAck):
+            return self._on_hello_ack(received.message)
         return translation.to_event(received.message)
 
     def _on_hello_ack(self, message: messages.HelloAck) -> e.PrimaryEvent:

@@ -657,10 +657,9 @@ class PrimaryService:
         """Queue a message from the secondary. Runs on the control link's thread, which stays in the old session until
         it has sent the new HELLO.
         """
-        received = self._peer.receive(self._control.session, message)
-        if isinstance(message, messages.Committed):  # only a statistic, which is not worth an iteration of the loop
-            self._stats.has_committed(message.epoch, message.commit_ns)
-        elif received:
+        if isinstance(message, messages.HeartbeatAck):
+            self._stats.has_committed(message.committed_epoch, message.commit_ns)
+        if received := self._peer.receive(self._control.session, message):
             self._events.put(received)
 
     # ------------------------------------------------------------ periodic work

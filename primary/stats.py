@@ -217,10 +217,11 @@ class PrimaryStats:
             self._metrics.abandoned()
         self._staged_at.clear()
 
-    def has_committed(self, epoch: int, commit_ns: int) -> None:
-        """Record that the secondary has committed an epoch in `commit_ns`. Thread-safe."""
-        self.committed = epoch
-        self._metrics.committed(commit_ns)
+    def has_committed(self, epoch: int | None, commit_ns: int) -> None:
+        """Record the secondary's last commit and its duration, which each heartbeat ack repeats. Thread-safe."""
+        if epoch not in (None, self.committed):
+            self.committed = epoch
+            self._metrics.committed(commit_ns)
 
     def committed_up_to(self, acked_epoch: int | None) -> int | None:
         """Return the last committed epoch, but none whose ack the epoch loop has yet to process."""

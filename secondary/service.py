@@ -62,7 +62,7 @@ from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify
 from checkpointd.wire import messages
-from checkpointd.wire.frames import FrameError, Header
+from checkpointd.wire.frames import BulkFrames, FrameError, Header
 from checkpointd.wire.messages import Message
 from checkpointd.wire.server import Peer, ReplicationServer
 from checkpointd.wire.sockets import Context
@@ -305,12 +305,13 @@ class SecondaryService:
         else:
             self._dropped[header.kind.name] += 1
 
-    def _on_bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
+    def _on_bulk(self, peer: Peer, frames: BulkFrames) -> None:
+        header, _ = frames[0]
         if (driver := self._driver_of(peer, header)) is None:
             self._dropped[header.kind.name] += 1
             return
         try:
-            driver.on_bulk(peer, header, payload)
+            driver.on_bulk(peer, frames)
         except FrameError:  # the peer's fault, which the server reports
             raise
         except Exception as error:  # noqa: BLE001 - logged

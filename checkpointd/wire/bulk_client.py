@@ -114,11 +114,18 @@ class BulkLink:
         size = sum(map(len, self._delayed)) + HEADER_BYTES + header.length
         confirm = self._since_request + size >= CONFIRM_EVERY or header.kind in _LAST
         message = pack_message(replace(header, flags=FLAG) if confirm else header, payload, self._version())
-        if self._corked and not confirm and len(self._delayed) + len(message) < 2 * MESSAGE_FRAMES_MAX:
+        if (
+            self._corked
+            and size < 32 << 10
+            and not confirm
+            and len(self._delayed) + len(message) < 2 * MESSAGE_FRAMES_MAX
+        ):
             self._delayed += map(bytes, message)
             return True
         deadline = time.monotonic() + timeout_s
-        while not self._put([*self._delayed, *message], size):
+        if self._delayed:
+            message = [b"".join([*self._delayed, *message][index::2]) for index in (0, 1)]
+        while not self._put(message, size):
             writable = zmq.POLLOUT if self._has_credit(size) else 0
             if not self._wait(deadline, zmq.POLLIN | writable):
                 return False

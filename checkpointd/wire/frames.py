@@ -9,6 +9,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from operator import attrgetter, gt
 from typing import Final, Protocol, TypeAlias
 
 from checkpointd.util.errors import WireError
@@ -25,7 +26,7 @@ NO_DIGEST: Final = bytes(16)
 CONTROL_PAYLOAD_MAX: Final = 256 << 10
 BULK_PAYLOAD_MAX: Final = (1 << 20) + (64 << 10)
 # Frames in one bulk message. That holds all of a small epoch, and bounds how long a message delays heartbeats.
-MESSAGE_FRAMES_MAX: Final = 8
+MESSAGE_FRAMES_MAX: Final = 16
 
 U32_MAX: Final = (1 << 32) - 1
 I64_MAX: Final = (1 << 63) - 1
@@ -86,7 +87,6 @@ class Kind(IntEnum):
     HEARTBEAT_ACK = 0x43
     ACK = 0x44
     MISSING = 0x45
-    COMMITTED = 0x46
     RESYNC_REQUEST = 0x47
     INVALIDATED = 0x48
     ENGINE_LOST_ACK = 0x49
@@ -126,7 +126,7 @@ class Kind(IntEnum):
         return Channel(self >> 6)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # never modified, but a frozen one takes four times as long to create
 class Header:
     """The header of a message, decoded. A field that this kind of message does not use is 0."""
 
@@ -142,6 +142,10 @@ class Header:
     version: int = field(default=0, compare=False)  # in which it was received; 0: it was not. pack() ignores this
 
 
+# The content of one bulk message: a single frame, or up to MESSAGE_FRAMES_MAX frames of one part.
+BulkFrames: TypeAlias = Sequence[tuple[Header, BytesLike]]
+
+
 @dataclass(frozen=True, slots=True)
 class _Shape:
     """The header fields and the payload length (`low` to `high` bytes) that one kind of message may have.
@@ -149,18 +153,32 @@ class _Shape:
     The payload's length is `offset` plus a multiple of `unit`.
     """
 
-    uses: frozenset[str]  # header fields that may differ from 0
+    limits: tuple[int, ...]  # for the fields of _LIMITS; 0: this kind does not use the field
+    has_digest: bool
     low: int = 0
     high: int = 0
     unit: int = 1
     offset: int = 0
 
 
+# The largest value of each number in a header. That of `epoch` is the limit of JSON payloads.
+_LIMITS: Final = {
+    "flags": FLAG,
+    "part": U32_MAX,
+    "session": U64_MAX,
+    "term": U64_MAX,
+    "epoch": I64_MAX,
+    "sequence": U32_MAX,
+}
+_numbers: Final = attrgetter(*_LIMITS)
+_KINDS: Final = {kind.value: kind for kind in Kind}
 _IN_PART = "flags epoch part sequence digest"
 
 
 def _shape(uses: str = "", *, low: int = 0, high: int = 0, unit: int = 1, offset: int = 0) -> _Shape:
-    return _Shape(frozenset(uses.split()), low, high, unit, offset)
+    used = ["session", "term", *uses.split()]
+    limits = tuple(limit if name in used else 0 for name, limit in _LIMITS.items())
+    return _Shape(limits, "digest" in used, low, high, unit, offset)
 
 
 def _json(uses: str = "") -> _Shape:
@@ -183,10 +201,9 @@ _SHAPES: Final = {
     Kind.SYNC_REQUEST: _json(),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
-    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=32, high=CONTROL_PAYLOAD_MAX),
+    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=48, high=CONTROL_PAYLOAD_MAX),
     Kind.ACK: _shape("epoch part flags"),
     Kind.MISSING: _json("epoch part"),
-    Kind.COMMITTED: _shape("epoch", low=16, high=16),
     Kind.RESYNC_REQUEST: _json(),
     Kind.INVALIDATED: _shape(),
     Kind.ENGINE_LOST_ACK: _shape(),
@@ -226,8 +243,11 @@ _SHAPES: Final = {
 def pack(header: Header, version: int | None = None) -> bytes:
     """Encode the header in a protocol `version`; None: the newest. Raises FrameError if unpack() would reject it."""
     version = version or versions.SUPPORTED.newest
-    _check_version(header.kind, version)
-    _check(header)
+    _check(header, version)
+    return _pack(header, version)
+
+
+def _pack(header: Header, version: int) -> bytes:
     return _HEADER.pack(
         versions.MAGIC,
         version,
@@ -251,48 +271,35 @@ def unpack(data: BytesLike) -> Header:
     magic, version, kind, flags, part, session, term, epoch, sequence, length, digest = _HEADER.unpack(data)
     if magic != versions.MAGIC:
         raise FrameError("magic", f"is {magic:#010x}, not {versions.MAGIC:#010x}: this is not checkpointd's protocol")
-    try:
-        kind = Kind(kind)
-    except ValueError:
-        raise FrameError("kind", f"{kind:#x} is unknown") from None
-    _check_version(kind, version)
-    header = Header(kind, session, term, epoch, part, sequence, flags, length, digest, version)
-    _check(header)
+    if kind not in _KINDS:
+        raise FrameError("kind", f"{kind:#x} is unknown")
+    header = Header(_KINDS[kind], session, term, epoch, part, sequence, flags, length, digest, version)
+    _check(header, version)
     return header
 
 
-def _check_version(kind: Kind, version: int) -> None:
-    if not versions.SUPPORTED.includes(version):
-        raise FrameError("version", f"is {version}, but this host supports {versions.SUPPORTED}")
-    if not versions.has_kind(kind.name, version):
-        raise FrameError("kind", f"{kind.name} does not exist in version {version}")
-
-
-def _check(header: Header) -> None:
-    shape = _SHAPES[header.kind]
-    name = header.kind.name
-    for member, value, limit in (
-        ("flags", header.flags, FLAG),
-        ("part", header.part, U32_MAX),
-        ("session", header.session, U64_MAX),
-        ("term", header.term, U64_MAX),
-        ("epoch", header.epoch, I64_MAX),  # the limit of epochs in JSON payloads
-        ("sequence", header.sequence, U32_MAX),
-    ):
-        if not 0 <= value <= limit:
-            raise FrameError(member, f"is {value}, not in 0..{limit}")
-        if value and member not in shape.uses and member not in ("session", "term"):
-            raise FrameError(member, f"is {value}, but must be 0 in {name}")
+def _check(header: Header, version: int) -> None:
+    """Raise FrameError unless the header is valid. This runs for every frame, so it normally calls no Python code."""
+    kind, shape, numbers = header.kind, _SHAPES[header.kind], _numbers(header)
+    if version != versions.SUPPORTED.newest:
+        if not versions.SUPPORTED.includes(version):
+            raise FrameError("version", f"is {version}, but this host supports {versions.SUPPORTED}")
+        if not versions.has_kind(kind.name, version):
+            raise FrameError("kind", f"{kind.name} does not exist in version {version}")
+    if min(numbers) < 0 or any(map(gt, numbers, shape.limits)):
+        for name, value, limit in zip(_LIMITS, numbers, shape.limits, strict=True):
+            if not 0 <= value <= limit:
+                raise FrameError(name, f"is {value}, but must be {f'in 0..{limit}' if limit else 0} in {kind.name}")
     if header.session == 0:
         raise FrameError("session", "is 0")
     if not shape.low <= header.length <= shape.high:
-        raise FrameError("length", f"is {header.length}, but {name} has {shape.low} to {shape.high} bytes")
+        raise FrameError("length", f"is {header.length}, but {kind.name} has {shape.low} to {shape.high} bytes")
     if (header.length - shape.offset) % shape.unit:
-        raise FrameError("length", f"is {header.length}, but {name} has {shape.offset} + n * {shape.unit} bytes")
+        raise FrameError("length", f"is {header.length}, but {kind.name} has {shape.offset} + n * {shape.unit} bytes")
     if len(header.digest) != len(NO_DIGEST):
         raise FrameError("digest", f"has {len(header.digest)} bytes, not {len(NO_DIGEST)}")
-    if header.digest != NO_DIGEST and "digest" not in shape.uses:
-        raise FrameError("digest", f"is not 0, but {name} has none")
+    if header.digest != NO_DIGEST and not shape.has_digest:
+        raise FrameError("digest", f"is not 0, but {kind.name} has none")
 
 
 def pack_message(header: Header, payload: BytesLike, version: int | None = None) -> list[BytesLike]:
@@ -312,7 +319,8 @@ def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header
     if not 1 <= len(parts) <= 2:
         raise FrameError("message", f"has {len(parts)} parts, not 1 or 2")
     header = unpack(parts[0])
-    if header.kind.channel is not channel:
+    # ACK returns on the connection of the request, which is a part or a QUERY.
+    if header.kind >> 6 != channel and (header.kind, channel) != (Kind.ACK, Channel.BULK_TO_PRIMARY):
         raise FrameError("kind", f"{header.kind.name} does not belong on {channel.name}")
     payload = memoryview(parts[1] if len(parts) == 2 else b"")
     if payload.nbytes != header.length:
@@ -320,6 +328,41 @@ def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header
     if len(parts) == 2 and not payload.nbytes:
         raise FrameError("message", "has an empty second part")
     return header, payload
+
+
+def pack_frames(frames: BulkFrames, version: int | None = None) -> list[BytesLike]:
+    """Return the ZeroMQ parts of a bulk message to the secondary: all headers, and all payloads, which may have
+    BULK_PAYLOAD_MAX bytes in total. `version`: see pack(). Only the receiver validates the frames.
+    """
+    version = version or versions.SUPPORTED.newest
+    headers = b"".join([_pack(header, version) for header, _ in frames])
+    payloads = frames[0][1] if len(frames) == 1 else b"".join([payload for _, payload in frames])
+    return [headers, payloads] if payloads else [headers]
+
+
+def unpack_frames(parts: Sequence[BytesLike]) -> BulkFrames:
+    """Return the frames of a bulk message to the secondary. Raises FrameError like unpack_message(), and if several
+    frames are not of the same part.
+    """
+    if len(parts) != 2 or len(parts[0]) <= HEADER_BYTES:
+        return [unpack_message(parts, Channel.BULK_TO_SECONDARY)]
+    headers, payloads = parts
+    if len(headers) > MESSAGE_FRAMES_MAX * HEADER_BYTES:
+        raise FrameError("message", f"has more than {MESSAGE_FRAMES_MAX} frames")
+    frames, positions, end = [], set(), 0
+    for at in range(0, len(headers), HEADER_BYTES):
+        header = unpack(headers[at : at + HEADER_BYTES])
+        if header.kind >> 6 != Channel.BULK_TO_SECONDARY or not _SHAPES[header.kind].has_digest:
+            raise FrameError("kind", f"{header.kind.name} does not belong in a part")
+        positions.add((header.session, header.term, header.epoch, header.part))
+        start, end = end, end + header.length
+        # A view would keep the entire message in memory, of which the receive buffer counts only this frame.
+        frames.append((header, bytes(payloads[start:end])))
+    if len(positions) > 1:
+        raise FrameError("message", "has frames of several parts")
+    if end != len(payloads):
+        raise FrameError("length", f"is {end} in total, but {len(payloads)} bytes were received")
+    return frames
 
 
 class Digester(Protocol):

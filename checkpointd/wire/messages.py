@@ -419,6 +419,10 @@ class HeartbeatAck:
     capacities: tuple[int, ...] = ()  # bytes of each volume, in the order of DomainInfo.disks; empty: they are closed
     ready: bool = False  # the secondary could fail over now; only for the primary's status
     fitness: Fitness = NO_EVIDENCE  # of the secondary's host
+    commit_ns: int = 0  # duration of the last commit
+    # While there is no replica: the session's last acknowledged epoch, or 0. An Ack of a later epoch is newer than this
+    # message, and may have overtaken it. None: there is a replica, or an acknowledged epoch awaits its commit.
+    dropped_epoch: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -438,15 +442,6 @@ class Missing:
     epoch: int
     part: int
     ranges: _Ranges  # first and last sequence number of each gap, or EVERYTHING; empty: the part must wait for memory
-
-
-@dataclass(frozen=True, slots=True)
-class Committed:
-    """Reports that an epoch was applied to the replica."""
-
-    epoch: int
-    commit_ns: int  # duration of the commit
-    audited: int  # pages of the replica whose digests were compared with the guest's, and matched
 
 
 @serializable
@@ -636,7 +631,6 @@ FromSecondary: TypeAlias = (
     | HeartbeatAck
     | Ack
     | Missing
-    | Committed
     | ResyncRequest
     | Invalidated
     | CheckReply
@@ -677,7 +671,6 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.HEARTBEAT_ACK: HeartbeatAck,
     Kind.ACK: Ack,
     Kind.MISSING: Missing,
-    Kind.COMMITTED: Committed,
     Kind.RESYNC_REQUEST: ResyncRequest,
     Kind.INVALIDATED: Invalidated,
     Kind.ENGINE_LOST_ACK: EngineLostAck,
@@ -702,8 +695,7 @@ _HEADER_FIELDS: Final = {
 _FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
 _HEARTBEAT: Final = struct.Struct("<QQQHHI")
-_HEARTBEAT_ACK: Final = struct.Struct("<QQQHHI")
-_COMMITTED: Final = struct.Struct("<QII")
+_HEARTBEAT_ACK: Final = struct.Struct("<QQQQqHHI")
 _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
 _NUMBER: Final = struct.Struct("<Q")
 
@@ -735,13 +727,14 @@ def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
         case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
             fixed = _HEARTBEAT.pack(count, sent_ns, progress, phase, message.ready, round_trip_us)
             return fixed + _encode_fitness(message.fitness)
-        case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready):
-            fixed = _HEARTBEAT_ACK.pack(count, sent_ns, synced_epoch, stalled, ready, len(capacities))
+        case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready, _, commit_ns, dropped):
+            dropped = -1 if dropped is None else dropped
+            fixed = _HEARTBEAT_ACK.pack(
+                count, sent_ns, synced_epoch, commit_ns, dropped, stalled, ready, len(capacities)
+            )
             return fixed + b"".join(map(_NUMBER.pack, capacities)) + _encode_fitness(message.fitness)
         case Ack():
             return b""
-        case Committed(_, commit_ns, audited):
-            return _COMMITTED.pack(commit_ns, audited, 0)
         case RegionsRequest(number, disk, first, count):
             return _REGIONS_REQUEST.pack(number, disk, count, first)
         case RegionsReply(number, _, digests):
@@ -771,23 +764,25 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
                 count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness, bool(header.flags), bool(ready)
             )
         case Kind.HEARTBEAT_ACK:
-            count, sent_ns, synced_epoch, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(payload)
+            count, sent_ns, synced_epoch, commit_ns, dropped, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(
+                payload
+            )
             end = _HEARTBEAT_ACK.size + disks * _NUMBER.size
             if disks > DISKS_MAX or end > len(payload) or stalled > 1 or ready > 1:
                 raise FrameError("payload", "has a wrong number of disks, or an unknown storage state or readiness")
             if header.epoch and not header.flags:
                 raise FrameError("epoch", "is not 0, but the flag is clear")
+            if dropped < -1:
+                raise FrameError("dropped_epoch", f"is {dropped}")
+            dropped = None if dropped == -1 else dropped
             sizes = tuple(size for (size,) in _NUMBER.iter_unpack(payload[_HEARTBEAT_ACK.size : end]))
             fitness = _decode_fitness(bytes(payload[end:]))
             committed = header.epoch if header.flags else None
-            return HeartbeatAck(count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready), fitness)
+            return HeartbeatAck(
+                count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready), fitness, commit_ns, dropped
+            )
         case Kind.ACK:  # not by the slower codec, because output waits for it
             return Ack(header.epoch, header.part, bool(header.flags))
-        case Kind.COMMITTED:
-            commit_ns, audited, reserved = _COMMITTED.unpack(payload)
-            if reserved:
-                raise FrameError("reserved", f"is {reserved:#x}, not 0")
-            return Committed(header.epoch, commit_ns, audited)
         case Kind.REGIONS_REQUEST:
             number, disk, count, first = _REGIONS_REQUEST.unpack(payload)
             if not 1 <= count <= REGIONS_MAX:

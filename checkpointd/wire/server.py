@@ -17,17 +17,31 @@ from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
 from checkpointd.wire.frames import (
-    MESSAGE_FRAMES_MAX,
+    FLAG,
+    HEADER_BYTES,
+    BulkFrames,
     BytesLike,
     Channel,
     FrameError,
     Header,
     Kind,
     pack_message,
+    unpack_frames,
     unpack_message,
 )
-from checkpointd.wire.messages import FromSecondary, Message, decode_payload, encode
-from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, bound_port, router, send_message
+from checkpointd.wire.messages import Ack, FromSecondary, Message, decode_payload, encode
+from checkpointd.wire.sockets import (
+    BULK,
+    CONTROL,
+    PROBE,
+    Context,
+    Socket,
+    bound_port,
+    is_readable,
+    receive_message,
+    router,
+    send_message,
+)
 from checkpointd.wire.zap import Authenticator
 
 if TYPE_CHECKING:
@@ -84,7 +98,7 @@ class ReplicationServer:
         keys: KeyStore,
         *,
         on_control: Callable[[Peer, Header, Message], None],
-        on_bulk: Callable[[Peer, Header, memoryview], None],
+        on_bulk: Callable[[Peer, BulkFrames], None],
         on_error: Callable[[Peer, FrameError], None],
         on_tick: Callable[[], None],
         tick_s: float,
@@ -101,7 +115,7 @@ class ReplicationServer:
         self._watched: dict[int, Callable[[], None]] = {}  # by descriptor
         self._stopping = False
         self._failure: BaseException | None = None  # what ended the authenticator's thread
-        # By route, the newest BULK_ACK that did not fit the send queue. Confirmations are cumulative.
+        # By route, the newest ACK or BULK_ACK that did not fit the send queue. Confirmations are cumulative.
         self._unsent: dict[bytes, tuple[Peer, Header]] = {}
         self._logged_routes: dict[
             bytes, bytes
@@ -167,6 +181,10 @@ class ReplicationServer:
         """Send a bulk frame to a peer that `on_bulk` was called with. Raises FrameError if the frame is invalid."""
         return _send(self._bulk, [peer.route, *pack_message(header, payload, peer.version)])
 
+    def send_ack(self, peer: Peer, ack: Ack, *, session: int, term: int) -> None:
+        """Acknowledge a part to a peer that `on_bulk` was called with. If its queue is full, a later tick does."""
+        self._confirm(peer, Header(Kind.ACK, session, term, ack.epoch, ack.part, flags=FLAG * ack.final))
+
     @property
     def denied(self) -> int:
         """How many connections the authenticator has denied at either port, since the start."""
@@ -182,7 +200,7 @@ class ReplicationServer:
             if now >= tick_at:
                 self._on_tick()
                 for peer, ack in list(self._unsent.values()):
-                    self._send_ack(peer, ack)
+                    self._confirm(peer, ack)
                 tick_at = now + self._tick_ns
             ready = dict(poller.poll(math.ceil(self._clock.seconds_until(tick_at) * 1000)))
             # Control first: otherwise a posted call could time out a peer whose heartbeat is already queued.
@@ -205,12 +223,9 @@ class ReplicationServer:
 
     def _receive(self, socket: Socket, channel: Channel, limit: int) -> None:
         """Receive pending messages on one port until they have `limit` frames, and pass each to its callback."""
-        while limit > 0:
-            try:
-                route, *parts = socket.recv_multipart(zmq.NOBLOCK, copy=False)
-            except zmq.Again:
-                return
-            limit -= max(1, len(parts) // 2)  # even a small frame may decompress to 1 MiB of disk writes
+        while limit > 0 and is_readable(socket):
+            route, *parts = receive_message(socket)
+            limit -= max(1, len(parts[0]) // HEADER_BYTES)  # even a small frame may decompress to 1 MiB
             if parts[0].bytes == PROBE:
                 _send(socket, [route.bytes, PROBE])
                 continue
@@ -225,18 +240,16 @@ class ReplicationServer:
                 self._report_malformed(peer, error)
 
     def _dispatch(self, peer: Peer, parts: Sequence[BytesLike], channel: Channel) -> None:
-        """Pass one control message, or each frame of a bulk message, to its callback. Raises FrameError."""
+        """Pass one message to its callback. Raises FrameError."""
         if channel is Channel.CONTROL_TO_SECONDARY:
             header, payload = unpack_message(parts, channel)
             self._on_control(peer, header, decode_payload(header, payload))
             return
-        if len(parts) > 2 * MESSAGE_FRAMES_MAX:
-            raise FrameError("message", f"has {len(parts)} parts, more than {2 * MESSAGE_FRAMES_MAX}")
-        frames = [unpack_message(parts[at : at + 2], channel) for at in range(0, len(parts), 2)]
-        for header, _ in frames:  # first, because an invalid payload ends the next loop
-            self._confirm(peer, header)
-        for header, payload in frames:
-            self._on_bulk(peer, header, payload)
+        frames = unpack_frames(parts)
+        last, _ = frames[-1]
+        if last.flags:  # this only returns credit, and does not mean that the payloads are valid
+            self._confirm(peer, Header(Kind.BULK_ACK, last.session, last.term, last.epoch, last.part, last.sequence))
+        self._on_bulk(peer, frames)
 
     def _offer_versions(self, peer: Peer) -> None:
         """Reply to a message of an unsupported version. A later release falls back; an earlier one cannot."""
@@ -250,15 +263,7 @@ class ReplicationServer:
                 versions.SUPPORTED,
             )
 
-    def _confirm(self, peer: Peer, header: Header) -> None:
-        """Send BULK_ACK if the frame requests it. This only returns credit, and does not mean that the frame is
-        valid.
-        """
-        if header.flags:
-            position = (header.epoch, header.part, header.sequence)
-            self._send_ack(peer, Header(Kind.BULK_ACK, header.session, header.term, *position))
-
-    def _send_ack(self, peer: Peer, ack: Header) -> None:
+    def _confirm(self, peer: Peer, ack: Header) -> None:
         if self.send_bulk(peer, ack) is SendResult.FULL:
             self._unsent[peer.route] = peer, ack  # sent at a later tick
         else:

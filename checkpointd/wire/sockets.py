@@ -276,6 +276,14 @@ def send_message(socket: Socket, parts: Sequence[BytesLike]) -> None:
     socket.send(parts[-1], _LAST_PART)
 
 
+def receive_message(socket: Socket) -> list[zmq.Frame]:
+    """Like recv_multipart() without a copy, or a query of a socket option for each part. Raises zmq.Again."""
+    parts = [socket.recv(_LAST_PART, copy=False)]
+    while parts[-1].more:
+        parts.append(socket.recv(_LAST_PART, copy=False))
+    return parts
+
+
 def next_event(monitor: Socket) -> zmq.Event:
     """Read the next event from a socket's monitor, see zmq_socket_monitor(3). pyzmq's function for this imports
     asyncio, which takes a sixth of a daemon's startup time.

@@ -231,7 +231,9 @@ class ReplicaRejected(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class ReplicaDropped(PrimaryEvent):
-    """The secondary has dropped its replica to receive a large epoch. No replica exists until that is complete."""
+    """The secondary has no replica, for example because it needs the space for a large epoch. This is repeated."""
+
+    epoch: int  # the last one that it had acknowledged in this session, or 0
 
 
 @dataclass(frozen=True, slots=True)

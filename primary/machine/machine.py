@@ -324,7 +324,7 @@ class PrimaryMachine:
                 self._on_deferred(event)
             case e.ReplicaRejected():
                 self._on_replica_rejected(event)
-            case e.ReplicaDropped():
+            case e.ReplicaDropped(epoch) if epoch >= (self.acked_epoch or 0):  # otherwise an ack has overtaken it
                 if self.acked_epoch is not None and self.state in REPLICATING:
                     self._emit(e.Alarm(problems.REPLICA_DROPPED))
                     self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)

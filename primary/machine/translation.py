@@ -12,6 +12,8 @@ from checkpointd.wire import messages
 def to_event(message: messages.Message) -> e.PrimaryEvent | None:
     """Return the event for a message of the current session, if it has one. For HELLO_ACK, see hello_acked()."""
     match message:
+        case messages.HeartbeatAck(dropped_epoch=int(epoch)):
+            return e.ReplicaDropped(epoch)
         case messages.NoReplica():
             return e.NoReplicaReceived()
         case messages.Refused() as refusal:

@@ -68,7 +68,7 @@ from checkpointd.util.fitness import OK, Evidence, Fault
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
-from checkpointd.wire.frames import BytesLike, Header, Kind
+from checkpointd.wire.frames import BulkFrames, Header, Kind
 from checkpointd.wire.server import Peer
 
 if TYPE_CHECKING:
@@ -358,8 +358,9 @@ class GuestDriver:
         self.handle(ev.HandoverReceived(header.term, header.epoch, self.owns(peer, header), fault))
         return self.machine.muted or self._switchover.on_handover(peer, header)
 
-    def on_bulk(self, peer: Peer, header: Header, payload: BytesLike) -> None:
-        """Handle a bulk frame of the current session and term. Raises FrameError."""
+    def on_bulk(self, peer: Peer, frames: BulkFrames) -> None:
+        """Handle a bulk message of the current session and term. Raises FrameError."""
+        header, payload = frames[0]  # only frames of a part share a message
         if header.kind is Kind.MIRROR:  # on a separate connection, whose faults do not suspend the session
             if result := self._colo.on_mirror(peer, header, payload):
                 self.handle(result)
@@ -367,7 +368,7 @@ class GuestDriver:
         self._connections.bulk_peer = peer
         if header.kind is Kind.DIGESTS_REQUEST:
             self._send_digests(peer)
-        elif aborted := self._receiver.frame(header, payload):
+        elif aborted := self._receiver.receive(frames):
             self.handle(aborted)
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
@@ -690,7 +691,8 @@ class GuestDriver:
     def _send_heartbeat_ack(self, step: ev.SendHeartbeatAck) -> None:
         disks = self._worker.disks
         facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready, self._fitness.read())
-        self._send(messages.HeartbeatAck(step.count, step.sent_ns, self.machine.committed, *facts))
+        replica = (self._receiver.commit_ns, self.machine.session.dropped_epoch)
+        self._send(messages.HeartbeatAck(step.count, step.sent_ns, self.machine.committed, *facts, *replica))
 
     def _log_start(self, step: ev.StartGuest) -> None:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO

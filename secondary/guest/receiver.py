@@ -23,7 +23,7 @@ from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
-from checkpointd.wire.frames import BytesLike, Header
+from checkpointd.wire.frames import BulkFrames, BytesLike
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import ReplicaMetrics
@@ -128,6 +128,7 @@ class EpochReceiver:
         """`jobs`: of the replica thread."""
         self.assembler: EpochAssembler | None = None  # of the session
         self.has_pages = False  # there is a full or partial replica; set before its first part is admitted
+        self.commit_ns = 0  # duration of the last commit
         self._machine = machine
         self._worker = worker
         self._jobs = jobs
@@ -157,13 +158,16 @@ class EpochReceiver:
         self._prefetch = Prefetcher(hello.session, self.assembler, self._worker, self._jobs)
         self._discarded = 0
 
-    def frame(self, header: Header, payload: BytesLike) -> ev.EpochAborted | None:
-        """Process a frame of the current session and term. Raises FrameError."""
+    def receive(self, frames: BulkFrames) -> ev.EpochAborted | None:
+        """Process a message of the current session and term. Raises FrameError."""
         if not self._machine.accepts_epochs or self.assembler is None or self._prefetch is None:
             return None
-        failpoints.point("secondary.frame")
-        self._metrics.received(len(payload))
-        result = self.assembler.frame(header, payload)
+        result, nbytes = None, 0
+        for header, payload in frames:
+            failpoints.point("secondary.frame")
+            nbytes += header.length
+            result = self.assembler.frame(header, payload) or result  # a complete part ignores further frames
+        self._metrics.received(nbytes)
         if aborted := self.assembler.discarded != self._discarded:
             self._discarded = self.assembler.discarded
             self._release_parts()
@@ -349,6 +353,7 @@ class EpochReceiver:
     def on_committed(self, event: PartCommitted) -> ev.CommitDone | ev.CommitFailed:
         event.part.memory.release()
         if isinstance(result := event.result, ev.CommitDone):
+            self.commit_ns = result.commit_ns
             self._metrics.committed(result.commit_ns)
             self._metrics.audited(result.audited, len(result.mismatches))
         return result

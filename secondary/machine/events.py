@@ -370,13 +370,6 @@ class SendOutputAck:
 
 
 @dataclass(frozen=True, slots=True)
-class SendCommitted:
-    epoch: int
-    commit_ns: int
-    audited: int
-
-
-@dataclass(frozen=True, slots=True)
 class SendResyncRequest:
     reason: str
 
@@ -445,13 +438,7 @@ class LogExitDelay:
 
 # The messages to a primary. A plain one needs nothing from the driver but the connection (translation.py).
 PlainReply = (
-    SendNoReplica
-    | SendCommitted
-    | SendResyncRequest
-    | SendInvalidated
-    | SendEngineLostAck
-    | SendShutdownRequest
-    | SendSwitchoverReply
+    SendNoReplica | SendResyncRequest | SendInvalidated | SendEngineLostAck | SendShutdownRequest | SendSwitchoverReply
 )
 Reply = PlainReply | SendHelloAck | SendHeartbeatAck | SendRefused | SendAck | SendOutputAck
 Instruction = (

@@ -385,7 +385,6 @@ class SecondaryMachine(MachineState):
         self.pending.remove(epoch)
         self.session.committed = epoch
         self._report(a.EpochCommitted(epoch, of_session=epoch >= self.session.first_epoch))
-        self._emit(ev.SendCommitted(epoch, event.commit_ns, event.audited))
         if self.state is SecondaryState.SYNCING:
             self._enter(SecondaryState.STANDBY, None)
 

@@ -73,6 +73,11 @@ class SessionState:
         return self.pending[-1] if self.pending else self.committed
 
     @property
+    def dropped_epoch(self) -> int | None:
+        """See HeartbeatAck.dropped_epoch."""
+        return self.acked if self.replica_epoch is None else None
+
+    @property
     def copy(self) -> str:
         """What a failover starts the guest from: see ReplicaStatus.copy_to_promote."""
         return "disks" if self.boots else "secondary-vm" if self.output_acked else "checkpoint"

@@ -35,8 +35,6 @@ def to_message(reply: ev.PlainReply, session: int) -> messages.FromSecondary:
     match reply:
         case ev.SendNoReplica():
             return messages.NoReplica(session)
-        case ev.SendCommitted(epoch, commit_ns, audited):
-            return messages.Committed(epoch, commit_ns, audited)
         case ev.SendResyncRequest(reason):
             return messages.ResyncRequest(reason)
         case ev.SendInvalidated():

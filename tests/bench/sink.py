@@ -29,9 +29,9 @@ import zmq
 
 from checkpointd.daemon import malloc
 from checkpointd.util.spawn import module_command
-from checkpointd.wire.frames import HEADER_BYTES, Header
+from checkpointd.wire.frames import HEADER_BYTES, BulkFrames
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.server import Peer, ReplicationServer
+from checkpointd.wire.server import ReplicationServer
 from checkpointd.wire.sockets import BULK, new_context
 
 FRAME = 1 << 20  # bytes; as large as a frame of checkpointd
@@ -68,10 +68,10 @@ def _print(*words: object) -> None:
 def _ours(nbytes: int, keys: KeyStore) -> None:
     left, started = nbytes, 0
 
-    def count(peer: Peer, header: Header, payload: memoryview) -> None:
+    def count(_: object, frames: BulkFrames) -> None:
         nonlocal left, started
         started = started or time.process_time_ns()
-        left -= len(payload)
+        left -= sum(header.length for header, _ in frames)
         if left <= 0:
             _print(time.process_time_ns() - started)
 

@@ -47,9 +47,9 @@ def protected(lab: SecondaryLab) -> ScriptedEngine:
     engine.send(engine.frames(1, {}, final=False, writes=zeroed(0, 0, SIZE)))
     engine.wait(m.Ack)
     engine.send(engine.frames(1, {1: 1}, part=1))
-    engine.wait(m.Committed)
+    engine.wait_committed()
     engine.send(engine.frames(2, {1: 2}, writes=written(0, 0, X, 2)))
-    engine.wait(m.Committed, 2)
+    engine.wait_committed(2)
     return engine
 
 
@@ -195,7 +195,7 @@ def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
         lab.secondary.wait_state(SecondaryState.SYNCING)["reason"]
     )
     engine.send(engine.frames(5, {1: 5}, part=3))
-    engine.wait(m.Committed)
+    engine.wait_committed()
     lab.secondary.wait_state(SecondaryState.STANDBY)
     assert volume(lab) == Y
 
@@ -254,7 +254,7 @@ def test_lost_content_request_is_repeated_and_no_session_opens_without_its_reply
     first = lab.engine(info=GUEST)
     first.wait(m.HelloAck)
     first.send(first.frames(1, {1: 1}, writes=zeroed(0, 0, SIZE) + written(0, 0, X)))
-    first.wait(m.Committed)
+    first.wait_committed()
     second = lab.engine(session=8, info=GUEST, first_epoch=2, answers_content=False)
     second.wait(m.ContentRequest, 2)
     assert not any(isinstance(each, m.HelloAck) for each in second.got)

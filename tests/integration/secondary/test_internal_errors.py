@@ -47,7 +47,7 @@ class Guest:
         engine = self.lab.engine(session, info=GUEST, first_epoch=epoch)
         engine.wait(m.HelloAck)
         engine.send(engine.frames(epoch, {1: epoch}, writes=zeroed(0, 0, SIZE)))
-        engine.wait(m.Committed)
+        engine.wait_committed()
         return engine
 
     def send_epoch(self, epoch: int = 2) -> None:
@@ -184,7 +184,7 @@ def test_error_at_each_step_of_failover_starts_the_last_epoch_once(
     guest: Guest, monkeypatch: pytest.MonkeyPatch, step: type, executed: bool
 ) -> None:
     guest.send_epoch()
-    guest.engine.wait(m.Committed, 2)
+    guest.engine.wait_committed(2)
     fail_at_instruction(monkeypatch, step, executed=executed)
     guest.engine.close()
     guest.secondary.expire(SecondaryState.QUARANTINED)
@@ -306,7 +306,7 @@ def test_error_in_status_or_metrics_keeps_the_replica(guest: Guest, path: str, r
     assert guest.secondary.domain()["not_ready"]["code"] == "internal-error"
     assert any("Internal error" in line for line in guest.service.not_ready())
     guest.send_epoch()
-    guest.engine.wait(m.Committed, 2)
+    guest.engine.wait_committed(2)
     guest.engine.close()
     guest.secondary.expire(SecondaryState.ACTIVE)
     guest.assert_started_once_from_epoch_2()

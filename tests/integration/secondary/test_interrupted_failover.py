@@ -206,9 +206,9 @@ def test_rebuilt_guest_memory_and_disk_are_of_same_epoch(scene: Scene, point: st
         try:
             engine.wait(m.HelloAck)
             engine.send(engine.frames(1, {1: 1}, writes=zeroed(0, 0, len(DISK))))
-            engine.wait(m.Committed)
+            engine.wait_committed()
             engine.send(engine.frames(EPOCH, {1: 3}, writes=written(0, 0, b"x" * 512, 2)))
-            engine.wait(m.Committed, EPOCH)
+            engine.wait_committed(EPOCH)
         finally:
             engine.close()
         scene.fail_over_and_die(secondary)

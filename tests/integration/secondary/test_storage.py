@@ -47,7 +47,7 @@ def lab(volume: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SecondaryLab]
 
 def commit(engine: ScriptedEngine, epoch: int, writes: bytes) -> None:
     engine.send(engine.frames(epoch, {1: epoch}, writes=writes))
-    engine.wait(m.Committed, epoch)
+    engine.wait_committed(epoch)
 
 
 def await_echo(engine: ScriptedEngine, wanted: Callable[[m.HeartbeatAck], bool]) -> None:

@@ -67,7 +67,7 @@ def test_record_and_machine_have_one_thread_each(
     engine = lab.engine(info=replace(INFO, disks={"xvda": SIZE}))
     engine.wait(m.HelloAck)
     engine.send(engine.frames(1, {1: 1}, writes=zeroed(0, 0, SIZE)))
-    engine.wait(m.Committed)
+    engine.wait_committed()
     if ending == "switchover":
         engine.control.send(m.Handover(1, INFO.uuid))
     else:

@@ -195,7 +195,8 @@ class Standby:
             engine.send(engine.frames(1, {}, part=number, final=False, more=pickle.loads(part.read_bytes())))
             wait(messages.Ack, number + 1)
         engine.send(engine.frames(1, {}, part=len(recording.parts)))
-        wait(messages.Committed)
+        wait(messages.Ack, len(recording.parts) + 1)
+        engine.wait_committed()
         until(lambda: "checkpointd-scratch" not in run("xl", "list"), "the end of the context check")
         assert self.domain is not None
         return self.domain.domid

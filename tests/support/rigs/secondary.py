@@ -351,10 +351,18 @@ class ScriptedEngine:
         """Send one complete epoch, and wait for its commit."""
         self.wait(m.HelloAck)
         self.send(self.frames(epoch, {1: fill, 2: fill}))
-        until(
-            lambda: any(isinstance(g, m.Committed) and g.epoch == epoch for g in list(self.got)), f"commit of {epoch}"
-        )
+        self.wait_committed(epoch)
         return self
+
+    def wait_committed(self, epoch: int = 1) -> None:
+        """Wait until the last acknowledged epoch is committed, and has at least the number `epoch`."""
+
+        def is_committed() -> bool:
+            got = list(self.got)
+            acked = max((each.epoch for each in got if isinstance(each, m.Ack) and each.final), default=0)
+            return acked >= epoch and any(isinstance(g, m.HeartbeatAck) and g.committed_epoch == acked for g in got)
+
+        until(is_committed, f"the commit of epoch {epoch}")
 
     def close(self) -> None:
         self.control.close()

@@ -20,7 +20,7 @@ from unittest.mock import patch
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
-from checkpointd.wire.frames import FrameError, Header, Kind
+from checkpointd.wire.frames import BulkFrames, FrameError, Header, Kind
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import FromSecondary, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused
 from checkpointd.wire.server import Peer, ReplicationServer
@@ -99,10 +99,11 @@ class Secondary:
         elif isinstance(message, Heartbeat):
             self.server.send(peer, HeartbeatAck(message.count, message.sent_ns, None), **mark)
 
-    def on_bulk(self, peer: Peer, header: Header, payload: memoryview) -> None:
-        self.before_bulk()
-        self.order.append("bulk")
-        self.bulk.append((peer, header, payload))
+    def on_bulk(self, peer: Peer, frames: BulkFrames) -> None:
+        for header, payload in frames:
+            self.before_bulk()
+            self.order.append("bulk")
+            self.bulk.append((peer, header, memoryview(payload)))
 
     def beats(self, session: int = SESSION) -> list[Heartbeat]:
         return [m for _, h, m in list(self.control) if isinstance(m, Heartbeat) and h.session == session]

@@ -210,8 +210,9 @@ class Secondary(Process):
                 self.replica_thread.submit(lambda: self._commit(epoch, memory))
             case ev.SendHeartbeatAck(count, sent_ns):
                 ready = self.machine.state is SecondaryState.STANDBY and not self._not_ready()
-                reply(m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=self.host.standby_fitness))
-            case ev.SendCommitted() | ev.Alarm():  # only for statistics and the log
+                fitness, dropped = self.host.standby_fitness, self.machine.session.dropped_epoch
+                reply(m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped))
+            case ev.Alarm():  # only for the log
                 pass
             case ev.BeginSession():
                 peer, hello = self.connections.start_session(step)

@@ -76,7 +76,6 @@ def test_kind_values_match_specification() -> None:
         "HEARTBEAT_ACK": 0x43,
         "ACK": 0x44,
         "MISSING": 0x45,
-        "COMMITTED": 0x46,
         "RESYNC_REQUEST": 0x47,
         "INVALIDATED": 0x48,
         "ENGINE_LOST_ACK": 0x49,
@@ -154,7 +153,7 @@ def test_unpack_invalid_field_names_it(field: str, offset: int, raw: bytes) -> N
     ("field", "header"),
     [
         ("epoch", Header(Kind.INVALIDATED, 1, 1, epoch=1)),
-        ("part", Header(Kind.COMMITTED, 1, 1, epoch=1, part=1, length=16)),
+        ("part", Header(Kind.OUTPUT_ACK, 1, 1, epoch=1, part=1, length=16)),
         ("sequence", Header(Kind.ACK, 1, 1, epoch=1, sequence=1)),
         ("digest", Header(Kind.ACK, 1, 1, epoch=1, digest=b"x" * 16)),
         ("digest", replace(PAGES, digest=b"short")),

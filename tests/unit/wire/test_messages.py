@@ -32,7 +32,6 @@ from checkpointd.wire.messages import (
     ClientNetwork,
     ColoReport,
     ColoRequest,
-    Committed,
     ContentReply,
     ContentRequest,
     End,
@@ -142,10 +141,20 @@ messages = st.one_of(
         ),
     ),
     st.builds(Refused, st.just(SESSION), st.just(TERM), st.sampled_from(["term", "memory"]), text),
-    st.builds(HeartbeatAck, u64, u64, st.none() | i63, u64, st.booleans(), ready=st.booleans(), fitness=fitnesses),
+    st.builds(
+        HeartbeatAck,
+        u64,
+        u64,
+        st.none() | i63,
+        u64,
+        st.booleans(),
+        ready=st.booleans(),
+        fitness=fitnesses,
+        commit_ns=u64,
+        dropped_epoch=st.none() | i63,
+    ),
     st.builds(Ack, i63, u32, st.booleans()),
     st.builds(Missing, i63, u32, st.lists(st.integers(0, 2**29), max_size=20, unique=True).map(pairs)),
-    st.builds(Committed, i63, u64, u32),
     st.builds(ResyncRequest, text),
     st.builds(RegionsRequest, u64, u32, i63, st.integers(1, REGIONS_MAX)),
     st.builds(RegionsReply, u64, i63, st.integers(1, REGIONS_MAX).map(lambda n: bytes(16 * n))),
@@ -239,10 +248,9 @@ def test_strategy_covers_every_message_class() -> None:
 def test_binary_payloads_match_specification() -> None:
     _, beat = encode(Heartbeat(1, 2, 9, 3, 4, 5, FIT), session=1, term=0)
     assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000007b7d"
-    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,), True, FIT), session=1, term=0)
-    assert echo.hex() == "010000000000000002000000000000000400000000000000010001000100000005000000000000007b7d"
-    _, committed = encode(Committed(9, 5, 6), session=1, term=0)
-    assert committed.hex() == "05000000000000000600000000000000"
+    _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,), True, FIT, 6), session=1, term=0)
+    assert echo[:24].hex() == "010000000000000002000000000000000400000000000000"
+    assert echo[24:].hex() == "0600000000000000ffffffffffffffff010001000100000005000000000000007b7d"
 
 
 def test_encode_free_text_is_reduced_to_one_bounded_line() -> None:
@@ -399,12 +407,11 @@ def test_missing_everything_encodes_full_range() -> None:
 
 
 def test_decode_invalid_reserved_enum_or_flag_names_field() -> None:
-    assert fault(Kind.COMMITTED, bytes(12) + b"\x01\0\0\0") == "reserved"
     assert fault(Kind.END, b'{"reason":"boredom"}') == "END.reason"
     assert fault(Kind.REFUSED, b'{"code":"NO WAY","text":""}') == "REFUSED.code"
-    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=32)
+    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=48)
     with pytest.raises(FrameError, match="epoch"):
-        decode([pack(echo), bytes(32)], Channel.CONTROL_TO_PRIMARY)
+        decode([pack(echo), bytes(48)], Channel.CONTROL_TO_PRIMARY)
 
 
 def test_decode_oversized_payload_raises_frame_error() -> None:

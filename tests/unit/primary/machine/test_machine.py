@@ -311,7 +311,9 @@ def ack_next(machine: p.PrimaryMachine, now: int) -> None:
 
 def test_dropped_replica_leaves_protected_until_next_ack() -> None:
     machine = protected()
-    (alarm,) = machine.handle(e.ReplicaDropped(), MS)
+    assert machine.acked_epoch
+    assert machine.handle(e.ReplicaDropped(machine.acked_epoch - 1), MS) == [], "the ack has overtaken this report"
+    (alarm,) = machine.handle(e.ReplicaDropped(machine.acked_epoch), MS)
     assert "state directory" in str(alarm)
     assert (str(machine.state), machine.acked_epoch) == ("syncing", None)
     machine.handle(e.Tick(1), 2000 * MS)

@@ -97,7 +97,7 @@ def test_failed_last_checkpoint_ends_the_switchover(result: e.PrimaryEvent) -> N
         e.StopRequested(),
         e.PeerShutdownRequested(),
         e.ReplicaRejected("audit"),
-        e.ReplicaDropped(),
+        e.ReplicaDropped(epoch=99),
         e.HelloAcked(same_process=False, has_image=False, has_replica=False),
         e.RefusedReceived("disks", "gone"),
     ],

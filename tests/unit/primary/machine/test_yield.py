@@ -202,7 +202,7 @@ def test_error_during_the_last_writes_of_a_crashed_guest_yields() -> None:
     assert hands_over(machine, DUE)
 
 
-@pytest.mark.parametrize("obstacle", [None, e.FitnessChanged(FIT, NO_NETWORK), e.ReplicaDropped()])
+@pytest.mark.parametrize("obstacle", [None, e.FitnessChanged(FIT, NO_NETWORK), e.ReplicaDropped(epoch=99)])
 def test_brief_storage_fault_during_a_resync_moves_the_guest_or_continues(obstacle: e.PrimaryEvent | None) -> None:
     machine = unfit(FIT)
     for event in (e.WriteLogOverflow(), e.Staged(0, 0, to_copy=1), e.FitnessChanged(NO_STORAGE, FIT)):

@@ -264,7 +264,7 @@ def test_fence_after_restart_timeout_waits_for_pending_commit() -> None:
     assert feed(secondary, report(RESTART)) == [LOST_ACK]
     assert state(secondary) is SecondaryState.PEER_LOST
     out = feed(secondary, committed(2))
-    assert out == [ev.SendCommitted(2, 1000, 16), ev.FencePeer(1)]
+    assert out == [ev.FencePeer(1)]
 
 
 def test_probe_result_after_restart_timeout_does_not_make_replica_stale() -> None:
@@ -275,7 +275,7 @@ def test_probe_result_after_restart_timeout_does_not_make_replica_stale() -> Non
     assert feed(secondary, timeout(RESTART)) == []
     gone = HostProbe(True, False, "no engine is attached")
     assert feed(secondary, ev.ProbeDone(1, gone, 3 * RESTART)) == []
-    assert feed(secondary, committed(2)) == [ev.SendCommitted(2, 1000, 16), ev.FencePeer(2)]
+    assert feed(secondary, committed(2)) == [ev.FencePeer(2)]
 
 
 def test_engine_lost_epoch_in_flight_is_acked() -> None:

@@ -64,7 +64,7 @@ def test_parts_are_acked_and_final_part_is_committed() -> None:
     assert feed(secondary, ev.PartComplete(1, 1, 0, final=False)) == [ev.SendAck(1, 0, False)]
     assert feed(secondary, final(1, part=1)) == [ev.SendAck(1, 1, True), ev.Commit(1)]
     assert state(secondary) is SecondaryState.SYNCING
-    assert feed(secondary, committed(1)) == [ev.SendCommitted(1, 1000, 16)]
+    assert feed(secondary, committed(1)) == []
     assert state(secondary) is SecondaryState.STANDBY
     assert secondary.committed == 1
 

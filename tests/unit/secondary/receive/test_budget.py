@@ -195,7 +195,7 @@ class Engine:
             self.epoch = max(self.epoch, epoch)
             self.frames = [*self.part(self.epoch, part if epoch == self.epoch else 0)]
         try:
-            self.secondary.handle(self.secondary.receiver.frame(*self.frames.pop(0)))
+            self.secondary.handle(self.secondary.receiver.receive([self.frames.pop(0)]))
         except FrameError:
             self.secondary.suspend()
 
