@@ -30,6 +30,7 @@ from checkpointd.native.checksums import PageChecksums
 from checkpointd.native.delta import DeltaResult, PageCache, base_pfns, body_size, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (
+    audit,
     check_record,
     check_words,
     drop_pages,
@@ -43,15 +44,18 @@ from checkpointd.native.image import (
 )
 from checkpointd.native.library import address_of, check_up_to_date, simd_name
 from checkpointd.native.mappings import Mappings, MappingStats
+from checkpointd.native.patching import BasePages, DeltaBaseError, check_deltas, patch, split_deltas
 from checkpointd.native.selftest import self_test
 
 __all__ = [
     "DIGEST_SIZE",
     "TOO_MANY",
     "Arena",
+    "BasePages",
     "Bitmap",
     "CaptureResult",
     "CopyThreads",
+    "DeltaBaseError",
     "DeltaResult",
     "DigestKey",
     "LateSuspendState",
@@ -60,8 +64,10 @@ __all__ = [
     "PageCache",
     "PageChecksums",
     "address_of",
+    "audit",
     "base_pfns",
     "body_size",
+    "check_deltas",
     "check_record",
     "check_up_to_date",
     "check_words",
@@ -72,6 +78,7 @@ __all__ = [
     "mark",
     "mark_extents",
     "merge",
+    "patch",
     "pause",
     "precopy",
     "prefault",
@@ -79,6 +86,7 @@ __all__ = [
     "scatter",
     "self_test",
     "simd_name",
+    "split_deltas",
     "suspend",
     "unmap_in_steps",
     "zero_pages",

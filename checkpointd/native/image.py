@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
     from checkpointd.native.bitmap import Bitmap
+    from checkpointd.native.checksums import PageChecksums
+    from checkpointd.native.digest import DigestKey
 
 _FAULTS = {
     lib.CK_FAULT_SHORT: "it is too short to be a record",
@@ -27,6 +29,8 @@ _FAULTS = {
     lib.CK_FAULT_PFN: "pfn word {at} names a pfn beyond the guest",
     lib.CK_FAULT_DATA: "it does not hold as many pages as its page types call for",
     lib.CK_FAULT_BASE: "pfn word {at} has a delta for a page that the replica does not have",
+    lib.CK_FAULT_MASK: "entry {at} has an empty mask",
+    lib.CK_FAULT_TRUNCATED: "entry {at} is truncated",
 }
 
 
@@ -66,23 +70,27 @@ def mark(pfns: Bitmap, words: ReadableBuffer) -> None:
     lib.ck_mark(pfns.handle, view, len(view) // 8)
 
 
-def mark_extents(missing: Bitmap, reserved: Bitmap, words: ReadableBuffer) -> None:
+def mark_extents(missing: Bitmap, reserved: Bitmap, words: ReadableBuffer) -> bool:
     """Add to `missing` each extent (512 pages) that has a page with data in `words` and is not in `reserved`. Both
-    bitmaps have a bit for each extent of the guest. The list of pfn words must have been checked.
+    bitmaps have a bit for each extent of the guest. The list of pfn words must have been checked. Returns whether
+    there is such an extent.
     """
     view = ffi.from_buffer("uint8_t[]", words)
-    lib.ck_mark_extents(missing.handle, reserved.handle, view, len(view) // 8)
+    return lib.ck_mark_extents(missing.handle, reserved.handle, view, len(view) // 8)
 
 
-def scatter(image_address: int, nr_pfns: int, populated: Bitmap, record: ReadableBuffer) -> None:
-    """Copy the pages of a record into the image, and mark them populated. Pages that it lists as unpopulated are
-    dropped. Raises ValueError, before any change, if the record is malformed or the image is not page aligned.
+def scatter(
+    image_address: int, nr_pfns: int, populated: Bitmap, record: ReadableBuffer, checksums: PageChecksums | None = None
+) -> None:
+    """Copy the pages of a record into the image, mark them populated, and store their checksums. Pages that it lists
+    as unpopulated are dropped. Raises ValueError, before any change, if the record is malformed or the image is not
+    page aligned.
     """
     if fault := check_record(record, nr_pfns):
         raise ValueError(f"PAGE_DATA record: {fault}")
     _check_aligned(image_address)
     bits, view = handle_of(populated, nr_pfns), ffi.from_buffer("uint8_t[]", record)
-    lib.ck_scatter(ffi.cast("uint8_t *", image_address), bits, view)
+    lib.ck_scatter(ffi.cast("uint8_t *", image_address), bits, checksums.handle if checksums else ffi.NULL, view)
 
 
 def zero_pages(image_address: int, nr_pfns: int, populated: Bitmap, words: ReadableBuffer) -> None:
@@ -102,6 +110,16 @@ def drop_pages(image_address: int, nr_pfns: int, populated: Bitmap, words: Reada
         raise ValueError(f"dropped pages: {fault}")
     bits, view = handle_of(populated, nr_pfns), ffi.from_buffer("uint8_t[]", words)
     lib.ck_drop_pages(ffi.cast("uint8_t *", image_address), bits, view, len(view) // 8)
+
+
+def audit(entries: bytes, image_address: int, populated: Bitmap, key: DigestKey) -> tuple[int, tuple[int, ...]]:
+    """Compare an image with the primary's digests in the `entries` of AUDIT frames (invariant 10). Return the number of
+    pages compared, and the pfns that differ. An unpopulated page always differs.
+    """
+    count = len(entries) // (8 + lib.CK_DIGEST_SIZE)
+    differing = ffi.new("uint64_t[]", count)
+    found = lib.ck_audit(ffi.cast("uint8_t *", image_address), populated.handle, key.key, entries, count, differing)
+    return count, tuple(differing[0:found])
 
 
 def prefault(image_address: int, length: int) -> bool:

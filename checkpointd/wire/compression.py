@@ -11,7 +11,7 @@ from typing import Final
 
 import zstandard
 
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX, NO_DIGEST, BytesLike, FrameError
+from checkpointd.wire.frames import BULK_PAYLOAD_MAX, NO_DIGEST, BytesLike, FrameError, Kind
 
 _HEAD: Final = struct.Struct("<16sIIII")
 DELTA: Final = 1  # flag: some pages are encoded as differences from the secondary's copy
@@ -104,3 +104,29 @@ class ZstdCodec:
             return self._unpack.decompress(data)
         except zstandard.ZstdError as error:
             raise FrameError(name, f"cannot be decompressed: {error}") from None
+
+
+# The kinds that may be compressed, and their levels. That of WRITES finds only long matches, such as the unused part of
+# a block. Higher ones cost more than the encryption that they save (docs/reports/performance.md, "Disk writes").
+LEVELS: Final = {Kind.PAGES: LEVEL, Kind.DELTAS: LEVEL, Kind.WRITES: -20}
+
+
+class FrameCodec:
+    """Converts a frame's payload to that of a COMPRESSED frame, and back. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self._codecs: dict[int, ZstdCodec] = {kind: ZstdCodec(level) for kind, level in LEVELS.items()}
+
+    def pack(self, kind: Kind, payload: BytesLike) -> bytes:
+        """Return the compressed form of a payload whose kind is in LEVELS. It may be longer than the original."""
+        return bytes([kind]) + self._codecs[kind].compress(payload)
+
+    def unpack(self, payload: BytesLike) -> tuple[Kind, bytes]:
+        """Return the original kind and payload. The payload has 1 to BULK_PAYLOAD_MAX bytes. Raises FrameError."""
+        if not payload or payload[0] not in self._codecs:
+            raise FrameError(_NAME, "does not contain a kind that may be compressed")
+        kind = Kind(payload[0])
+        original = self._codecs[kind].decompress(memoryview(payload)[1:], _NAME)
+        if not original:
+            raise FrameError(_NAME, "is empty")
+        return kind, original

@@ -116,6 +116,7 @@ class Kind(IntEnum):
     MIRROR = 0x8D
     RESYNC = 0x8E
     COMPRESSED_WRITES = 0x8F
+    DELTAS = 0x90
 
     DIGESTS = 0xC1
     BULK_ACK = 0xC2
@@ -220,6 +221,7 @@ _SHAPES: Final = {
     Kind.START_REQUEST: _json(),
     Kind.START_REPLY: _json(),
     Kind.PAGES: _shape(_IN_PART, low=16, high=BULK_PAYLOAD_MAX, unit=8),
+    Kind.DELTAS: _shape(_IN_PART, low=29, high=BULK_PAYLOAD_MAX),
     Kind.ZERO: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.UNPOPULATED: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),
     Kind.CONTEXT: _shape(_IN_PART, low=8, high=BULK_PAYLOAD_MAX, unit=8),

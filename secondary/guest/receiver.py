@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.hypervisor.base import NoSpaceError
-from checkpointd.native import DigestKey
+from checkpointd.native import DeltaBaseError, DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.worker import ReplicaWorker
@@ -15,7 +15,6 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.problems import context_rejected, delta_mismatch
 from checkpointd.secondary.receive.assembler import EpochAssembler
 from checkpointd.secondary.receive.content import CompressedPages, Part
-from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason

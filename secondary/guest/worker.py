@@ -198,7 +198,7 @@ class ReplicaWorker:
             no_replica=replica.epoch is None,
         )
         replica.decompress(part, self._key)
-        replica.admit(part)
+        replica.admit(part, self._key)
         if not part.final:  # otherwise the commit does this, after the ack
             self.nbytes = replica.size
 

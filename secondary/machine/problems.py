@@ -65,7 +65,7 @@ def audit_failed(epoch: int, audited: int, pfns: tuple[int, ...]) -> Problem:
 
 
 def delta_mismatch(epoch: int, error: str) -> Problem:
-    text = f"Cannot decompress epoch {epoch}: {sentence(error)} The replica or the primary's delta cache is corrupt."
+    text = f"Cannot apply epoch {epoch}: {sentence(error)} The replica or the primary's delta cache is corrupt."
     return Problem("delta-base-mismatch", text, f"Check both hosts for memory errors (`xl dmesg`). {_REPORT}")
 
 

@@ -99,6 +99,9 @@ def _devices(frames: list[BytesLike]) -> bytes:
 PAGES: Section[list[BytesLike]] = Section(  # PAGE_DATA records
     Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns), prefetch=True
 )
+DELTAS: Section[list[BytesLike]] = Section(  # the changed words of pages that the secondary has
+    Kind.DELTAS, list, lambda payload, info: native.check_deltas(payload, info.nr_pfns)
+)
 COMPRESSED: Section[list[CompressedPages]] = Section(Kind.COMPRESSED, list, keep=CompressedPages, prefetch=True)
 ZERO: Section[list[BytesLike]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
 UNPOPULATED: Section[list[BytesLike]] = Section(
@@ -126,7 +129,20 @@ PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk res
 
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
-    for section in (PAGES, COMPRESSED, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, RESYNC, PROGRESS)
+    for section in (
+        PAGES,
+        DELTAS,
+        COMPRESSED,
+        ZERO,
+        UNPOPULATED,
+        CONTEXT,
+        DEVICES,
+        AUDIT,
+        WRITES,
+        UNCHANGED,
+        RESYNC,
+        PROGRESS,
+    )
 } | {Kind.COMPRESSED_WRITES: WRITES}  # decompressed on arrival, so that all writes of a part stay in order
 
 

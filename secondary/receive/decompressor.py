@@ -11,17 +11,13 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 
 from checkpointd import native
+from checkpointd.native import DeltaBaseError
 from checkpointd.secondary.receive.content import CompressedPages
-from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.compression import CompressedPayload, ZstdCodec
 from checkpointd.wire.frames import BytesLike, Digester, FrameError
 
 Pages = tuple[int, native.Bitmap]  # address of pfn 0, and the populated pages
 DeltaBases = Callable[[BytesLike], AbstractContextManager[Pages]]  # PrecopyBuffer.delta_bases()
-
-
-class DeltaBaseError(CheckpointdError):
-    """A compressed frame does not match the replica's pages."""
 
 
 class Decompressor:

@@ -1,14 +1,13 @@
-"""Page digests of a replica: the reply to DIGESTS_REQUEST, and the audit."""
+"""Page digests of a replica: the reply to DIGESTS_REQUEST."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 from typing import Protocol
 
-from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.native import Bitmap, DigestKey
+from checkpointd.native import DigestKey
 from checkpointd.util.jobs import JobQueue
-from checkpointd.wire.frames import AUDIT_ENTRY, FLAG, Header, Kind, seal
+from checkpointd.wire.frames import FLAG, Header, Kind, seal
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.server import Peer, ReplicationServer, SendResult
 
@@ -87,26 +86,3 @@ class DigestSender:
                 if not self._done:
                     self._first += PAGES_PER_FRAME
                     self._next()
-
-
-class PageDigester(Protocol):
-    def digest_pages(self, address: int, nr: int) -> bytes:
-        """Return the digests of `nr` pages at `address`, 16 bytes each."""
-        ...
-
-
-def audit(entries: bytes, image: int, populated: Bitmap, key: PageDigester) -> tuple[int, tuple[int, ...]]:
-    """Compare the replica's pages with the primary's digests (invariant 10). Return the number of pages compared, and
-    the pfns that differ.
-
-    Each epoch carries digests, from earlier checkpoints, of a rotating sample of pages that should be clean since then.
-    A difference means that the primary missed a write. `entries`: the verified content of AUDIT frames. `image`: the
-    address of the image. An unpopulated page always differs.
-    """
-    compared = 0
-    differing = []
-    for pfn, digest in AUDIT_ENTRY.iter_unpack(entries):
-        compared += 1
-        if pfn not in populated or key.digest_pages(image + pfn * PAGE_SIZE, 1) != digest:
-            differing.append(pfn)
-    return compared, tuple(differing)

@@ -6,17 +6,12 @@ import ctypes
 import logging
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError, ReplicaMemory
-from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
+from checkpointd.secondary.receive.content import DELTAS, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import BytesLike
-from checkpointd.wire.stream.bodies import words_of
-
-if TYPE_CHECKING:
-    from checkpointd.secondary.replica.digests import PageDigester
 
 log = logging.getLogger(__name__)
 
@@ -39,11 +34,13 @@ class Image:
         self.populated = native.Bitmap(nr_pfns)
         self.address = memory.address  # of pfn 0
         self.lock = memory.lock  # for every access to a page
+        self.checksums = native.PageChecksums(nr_pfns)  # guarded by `lock`
         self._uuid = uuid
         self._memory = memory
         self._nr_extents = -(-nr_pfns // EXTENT_PAGES)
         self._reserved = native.Bitmap(self._nr_extents)  # allocated extents
         self._mapped = native.Bitmap(self._nr_extents)  # prefaulted extents
+        self._scratch = native.Bitmap(self._nr_extents)  # empty outside _missing()
         self._may_have_unused = False  # a reserved extent may be without a populated page after the next commit
 
     @property
@@ -53,6 +50,7 @@ class Image:
 
     def close(self) -> None:
         """See ReplicaMemory.close()."""
+        self.checksums.close()
         self._memory.close()
 
     # ------------------------------------------------------------ pages
@@ -66,7 +64,7 @@ class Image:
                     contents = ctypes.string_at(self.address + at * PAGE_SIZE, count * PAGE_SIZE)
                 yield list(range(at, at + count)), contents
 
-    def digests(self, key: PageDigester, first: int, count: int) -> bytes:
+    def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
         """Return the digests of `count` pages, 16 bytes each, from pfn `first`, a multiple of 64. They end at the last
         populated page. Unpopulated pages before it have zeros.
         """
@@ -79,6 +77,18 @@ class Image:
             found[at : at + length * native.DIGEST_SIZE] = digests
         return bytes(found)
 
+    def _apply(self, part: Part) -> None:
+        """Write a part whose space is reserved and whose bases are verified. The caller holds the lock."""
+        for deltas in part[DELTAS]:  # first, because an invalid part may also drop their pages
+            native.patch(self.address, deltas, self.checksums)
+        for words in part[UNPOPULATED]:
+            native.drop_pages(self.address, self.nr_pfns, self.populated, words)
+        for words in part[ZERO]:
+            native.zero_pages(self.address, self.nr_pfns, self.populated, words)
+            self.checksums.add_zeros(words)
+        for record in part[PAGES]:
+            native.scatter(self.address, self.nr_pfns, self.populated, record, self.checksums)
+
     # ------------------------------------------------------------ allocation
 
     def reserve(self, lists: Iterable[BytesLike]) -> None:
@@ -87,7 +97,7 @@ class Image:
         """
         missing = self._missing(self._reserved, lists)
         limit = 2 * self.max_pages // EXTENT_PAGES + SPARE_EXTENTS
-        if missing and self._reserved.count() + missing.count() > limit:
+        if missing and self._reserved.count() + len(missing) > limit:
             raise NoSpaceError(
                 f"The guest has scattered its {self.max_pages * PAGE_SIZE >> 20} MiB of memory over its address space. "
                 f"Its replica would exceed {limit * EXTENT_BYTES >> 20} MiB, the limit for a guest of that size. "
@@ -132,35 +142,23 @@ class Image:
                 native.prefault(self.address + offset, min(EXTENT_BYTES, self.nr_pfns * PAGE_SIZE - offset))
             self._mapped.add(extent)
 
-    def _missing(self, done: native.Bitmap, lists: Iterable[BytesLike]) -> native.Bitmap:
+    def _missing(self, done: native.Bitmap, lists: Iterable[BytesLike]) -> list[int]:
         """Return the extents that have a page in `lists` and are not `done`."""
-        missing = native.Bitmap(self._nr_extents)
+        found = False
         for words in lists:
-            native.mark_extents(missing, done, words)
+            found |= native.mark_extents(self._scratch, done, words)
+        if not found:
+            return []
+        missing = list(self._scratch)
+        self._scratch.clear()
         return missing
 
 
-def apply_part(
-    part: Part, address: int, nr_pfns: int, populated: native.Bitmap, checksums: native.PageChecksums
-) -> None:
-    """Write a part to the image at `address`: unpopulated pages first, then zero pages, then data. A
-    page that is listed twice therefore ends up with its data.
-    """
-    for words in part[UNPOPULATED]:
-        native.drop_pages(address, nr_pfns, populated, words)
-    for words in part[ZERO]:
-        native.zero_pages(address, nr_pfns, populated, words)
-        checksums.add_zeros(words)
-    for record in part[PAGES]:
-        native.scatter(address, nr_pfns, populated, record)
-        checksums.add_record(record)  # now, while it is in the CPU's cache
-
-
-def words_with_memory(part: Part) -> Iterator[BytesLike]:
-    """Yield the pfn words of the part's pages that need memory. Zero pages count, because they may be written next."""
-    for record in part[PAGES]:
-        yield words_of(record)
-    yield from part[ZERO]
+def patched_words(part: Part) -> Iterator[bytes]:
+    """Yield the pfn words of the pages for which the part has deltas."""
+    for deltas in part[DELTAS]:
+        for words, _ in native.split_deltas(deltas):
+            yield words
 
 
 def runs(pfns: Iterable[int]) -> Iterator[tuple[int, int]]:

@@ -13,8 +13,8 @@ from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE, NoSpaceError
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import PAGES, UNPOPULATED, ZERO, Part
-from checkpointd.secondary.replica.image import runs
+from checkpointd.secondary.receive.content import DELTAS, PAGES, UNPOPULATED, ZERO, Part
+from checkpointd.secondary.replica.image import Image, patched_words, runs
 from checkpointd.secondary.replica.spill import SpillFile
 from checkpointd.util.errors import StateError
 from checkpointd.wire.frames import BytesLike
@@ -42,12 +42,14 @@ class PrecopySpace:
 
 class PrecopyBuffer:
     """The pre-copy parts of one epoch, merged. A part goes to this process's memory if the budget allows, and otherwise
-    to a spill file. A zero page takes one bit.
+    to a spill file. A zero page takes one bit. A delta is applied to a copy of its page, so that any number of parts
+    takes at most the size of the guest.
     """
 
-    def __init__(self, name: str, nr_pfns: int, space: PrecopySpace) -> None:
-        """Raises BufferFullError."""
-        self._nr_pfns = nr_pfns
+    def __init__(self, name: str, image: Image, space: PrecopySpace) -> None:
+        """`image`: has the committed epoch. Raises BufferFullError."""
+        self._image = image
+        self._nr_pfns = nr_pfns = image.nr_pfns
         self._space = space
         self._reserved = Reservation(space.budget)
         self._spill: SpillFile | None = None
@@ -61,14 +63,24 @@ class PrecopyBuffer:
         except (NoSpaceError, MemoryError, OSError) as error:
             raise BufferFullError(f"There is no space for pre-copy parts beside the replica. {error}") from error
 
+    def verify_bases(self, part: Part, key: native.DigestKey) -> None:
+        """Verify a part's deltas against the pages that merge() would produce. Raises DeltaBaseError and SpillError."""
+        for bases, words, deltas in self._batches(part):
+            with self._loaded(words), self._image.lock:
+                bases.verify(deltas, key)
+
     def take(self, part: Part) -> None:
-        """Apply a pre-copy part. Raises BufferFullError, and then changes nothing. Raises SpillError, after which the
-        part's pages are undefined until it is applied again.
+        """Apply a pre-copy part whose bases are verified. Raises BufferFullError, and then changes nothing. Raises
+        SpillError and DeltaBaseError, after which the part's pages are undefined.
         """
-        data = self._bitmap(map(words_of, part[PAGES]))
+        data = self._bitmap([*map(words_of, part[PAGES]), *patched_words(part)])
         spill = None if self._allocate_memory(data) else self._allocate_spill(data)
+        for bases, words, deltas in self._batches(part):
+            with self._loaded(words), self._image.lock:
+                pages = bases.patched(words, deltas)
+            self._store(_record(array("Q", words), pages), spill)
         gone, zero = self._bitmap(part[UNPOPULATED]), self._bitmap(part[ZERO])
-        for pfns in (gone, zero, data):
+        for pfns in (gone, zero):
             self._listed.update(pfns)
             self._spilled -= pfns
         for words in (zero & self._allocated).pfn_words():
@@ -77,41 +89,32 @@ class PrecopyBuffer:
         self._pages.update(zero)
         for listed in part[ZERO]:
             self._checksums.add_zeros(listed)
-        if spill:
-            self._pages -= data  # a record may also list unpopulated pages
-            self._write(spill, part[PAGES])
-            return
         for record in part[PAGES]:
-            native.scatter(self._memory.address, self._nr_pfns, self._pages, record)
-            self._checksums.add_record(record)
+            self._store(record, spill)
+        self._listed.update(data)
+        if spill:
+            with self._spill_errors():
+                spill.flush()  # before the ack
+        else:
+            self._spilled -= data
 
     @contextmanager
     def delta_bases(self, body: BytesLike) -> Iterator[tuple[int, native.Bitmap]]:
         """Yield the address of pfn 0, and which pages this buffer has. Those to which the delta-encoded `body` refers
         are readable there meanwhile. Raises SpillError.
         """
-        pfns = [pfn for pfn in native.base_pfns(body) if pfn in self._spilled] if self._spill else []
-        try:
-            if self._spill and pfns:
-                with self._spill_errors():
-                    for first, count in runs(pfns):
-                        self._memory.allocate(first, count)
-                    native.scatter(self._memory.address, self._nr_pfns, self._pages, self._read(self._spill, pfns))
+        with self._loaded(array("Q", native.base_pfns(body)).tobytes()):
             yield self._memory.address, self._pages
-        finally:
-            for first, count in runs(pfn for pfn in pfns if pfn not in self._allocated):
-                self._memory.free(first, count)
 
-    def merge(self, image: int, populated: native.Bitmap, checksums: native.PageChecksums) -> None:
-        """Apply this buffer to the image at the address `image`, to its bitmap and to its checksums. Raises SpillError,
-        after which the image has only some of the pages.
+    def merge(self) -> None:
+        """Apply this buffer to the image, whose lock the caller holds. Raises SpillError, after which the image has
+        only some of the pages.
         """
+        image, populated, checksums = self._image.address, self._image.populated, self._image.checksums
         if self._spill:  # first, because later parts may have replaced some of its pages
             with self._spill_errors():
                 for pfns in self._spill.batches():
-                    record = self._read(self._spill, pfns)
-                    native.scatter(image, self._nr_pfns, populated, record)
-                    checksums.add_record(record)
+                    native.scatter(image, self._nr_pfns, populated, self._read(self._spill, pfns), checksums)
         for words in (self._listed - self._pages).pfn_words():
             absent = array("Q", [PageType.XTAB << TYPE_SHIFT | pfn for pfn in iter_words(words)])
             native.drop_pages(image, self._nr_pfns, populated, absent.tobytes())
@@ -132,6 +135,26 @@ class PrecopyBuffer:
         self._reserved.release()
         if self._spill:
             self._spill.close()
+
+    def _batches(self, part: Part) -> Iterator[tuple[native.BasePages, bytes, memoryview]]:
+        """Yield each batch of split_deltas() with its bases. Reading them requires _loaded() and the image's lock."""
+        if not part[DELTAS]:
+            return
+        holes = self._pages - self._allocated - self._spilled  # reading one would allocate it
+        bases = native.BasePages(
+            (0, holes, self._checksums),
+            (self._memory.address, self._pages, self._checksums),
+            (self._image.address, self._image.populated - self._listed, self._image.checksums),
+        )
+        for payload in part[DELTAS]:
+            for words, deltas in native.split_deltas(payload):
+                yield bases, words, deltas
+
+    def _store(self, record: BytesLike, spill: SpillFile | None) -> None:
+        if spill:
+            self._write(spill, record)
+        else:
+            native.scatter(self._memory.address, self._nr_pfns, self._pages, record, self._checksums)
 
     def _bitmap(self, lists: Iterable[BytesLike]) -> native.Bitmap:
         pfns = native.Bitmap(self._nr_pfns)
@@ -169,23 +192,41 @@ class PrecopyBuffer:
             ) from error
         return self._spill
 
-    def _write(self, spill: SpillFile, records: list[BytesLike]) -> None:
+    def _write(self, spill: SpillFile, record: BytesLike) -> None:
+        pfns = array("Q")
+        for word in iter_words(words_of(record)):
+            if word >> TYPE_SHIFT in TYPES_WITH_DATA:
+                pfns.append(word & PFN_MASK)
+            else:
+                self._pages.discard(word & PFN_MASK)
+                self._spilled.discard(word & PFN_MASK)
+        native.mark(self._pages, pfns)
+        native.mark(self._spilled, pfns)
+        self._checksums.add_record(record)
         with self._spill_errors():
-            for record in records:
-                words = iter_words(words_of(record))
-                pfns = [word & PFN_MASK for word in words if word >> TYPE_SHIFT in TYPES_WITH_DATA]
-                native.mark(self._spilled, array("Q", pfns).tobytes())
-                self._checksums.add_record(record)
-                spill.write(pfns, memoryview(record)[len(record) - len(pfns) * PAGE_SIZE :])
-            spill.flush()  # before the ack
-        self._pages.update(self._spilled)
+            spill.write(pfns, memoryview(record)[len(record) - len(pfns) * PAGE_SIZE :])
+
+    @contextmanager
+    def _loaded(self, words: bytes) -> Iterator[None]:
+        """Make those of these pages that are in the spill file readable in `_memory`. Raises SpillError."""
+        pfns = [pfn for pfn in iter_words(words) if pfn in self._spilled] if self._spill else []
+        try:
+            if self._spill and pfns:
+                with self._spill_errors():
+                    for first, count in runs(pfns):
+                        self._memory.allocate(first, count)
+                    native.scatter(self._memory.address, self._nr_pfns, self._pages, self._read(self._spill, pfns))
+            yield
+        finally:
+            for first, count in runs(pfn for pfn in pfns if pfn not in self._allocated):
+                self._memory.free(first, count)
 
     def _read(self, spill: SpillFile, pfns: Sequence[int]) -> bytes:
         """Return these pages of the file as a PAGE_DATA record. Raises OSError, also if a current page is corrupt."""
         pages = spill.read(pfns)
         if any(pfn in self._spilled for pfn in self._checksums.mismatches(pfns, pages)):
             raise OSError(errno.EIO, "A page has a wrong checksum")
-        return writer.record(RecordType.PAGE_DATA, page_data_head(pfns) + pages)
+        return _record(pfns, pages)
 
     @contextmanager
     def _spill_errors(self) -> Iterator[None]:
@@ -196,3 +237,7 @@ class PrecopyBuffer:
                 f"The spill file of a large epoch in {self._space.directory} has failed: {error.strerror}. Check that "
                 "file system on the secondary with `df` and `dmesg`."
             ) from error
+
+
+def _record(pfns: Sequence[int], pages: bytes | bytearray) -> bytes:
+    return writer.record(RecordType.PAGE_DATA, page_data_head(pfns) + pages)

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 from checkpointd import native
 from checkpointd.hypervisor.base import NoSpaceError, ReplicaMemory
+from checkpointd.native import DeltaBaseError
 from checkpointd.secondary.receive.content import (
     AUDIT,
     COMPRESSED,
     CONTEXT,
+    DELTAS,
     DEVICES,
     PAGES,
     UNPOPULATED,
@@ -20,18 +22,14 @@ from checkpointd.secondary.receive.content import (
     CompressedPages,
     Part,
 )
-from checkpointd.secondary.receive.decompressor import Decompressor, DeltaBaseError
-from checkpointd.secondary.replica.digests import audit
-from checkpointd.secondary.replica.image import Image, apply_part, words_with_memory
+from checkpointd.secondary.receive.decompressor import Decompressor
+from checkpointd.secondary.replica.image import Image, patched_words
 from checkpointd.secondary.replica.precopy import PrecopyBuffer, PrecopySpace, SpillError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike, Digester
 from checkpointd.wire.stream.bodies import words_of
-
-if TYPE_CHECKING:
-    from checkpointd.secondary.replica.digests import PageDigester
 
 
 class ImageState(StrEnum):
@@ -63,13 +61,14 @@ class Replica(Image):
         self.devices = b""  # its device model state; empty if the guest has no device model
         self.changed: native.Bitmap | None = None  # pages that commits have changed; None: not tracked
         self.changed_for_snapshot: native.Bitmap | None = None  # the same for a drill, beside a secondary VM
-        self.checksums = native.PageChecksums(nr_pfns)  # guarded by `lock`
         self.damage: Problem | None = None  # set by a reader that has found a wrong checksum
         self._space = space
         self._decompressor = Decompressor()
         self._precopy: PrecopyBuffer | None = None
-        self._precopy_error: SpillError | None = None  # why admitted parts of the current epoch are lost
+        self._bases = native.BasePages((self.address, self.populated, self.checksums))
         self._current_epoch = 0  # the epoch whose parts were admitted last
+        self._applied_parts = 0  # its pre-copy parts that are in the buffer or the image
+        self._epoch_error: SpillError | DeltaBaseError | None = None  # why it cannot be completed
 
     @property
     def is_complete(self) -> bool:
@@ -98,31 +97,64 @@ class Replica(Image):
             part[PAGES].append(self._decompress(frames[-1], key))
             frames.pop()
 
-    def admit(self, part: Part) -> None:
-        """Prepare a decompressed part for its ack, so that its commit cannot fail. Raises NoSpaceError and
-        BufferFullError.
+    def can_block(self, part: Part) -> bool:
+        """Return whether admit() or commit() may allocate or free memory, or use the pre-copy buffer. Otherwise they
+        wait only for `lock`, and take a time that is proportional to the part's size.
+        """
+        return bool(
+            not part.final
+            or self._precopy
+            or self._may_have_unused
+            or part[UNPOPULATED]
+            or self._missing(self._reserved, part[ZERO])
+            or self._missing(self._mapped, map(words_of, part[PAGES]))
+        )
 
-        A pre-copy part is copied, and may then be freed. A final part must be kept for commit().
+    def admit(self, part: Part, key: native.DigestKey) -> None:
+        """Prepare a part for its ack, so that its commit cannot fail. The previous acked epoch must be committed,
+        because it is the base of the deltas. `key`: the session's.
+
+        A pre-copy part is copied, and may then be freed. A final part must be kept for commit(). Either may be admitted
+        again, also after NoSpaceError or BufferFullError. After SpillError or DeltaBaseError, the epoch is lost, and
+        its parts raise the same error.
         """
         self._begin_epoch(part.epoch)
-        if self._precopy_error:
-            raise self._precopy_error
-        with_data = [words_of(record) for record in part[PAGES]]
-        self.reserve([*with_data, *part[ZERO]])
-        self.prefault(with_data)
-        self._may_have_unused |= bool(part[UNPOPULATED])
-        if part.final:
+        if self._epoch_error:
+            raise copy(self._epoch_error)
+        if part.number < self._applied_parts:  # retransmitted; its deltas have replaced their own bases
             return
+        with_data = [*map(words_of, part[PAGES])]
+        if with_memory := with_data + part[ZERO]:
+            self.reserve(with_memory)
+            self.prefault(with_data)
+        self._may_have_unused |= bool(part[UNPOPULATED])
+        try:
+            self._verify_bases(part, key)
+            if not part.final:
+                self._apply_precopy(part)
+        except (SpillError, DeltaBaseError) as error:
+            self._epoch_error = copy(error)  # without the traceback, which would keep the part in memory
+            raise
+
+    def _verify_bases(self, part: Part, key: native.DigestKey) -> None:
+        if self._precopy:
+            self._precopy.verify_bases(part, key)
+            return
+        for deltas in part[DELTAS]:
+            with self.lock:
+                self._bases.verify(deltas, key)
+
+    def _apply_precopy(self, part: Part) -> None:
         if self.state is ImageState.SYNCING:
             with self.lock:
-                apply_part(part, self.address, self.nr_pfns, self.populated, self.checksums)
-            return
-        if self._precopy is None:
-            self._precopy = PrecopyBuffer(self._uuid, self.nr_pfns, self._space)
-        self._precopy.take(part)
+                self._apply(part)
+        else:
+            self._precopy = self._precopy or PrecopyBuffer(self._uuid, self, self._space)
+            self._precopy.take(part)
+        self._applied_parts = part.number + 1
 
     def commit(
-        self, part: Part, key: PageDigester, commit_disks: Callable[[], None] = lambda: None
+        self, part: Part, key: native.DigestKey, commit_disks: Callable[[], None] = lambda: None
     ) -> tuple[int, tuple[int, ...]]:
         """Apply the pre-copy buffer and the admitted final part to the image. `commit_disks` is called under the same
         `lock`, so that a secondary VM never starts from memory and disks of different epochs.
@@ -140,19 +172,18 @@ class Replica(Image):
             commit_disks()  # first: the writes are acknowledged, and merging a spill file takes long and can fail
             self._merge_precopy()
             failpoints.point("secondary.mid-commit")
-            apply_part(part, self.address, self.nr_pfns, self.populated, self.checksums)
+            self._apply(part)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
             self.epoch = part.epoch
             self._mark_changed(part)
             self.state = ImageState.COMPLETE
-        self.discard_precopy()
+        self._close_precopy()
         self._release_unused()
         with self.lock:
-            return audit(part[AUDIT], self.address, self.populated, key)
+            return native.audit(part[AUDIT], self.address, self.populated, key)
 
     def invalidate_epoch(self) -> None:
         """Invalidate the committed epoch. Its pages and the pre-copy buffer become the base of the current sync."""
-        lost = self._precopy_error
         with self.lock:
             self.state = ImageState.SYNCING
             self.epoch = None
@@ -160,25 +191,26 @@ class Replica(Image):
             try:
                 self._merge_precopy()
             except SpillError as error:
-                lost = error
-        self.discard_precopy()
-        self._precopy_error = lost
+                self._epoch_error = error
+        self._close_precopy()
 
     def discard_precopy(self) -> None:
         """Discard the pre-copy parts of the current epoch."""
-        self._precopy_error = None
+        self._epoch_error, self._applied_parts = None, 0
+        self._close_precopy()
+
+    def close(self) -> None:
+        self._close_precopy()
+        super().close()
+
+    def _close_precopy(self) -> None:
         if self._precopy:
             self._precopy.close()
             self._precopy = None
 
-    def close(self) -> None:
-        self.discard_precopy()
-        self.checksums.close()
-        super().close()
-
     def _merge_precopy(self) -> None:
         if self._precopy:
-            self._precopy.merge(self.address, self.populated, self.checksums)
+            self._precopy.merge()
 
     def _begin_epoch(self, epoch: int) -> None:
         """Discard the pre-copy parts of an aborted epoch, if this one is new."""
@@ -197,5 +229,5 @@ class Replica(Image):
                 continue
             if self._precopy:
                 self._precopy.add_to(changed)
-            for words in (*words_with_memory(part), *part[UNPOPULATED]):
+            for words in (*map(words_of, part[PAGES]), *patched_words(part), *part[ZERO], *part[UNPOPULATED]):
                 native.mark(changed, words)

@@ -58,7 +58,7 @@ def _take(domain: NullDomain, replica: Replica) -> float:
     part = Part((replica.epoch or 0) + 1, 0, True, Reservation(Budget(0)))
     part.content.update({PAGES: [*records], CONTEXT: bytes(domain.arena.context)})
     started = time.monotonic_ns()
-    replica.admit(part)
+    replica.admit(part, domain.key)
     replica.commit(part, domain.key)
     taken = time.monotonic_ns() - started
     for record in records:  # else the arena could not be closed

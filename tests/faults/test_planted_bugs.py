@@ -385,7 +385,7 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
         devices = b"".join(came.pop(DEVICES)) or replica.devices
         torn = parts.part(assembler.current[0], 0, {**came, CONTEXT: context, DEVICES: devices})
         replica.decompress(torn, key)
-        replica.admit(torn)
+        replica.admit(torn, key)
         replica.commit(torn, key)
         return start(term)
 

@@ -112,6 +112,7 @@ CONTROL: list[m.Message] = [
 # Bulk payloads. Those that wire/ does not decode are only as long as their kind requires.
 BULK: dict[Kind, bytes] = {
     Kind.PAGES: bytes(range(24)),
+    Kind.DELTAS: struct.pack("<QIQBQ", 7, 1, 2, 4, 9),
     Kind.ZERO: struct.pack("<Q", 7),
     Kind.UNPOPULATED: struct.pack("<Q", 8),
     Kind.CONTEXT: bytes(range(8)),

@@ -87,14 +87,19 @@ void ck_mark(struct ck_bitmap *pfns, const uint8_t *words, uint64_t count)
         ck_bit_set(pfns, ck_word_at(words, i) & CK_PFN_MASK);
 }
 
-void ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved, const uint8_t *words, uint64_t count)
+bool ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved, const uint8_t *words, uint64_t count)
 {
+    bool any = false;
+
     for (uint64_t i = 0; i < count; i++) {
         uint64_t word = ck_word_at(words, i), extent = (word & CK_PFN_MASK) >> CK_EXTENT_SHIFT;
 
-        if (ck_word_has_data(word) && !ck_bit_test(reserved, extent))
+        if (ck_word_has_data(word) && !ck_bit_test(reserved, extent)) {
             ck_bit_set(missing, extent);
+            any = true;
+        }
     }
+    return any;
 }
 
 /* An unpopulated page is already zero, and writing to it would allocate a frame. */
@@ -104,7 +109,15 @@ static void zero_page(uint8_t *image, const struct ck_bitmap *populated, uint64_
         memset(image + pfn * CK_PAGE_SIZE, 0, CK_PAGE_SIZE);
 }
 
-void ck_scatter(uint8_t *image, struct ck_bitmap *populated, const uint8_t *record)
+static uint64_t checksum_of(const struct ck_checksums *checksums, const uint8_t *page)
+{
+    uint64_t sums[2];
+
+    ck_simd->nh(checksums->key->words, page, sums);
+    return sums[0];
+}
+
+void ck_scatter(uint8_t *image, struct ck_bitmap *populated, struct ck_checksums *checksums, const uint8_t *record)
 {
     uint32_t count;
     const uint8_t *words = record + CK_RECORD_HEAD, *data;
@@ -116,6 +129,8 @@ void ck_scatter(uint8_t *image, struct ck_bitmap *populated, const uint8_t *reco
 
         if (ck_word_has_data(word)) {
             ck_simd->copy_page(image + pfn * CK_PAGE_SIZE, data);
+            if (checksums) /* now, while the page is in the first-level cache */
+                checksums->sums[pfn] = checksum_of(checksums, data);
             ck_bit_set(populated, pfn);
             data += CK_PAGE_SIZE;
         } else {
@@ -158,17 +173,7 @@ void ck_merge(uint8_t *image, const uint8_t *precopy, const struct ck_bitmap *pr
     ck_bitmap_or(populated, precopied);
 }
 
-static uint32_t checksum_of(const struct ck_digest_key *key, const uint8_t *page)
-{
-    uint8_t digest[CK_DIGEST_SIZE];
-    uint32_t checksum;
-
-    ck_digest(key, page, CK_PAGE_SIZE, digest);
-    memcpy(&checksum, digest, sizeof checksum);
-    return checksum;
-}
-
-void ck_checksum_record(uint32_t *table, const struct ck_digest_key *key, const uint8_t *record)
+void ck_checksum_record(struct ck_checksums *checksums, const uint8_t *record)
 {
     uint32_t count;
     const uint8_t *words = record + CK_RECORD_HEAD, *data;
@@ -179,29 +184,53 @@ void ck_checksum_record(uint32_t *table, const struct ck_digest_key *key, const 
         uint64_t word = ck_word_at(words, i);
 
         if (ck_word_has_data(word)) {
-            table[word & CK_PFN_MASK] = checksum_of(key, data);
+            checksums->sums[word & CK_PFN_MASK] = checksum_of(checksums, data);
             data += CK_PAGE_SIZE;
         }
     }
 }
 
-void ck_checksum_zeros(uint32_t *table, const struct ck_digest_key *key, const uint8_t *words, uint64_t count)
+void ck_checksum_zeros(struct ck_checksums *checksums, const uint8_t *words, uint64_t count)
 {
     static const uint8_t zeros[CK_PAGE_SIZE] = {0};
-    uint32_t checksum = checksum_of(key, zeros);
+    uint64_t checksum = checksum_of(checksums, zeros);
 
     for (uint64_t i = 0; i < count; i++)
-        table[ck_word_at(words, i) & CK_PFN_MASK] = checksum;
+        checksums->sums[ck_word_at(words, i) & CK_PFN_MASK] = checksum;
 }
 
-void ck_checksum_merge(uint32_t *table, const uint32_t *precopy, const struct ck_bitmap *precopied)
+void ck_checksum_merge(struct ck_checksums *into, const struct ck_checksums *from, const struct ck_bitmap *precopied)
 {
     for (uint64_t i = 0; i < ck_bitmap_words(precopied->nr_bits); i++)
         for (uint64_t bits = precopied->words[i]; bits; bits &= bits - 1) {
             uint64_t pfn = i * 64 + (uint64_t)__builtin_ctzll(bits);
 
-            table[pfn] = precopy[pfn];
+            into->sums[pfn] = from->sums[pfn];
         }
+}
+
+bool ck_checksum_matches(const struct ck_checksums *checksums, uint64_t pfn, const uint8_t *page)
+{
+    return checksums->sums[pfn] == checksum_of(checksums, page);
+}
+
+uint64_t ck_audit(const uint8_t *image, const struct ck_bitmap *populated, const struct ck_digest_key *key,
+                  const uint8_t *entries, uint64_t count, uint64_t *differing)
+{
+    uint64_t found = 0;
+
+    for (uint64_t i = 0; i < count; i++, entries += sizeof(uint64_t) + CK_DIGEST_SIZE) {
+        uint64_t pfn = ck_word_at(entries, 0);
+        uint8_t digest[CK_DIGEST_SIZE];
+
+        if (pfn < populated->nr_bits && ck_bit_test(populated, pfn)) {
+            ck_digest(key, image + pfn * CK_PAGE_SIZE, CK_PAGE_SIZE, digest);
+            if (!memcmp(digest, entries + sizeof pfn, sizeof digest))
+                continue;
+        }
+        differing[found++] = pfn;
+    }
+    return found;
 }
 
 int ck_prefault(uint8_t *image, uint64_t length)

@@ -31,6 +31,15 @@ enum ck_fault {
     CK_FAULT_PFN,      /* pfn out of range */
     CK_FAULT_DATA,     /* the amount of page data does not match the types */
     CK_FAULT_BASE,     /* a delta for a page that the replica does not have */
+    CK_FAULT_MASK,     /* a delta without a line, or a line without a word */
+    CK_FAULT_TRUNCATED,
+};
+
+/* The checksums of an image. That of a page is the sum of ck_word_sum() over its words, so a delta updates it without
+ * reading the other words, and damage to those remains detectable. */
+struct ck_checksums {
+    const struct ck_digest_key *key;
+    uint64_t *sums; /* by pfn */
 };
 
 /* Return element i of a list of pfn words of any alignment. */
@@ -62,11 +71,12 @@ enum ck_fault ck_words_check(const uint8_t *words, uint64_t count, int with_data
 void ck_mark(struct ck_bitmap *pfns, const uint8_t *words, uint64_t count);
 
 /* Add to `missing` the extents (CK_EXTENT_PAGES pages) in which checked words name pages with data, except those in
- * `reserved`. Both have a bit for each extent of the guest. */
-void ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved, const uint8_t *words, uint64_t count);
+ * `reserved`. Both have a bit for each extent of the guest. Returns whether there are any. */
+bool ck_mark_extents(struct ck_bitmap *missing, const struct ck_bitmap *reserved, const uint8_t *words, uint64_t count);
 
-/* Copy the pages of a checked record into the image, and drop those that it lists as unpopulated. */
-void ck_scatter(uint8_t *image, struct ck_bitmap *populated, const uint8_t *record);
+/* Copy the pages of a checked record into the image, and drop those that it lists as unpopulated. Updates the
+ * `checksums` unless NULL. */
+void ck_scatter(uint8_t *image, struct ck_bitmap *populated, struct ck_checksums *checksums, const uint8_t *record);
 
 /* Make these pages zero and populated. */
 void ck_zero_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *words, uint64_t count);
@@ -77,11 +87,18 @@ void ck_drop_pages(uint8_t *image, struct ck_bitmap *populated, const uint8_t *w
 /* Copy each page in `precopied` from `precopy`, an image of the same size; mark it populated. */
 void ck_merge(uint8_t *image, const uint8_t *precopy, const struct ck_bitmap *precopied, struct ck_bitmap *populated);
 
-/* The counterparts of ck_scatter(), ck_zero_pages() and ck_merge() for a table that has, for each pfn, the first four
- * bytes of its page's digest. */
-void ck_checksum_record(uint32_t *table, const struct ck_digest_key *key, const uint8_t *record);
-void ck_checksum_zeros(uint32_t *table, const struct ck_digest_key *key, const uint8_t *words, uint64_t count);
-void ck_checksum_merge(uint32_t *table, const uint32_t *precopy, const struct ck_bitmap *precopied);
+/* The counterparts of ck_scatter(), ck_zero_pages() and ck_merge() that change only checksums. */
+void ck_checksum_record(struct ck_checksums *checksums, const uint8_t *record);
+void ck_checksum_zeros(struct ck_checksums *checksums, const uint8_t *words, uint64_t count);
+void ck_checksum_merge(struct ck_checksums *into, const struct ck_checksums *from, const struct ck_bitmap *precopied);
+
+/* Whether `page` has the checksum of this pfn. */
+bool ck_checksum_matches(const struct ck_checksums *checksums, uint64_t pfn, const uint8_t *page);
+
+/* Compare `count` AUDIT entries (u64 pfn, digest) with the image. Writes the pfns that differ or are not populated to
+ * `differing`, and returns their number. */
+uint64_t ck_audit(const uint8_t *image, const struct ck_bitmap *populated, const struct ck_digest_key *key,
+                  const uint8_t *entries, uint64_t count, uint64_t *differing);
 
 /* Populate this process's page tables for an allocated range of an image, so that writes take no faults. Both arguments
  * are multiples of the page size. 0, or a negative errno (-EINVAL before Linux 5.14). */

@@ -10,7 +10,7 @@ from pathlib import Path
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DEVICES, PAGES, UNPOPULATED, ZERO, Part
+from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DELTAS, DEVICES, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica import Replica
 from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.wire.stream.libxl import LibxlType
@@ -42,6 +42,7 @@ def load(
     data: Pages | None = None,
     zero: list[int] | None = None,
     gone: list[int] | None = None,
+    deltas: bytes = b"",
     audit: bytes = b"",
 ) -> Part:
     ending = {CONTEXT: TAIL, DEVICES: MODEL, AUDIT: audit} if final else {}
@@ -49,6 +50,8 @@ def load(
     if data:
         body = struct.pack("<II", len(data), 0) + words(list(data)) + b"".join(data.values())
         made[PAGES].append(record(RecordType.PAGE_DATA, body))
+    if deltas:
+        made[DELTAS].append(deltas)
     if zero:
         made[ZERO].append(words(zero))
     if gone:
@@ -57,7 +60,7 @@ def load(
 
 
 def commit(replica: Replica, part: Part) -> tuple[int, tuple[int, ...]]:
-    replica.admit(part)
+    replica.admit(part, KEY)
     return replica.commit(part, KEY)
 
 

@@ -92,7 +92,7 @@ class Guest:
             for pfn in gone:
                 self.memory.pop(pfn, None)
             self.memory |= dict.fromkeys(zero, bytes(4096)) | data
-            self.replica.admit(made)
+            self.replica.admit(made, KEY)
         assert self.replica.commit(made, KEY) == (0, ())
         return self.epoch
 

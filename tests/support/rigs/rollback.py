@@ -6,6 +6,7 @@ Both are domains of one host. Each has its own disk and an unbridged vif, throug
 from __future__ import annotations
 
 import ctypes
+import itertools
 import os
 import re
 import secrets
@@ -175,6 +176,7 @@ class ReplicatingEngine(Engine):
     def __init__(self, domid: int) -> None:
         super().__init__(domid)
         self.replica = local_replica(f"rollback-{domid}", self.nr_pfns, Budget(2 * MEMORY * MIB))
+        self._parts = itertools.count()  # the replica skips a part whose number repeats
 
     def _apply(self, outcome: CaptureResult) -> CaptureResult:
         if outcome.status == 0:
@@ -185,8 +187,8 @@ class ReplicatingEngine(Engine):
                 UNPOPULATED: [bytes(arena.gone_pfns)],
                 CONTEXT: bytes(arena.context),
             }
-            made = part((self.replica.epoch or 0) + 1, content=content, final=bool(content[CONTEXT]))
-            self.replica.admit(made)
+            made = part((self.replica.epoch or 0) + 1, next(self._parts), content, final=bool(content[CONTEXT]))
+            self.replica.admit(made, self.key)
             if made.final:
                 self.replica.commit(made, self.key)
         self.carried.clear()

@@ -136,7 +136,7 @@ class Recorded:
                         made.content[CONTEXT] = made[CONTEXT] + data
 
     def _commit(self, made: Part) -> None:
-        self.replica.admit(made)
+        self.replica.admit(made, DigestKey(bytes(32)))
         self.replica.commit(made, DigestKey(bytes(32)))
 
     def next(self) -> None:

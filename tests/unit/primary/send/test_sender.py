@@ -467,7 +467,7 @@ def test_replica_equals_guest_despite_losses_aborts_and_ballooning(bench: Bench,
                 content = staged({pfn: guest[pfn] for pfn in dirty}, key, final=final)
                 part = deliver(bench, assembler, SendPart(0, epoch, number, final), content, chance)
                 replica.decompress(part, key)
-                replica.admit(part)
+                replica.admit(part, key)
                 assembler.acked(epoch, number, final=final)
                 part.memory.release()
             if aborted:

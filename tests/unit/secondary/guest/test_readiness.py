@@ -26,8 +26,8 @@ CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
 GUEST = DomainInfo(UUID, 4, "web", 1_044_480, RAM // PAGE_SIZE, "xen", HostIdentity("b", 0, 0), {"xen": "4.17"})
 GUEST = GUEST.requiring(CPU, None)
 BITMAPS = 2 * GUEST.nr_pfns
-CHECKSUMS = 8 * GUEST.ram_pages
-REST = 100 * MIB + 100 * MIB // 512  # of a replica that has 60 MiB, with its checksums
+CHECKSUMS = 16 * GUEST.ram_pages
+REST = 100 * MIB + 100 * MIB // 256  # of a replica that has 60 MiB, with its checksums
 DOMAIN = RAM + RAM // 128 + MIB + 4 * MIB
 CAPACITY = Capacity(2 * GIB, GIB, "4.17", CPU)
 HOST = HostFacts(SecondaryOptions(receive_buffer=256 * MIB, disk_journal=64 * MIB), "xen", 4 * GIB, capacity=CAPACITY)

@@ -52,7 +52,7 @@ class Standby:
         at, data = 512 * self.random.randrange(96), self.random.randbytes(512 * self.random.randint(1, 32))
         final = load(epoch, data=new, gone=[gone])
         self.disks.admit(epoch, [written(0, at, data, epoch)], final=True, no_replica=False)
-        self.replica.admit(final)
+        self.replica.admit(final, KEY)
         self.replica.commit(final, KEY, lambda: self.disks.commit(epoch))
         kept = {pfn: page for pfn, page in pages.items() if pfn != gone}
         self.epochs.append((kept | new, disk[:at] + data + disk[at + len(data) :]))

@@ -15,12 +15,11 @@ import pytest
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.local_memory import LocalMemory
-from checkpointd.native import DigestKey
+from checkpointd.native import DeltaBaseError, DigestKey
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
 from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
-from checkpointd.secondary.receive.decompressor import DeltaBaseError
 from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem

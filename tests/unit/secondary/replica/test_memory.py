@@ -75,7 +75,7 @@ def memory() -> StrictMemory:
 @pytest.fixture
 def replica(memory: StrictMemory) -> Replica:
     replica = Replica("guest", EXTENTS * EXTENT_PAGES, space_of(Budget(1 << 20)), memory)
-    replica.admit(load(1, data={A: page(1)}, final=False))
+    replica.admit(load(1, data={A: page(1)}, final=False), KEY)
     commit(replica, load(1, 1))
     return replica
 
@@ -85,9 +85,9 @@ def contents(replica: Replica) -> Pages:
 
 
 def test_commit_of_admitted_epoch_needs_no_memory(replica: Replica, memory: StrictMemory) -> None:
-    replica.admit(load(2, zero=[B], final=False))
+    replica.admit(load(2, zero=[B], final=False), KEY)
     final = load(2, 1, data={C: page(2)}, audit=entries({A: page(1), B: ZEROS}))
-    replica.admit(final)
+    replica.admit(final, KEY)
     memory.limit = 0
     assert replica.commit(final, KEY) == (2, ())
     assert contents(replica) == {A: page(1), B: ZEROS, C: page(2)}
@@ -97,7 +97,7 @@ def test_commit_of_admitted_epoch_needs_no_memory(replica: Replica, memory: Stri
 def test_part_without_memory_leaves_the_epoch_and_can_be_retried(replica: Replica, memory: StrictMemory) -> None:
     memory.limit, pages = 2, {A: page(2), B: page(3), C: page(4)}
     with pytest.raises(NoSpaceError, match="beyond 4 MiB: Xen has no memory"):
-        replica.admit(load(2, data=pages))
+        replica.admit(load(2, data=pages), KEY)
     assert (replica.epoch, contents(replica)) == (1, {A: page(1)})
     memory.limit = 3
     commit(replica, load(2, data=pages))
@@ -110,7 +110,7 @@ def test_ballooned_out_extent_is_freed_only_by_the_commit(
 ) -> None:
     memory.release_fails = release_fails
     commit(replica, load(2, zero=[B, 2 * EXTENT_PAGES - 1]))
-    replica.admit(load(3, gone=[A, B], final=False))
+    replica.admit(load(3, gone=[A, B], final=False), KEY)
     assert contents(replica)[A] == page(1)
     commit(replica, load(3, 1))
     assert (set(memory.extents), replica.size) == ({1}, EXTENT_BYTES)
@@ -122,14 +122,14 @@ def test_extents_of_aborted_epoch_are_freed_in_batches(
     replica: Replica, memory: StrictMemory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(image, "RELEASE_EXTENTS", 1)
-    replica.admit(load(2, data={B: page(2), C: page(3)}))
+    replica.admit(load(2, data={B: page(2), C: page(3)}), KEY)
     for epoch, left in ((3, {0, 2}), (4, {0})):
         commit(replica, load(epoch))
         assert set(memory.extents) == left
 
 
 def test_full_sync_continues_in_the_same_memory(replica: Replica) -> None:
-    replica.admit(load(2, data={B: page(2)}, zero=[A], final=False))
+    replica.admit(load(2, data={B: page(2)}, zero=[A], final=False), KEY)
     replica.invalidate_epoch()
     commit(replica, load(2, 1))
     assert contents(replica) == {A: ZEROS, B: page(2)}

@@ -141,7 +141,7 @@ class Shell:
         content: dict[Any, Any] = {PAGES: [record(RecordType.PAGE_DATA, body)], CONTEXT: context or tail(epoch)}
         content[UNPOPULATED] = [struct.pack("<Q", PageType.XTAB << TYPE_SHIFT | pfn) for pfn in gone]
         made = part(epoch, content=content)
-        self.replica.admit(made)
+        self.replica.admit(made, DigestKey(bytes(32)))
         self.replica.commit(made, DigestKey(bytes(32)))
         self.expected = {pfn: value for pfn, value in self.expected.items() if pfn not in gone} | values
 

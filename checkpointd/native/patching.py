@@ -1,0 +1,77 @@
+"""Validates the payloads of DELTAS frames, verifies their base pages, and applies them (csrc/patch.h).
+
+Every payload must first pass check_deltas() for a guest of the same size, because C checks no bounds afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from checkpointd.native.image import fault_text
+from checkpointd.native.library import PAGE_SIZE, ffi, lib
+from checkpointd.util.errors import CheckpointdError
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
+
+    from checkpointd.native.bitmap import Bitmap
+    from checkpointd.native.checksums import PageChecksums
+    from checkpointd.native.digest import DigestKey
+
+BATCH_PAGES = 256  # 1 MiB of pages; a payload of that size can patch 140 MiB
+
+
+class DeltaBaseError(CheckpointdError):
+    """The secondary does not have the page from which the primary has computed a delta."""
+
+
+def check_deltas(deltas: ReadableBuffer, nr_pfns: int) -> str | None:
+    """Validate the structure and bounds of a payload. Returns a description of the defect, or None."""
+    view, at = ffi.from_buffer("uint8_t[]", deltas), ffi.new("uint64_t *")
+    return fault_text(lib.ck_deltas_check(view, len(view), nr_pfns, at), at[0])
+
+
+def split_deltas(deltas: ReadableBuffer) -> Iterator[tuple[bytes, memoryview]]:
+    """Yield a payload in batches of up to BATCH_PAGES entries, each as its pfn words and as a payload."""
+    rest, pfns = memoryview(deltas), ffi.new("uint64_t[]", BATCH_PAGES)
+    while rest:
+        count = ffi.new("uint64_t *", BATCH_PAGES)
+        length = lib.ck_deltas_list(ffi.from_buffer("uint8_t[]", rest), len(rest), pfns, count)
+        yield bytes(ffi.buffer(pfns[0 : count[0]])), rest[:length]
+        rest = rest[length:]
+
+
+def patch(image_address: int, deltas: ReadableBuffer, checksums: PageChecksums | None = None) -> None:
+    """Write the changed words to an image, and update its checksums. The pages must be populated."""
+    view = ffi.from_buffer("uint8_t[]", deltas)
+    lib.ck_patch(ffi.cast("uint8_t *", image_address), checksums.handle if checksums else ffi.NULL, view, len(view))
+
+
+class BasePages:
+    """The pages to which deltas refer. They may be spread over several images of the same size."""
+
+    def __init__(self, *layers: tuple[int, Bitmap, PageChecksums]) -> None:
+        """Each layer is the address of an image (0: all its pages are zero), the pages that it has, and their
+        checksums. The first layer that has a page supplies it. Nothing is copied.
+        """
+        self._referenced = layers  # C has pointers into them
+        self._layers = ffi.new(
+            "struct ck_layer[]", [(ffi.cast("uint8_t *", at), pfns.handle, sums.handle) for at, pfns, sums in layers]
+        )
+
+    def verify(self, deltas: ReadableBuffer, key: DigestKey) -> None:
+        """Raise DeltaBaseError unless the words that a payload replaces have its base sums under the session's key."""
+        view = ffi.from_buffer("uint8_t[]", deltas)
+        if (pfn := lib.ck_deltas_verify(self._layers, len(self._layers), key.key, view, len(view))) >= 0:
+            raise DeltaBaseError(f"Page {pfn:#x} differs from the base of its delta.")
+
+    def patched(self, words: bytes, deltas: ReadableBuffer) -> bytearray:
+        """Return patched copies of the pages of one batch of split_deltas(). Raises DeltaBaseError if a page has a
+        wrong checksum.
+        """
+        pages = bytearray(len(words) // 8 * PAGE_SIZE)
+        view, out = ffi.from_buffer("uint8_t[]", deltas), ffi.from_buffer("uint8_t[]", pages)
+        if (pfn := lib.ck_patch_copies(self._layers, len(self._layers), view, len(view), out)) >= 0:
+            raise DeltaBaseError(f"Page {pfn:#x} has changed since it was received.")
+        return pages
