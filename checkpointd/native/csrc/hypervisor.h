@@ -61,7 +61,7 @@ struct ck_hypervisor {
 
     /* OR the dirty log into `bitmap`. Never clears a bit there, so a partial failure loses none. -EAGAIN: nothing has
      * changed, retry. Any other error: the log is lost. After -ENOTRECOVERABLE, logging is off until the next
-     * attach. */
+     * attach. FINAL implies CLEAN if the log would otherwise miss writes, as Xen's does after p2m changes. */
     int (*harvest)(void *domain, struct ck_bitmap *bitmap, int flags);
 
     /* OR into `bitmap` each pfn whose backing changed (ballooned out, in, or exchanged) since the last call.

@@ -77,7 +77,7 @@ def test_harvest_with_invalid_arguments_fails(backend: EmbeddedRig) -> None:
     assert table.harvest(PEEK) == dirty  # the guest is suspended, and PEEK keeps the log
     assert table.harvest(FINAL) >= dirty
     assert table.harvest(FINAL | CLEAN) >= dirty  # so does FINAL
-    # The backend may have marked canary pages itself (xen/csrc/dirty_log.c: XEN_CANARIES_OUT).
+    # The backend may have marked canary pages itself (xen/csrc/dirty_log.c: CANARIES_MARKED).
     assert len(table.harvest(FINAL | CLEAN)) <= 4
     assert table.resume() == 0
 

@@ -1,6 +1,6 @@
 /*
- * The Xen backend's p2m code (p2m.c, invalidation.c) on the fake Xen. The other table functions are stubs, so that a
- * test sees only the pages that it has dirtied.
+ * The Xen backend's p2m code (p2m.c, invalidation.c) and dirty log on the fake Xen. The other table functions are
+ * stubs, and canaries are not marked, so that a test sees only the pages that it has dirtied.
  */
 #include "domain.h"
 #include "p2m.h"
@@ -23,6 +23,7 @@ static struct xen_libs libs = { XEN_FUNCTIONS(XEN_ENTRY) };
 static struct xen_domain domain;
 static struct hook { bool armed; enum call call; uint64_t after; enum change change; uint64_t pfn; } hooks[HOOKS];
 static uint64_t log_words[MAX_PFNS / 64]; /* as last read */
+static uint64_t expected_words[MAX_PFNS / 64];
 static int64_t leaving; /* a frame that has left the p2m, while its vcpu is still in that hypercall */
 
 /* ------------------------------------------------------------ the guest */
@@ -116,6 +117,7 @@ static void happen(enum call call)
 /* ------------------------------------------------------------ the rest of the table */
 
 void xen_drain_watches(struct xen_domain *d) {}
+bool xen_foreign_suspend(struct xen_domain *d) { return false; }
 
 static int suspend(void *d, int64_t timeout_ns)
 {
@@ -131,9 +133,11 @@ static int resume(void *d)
 
 static int harvest(void *d, struct ck_bitmap *bitmap, int flags)
 {
-    xc_logdirty_control(NULL, DOMID, flags & CK_HARVEST_CLEAN ? XEN_LOG_CLEAN : XEN_LOG_PEEK, &domain.log, bitmap->nr_bits, 0, NULL);
-    ck_bitmap_take(bitmap, log_words, false);
-    return 0;
+    int rc = xen_harvest(d, bitmap, flags);
+
+    if (rc == 0 && flags != CK_HARVEST_PEEK)
+        domain.must_clean = false; /* as if a canary had been marked */
+    return rc;
 }
 
 static int64_t context(void *d, uint8_t *buffer, uint64_t capacity)
@@ -163,7 +167,11 @@ void *fake_new(uint64_t nr_pfns, uint64_t nr_frames, bool marks)
     memset(hooks, 0, sizeof hooks);
     fake_meanwhile = happen;
     memset(log_words, 0, sizeof log_words);
-    domain = (struct xen_domain){ .libs = &libs, .domid = DOMID, .nr_pfns = nr_pfns, .log.memory = log_words };
+    memset(expected_words, 0, sizeof expected_words);
+    domain = (struct xen_domain){
+        .libs = &libs, .domid = DOMID, .nr_pfns = nr_pfns,
+        .log.memory = log_words, .expected = expected_words, .log_on = true,
+    };
     domain.table = (struct ck_hypervisor){
         .abi = CK_HYPERVISOR_ABI, .size = sizeof(struct ck_hypervisor), .domain = &domain,
         .suspend = suspend, .resume = resume, .harvest = harvest, .p2m_changes = xen_p2m_changes,

@@ -2,10 +2,12 @@
  * The dirty log.
  *
  * Xen has one log per domain, and any privileged process may clean, disable or restart it (xl migrate and
- * xl save --live restart it). A bit that another process clears is a page that the replica would never receive. So
- * after each CLEAN, a rotating set of canary pages is marked dirty. If the next harvest misses a canary, another
- * process has used the log, and every page counts as dirty. There are several canaries because the guest may redirty
- * one after the theft, and each epoch until the theft is detected removes pages from the other process's log.
+ * xl save --live restart it). A bit that another process clears is a page that the replica would never receive.
+ *
+ * Between this engine's CLEANs the log only grows. So if a page of the previous reading is missing, another process
+ * has used the log: a theft. After a CLEAN, a rotating set of canary pages is marked dirty for the same purpose. A
+ * theft is hidden only if the guest rewrites all of these pages before the next reading. The canaries alone would not
+ * do, because the guest may start to use them while the log is kept.
  */
 #include "strict.h"
 #include "domain.h"
@@ -19,15 +21,27 @@
  * guest's working set. */
 #define CANARY_STRIDE 256u
 #define CANARY_QUERIES 16u /* maximum page type queries per harvest; each is a hypercall */
+#define CANARIES_MARKED 4u /* at a time; the guest may write to one of them, but hardly to all */
 #define BATCH 1024u /* the limit of types() */
 
-/* Is `pfn` populated now? */
-static int is_populated(struct xen_domain *d, uint64_t pfn)
+/* Is any pfn `first` + n populated now, for the bits n of `mask`? Returns 1, 0 or a negative errno. */
+static int any_populated(struct xen_domain *d, uint64_t first, uint64_t mask)
 {
-    uint64_t word = pfn;
-    int rc = xen_types_now(d, &word, 1);
+    uint64_t words[64];
+    uint32_t n = 0;
+    int rc;
 
-    return rc < 0 ? rc : word >> CK_TYPE_SHIFT == CK_TYPE_NOTAB;
+    for (; mask; mask &= mask - 1)
+        words[n++] = first + (uint64_t)__builtin_ctzll(mask);
+    rc = n ? xen_types_now(d, words, n) : 0;
+    for (uint32_t i = 0; rc == 0 && i < n; i++)
+        rc = words[i] >> CK_TYPE_SHIFT == CK_TYPE_NOTAB;
+    return rc;
+}
+
+static bool is_populated(struct xen_domain *d, uint64_t pfn)
+{
+    return any_populated(d, pfn, 1) == 1;
 }
 
 static int find_canaries(struct xen_domain *d)
@@ -51,27 +65,34 @@ static int find_canaries(struct xen_domain *d)
     return 0;
 }
 
+/* The log may have been cleaned. A theft cannot be detected until canaries are marked, so the log must not be kept. */
+static void expect_nothing(struct xen_domain *d)
+{
+    memset(d->expected, 0, ck_bitmap_words(d->nr_pfns) * sizeof *d->expected);
+    d->must_clean = true;
+}
+
 /* Mark pages dirty that this harvest found clean. If all candidates are dirty, use the last one. Never mark an
  * unpopulated pfn, which Xen would not log. */
 static int mark_canaries(struct xen_domain *d)
 {
-    uint64_t pfns[XEN_CANARIES_OUT], dirty = 0;
+    uint64_t pfns[CANARIES_MARKED], dirty = 0;
     uint32_t queries = 0, n = 0;
     bool any = false;
 
-    d->nr_out = 0;
+    expect_nothing(d);
     d->requests = xen_p2m_requests(d);
-    for (uint32_t i = 0; i < d->nr_canaries && queries < CANARY_QUERIES && n < XEN_CANARIES_OUT; i++) {
+    for (uint32_t i = 0; i < d->nr_canaries && queries < CANARY_QUERIES && n < CANARIES_MARKED; i++) {
         uint64_t next = d->canaries[d->next_canary++ % d->nr_canaries];
 
         if (xen_log_has(d, next)) {
             dirty = next;
             any = true;
-        } else if (queries++, is_populated(d, next) == 1) {
+        } else if (queries++, is_populated(d, next)) {
             pfns[n++] = next;
         }
     }
-    if (n == 0 && any && is_populated(d, dirty) == 1)
+    if (n == 0 && any && is_populated(d, dirty))
         pfns[n++] = dirty;
     if (n == 0)
         d->next_canary++; /* shift the window, so that the next harvest ends on another candidate */
@@ -79,34 +100,52 @@ static int mark_canaries(struct xen_domain *d)
         if (d->libs->xendevicemodel_modified_memory(d->libs->devices, (uint16_t)d->domid, pfns[i], 1)
             < 0)
             return -errno;
-        d->out[d->nr_out++] = pfns[i];
+        d->expected[pfns[i] / 64] |= UINT64_C(1) << pfns[i] % 64;
+        d->must_clean = false;
     }
     return 0;
 }
 
-/* Check that the log just read contains all canaries. A page that the guest balloons out becomes clean, and stays clean
- * when it is repopulated. So an unpopulated canary proves nothing, and a clean one is only suspicious if the guest has
- * released any page meanwhile. (That is checked last, because a release is reported before the guest can repopulate the
- * page.) Returns 0, -ESTALE (another process has used the log), or another negative errno. */
-static int check_canaries(struct xen_domain *d)
+/* Replace `expected` by the log just read. Returns 1 if an expected page is missing but populated, else 0, or a
+ * negative errno. Both bitmaps are padded to complete blocks. */
+static int update_expected(struct xen_domain *d)
 {
-    bool missing = false;
+    const uint64_t *log = d->log.memory;
+    int missing = 0;
 
-    for (uint32_t i = 0; i < d->nr_out; i++) {
-        int rc = xen_log_has(d, d->out[i]) ? 0 : is_populated(d, d->out[i]);
+    for (uint64_t first = 0; first * 64 < d->nr_pfns; first += CK_BLOCK_WORDS) {
+        if (memcmp(d->expected + first, log + first, CK_BLOCK_WORDS * sizeof *log) == 0)
+            continue;
+        for (uint64_t i = first; i < first + CK_BLOCK_WORDS; i++) {
+            if (!missing && (d->expected[i] & ~log[i]))
+                missing = any_populated(d, i * 64, d->expected[i] & ~log[i]);
+            if (missing < 0)
+                return missing;
+            d->expected[i] = log[i];
+        }
+    }
+    return missing;
+}
 
-        if (rc < 0)
-            return rc;
-        missing = missing || rc;
+/* Check the log just read for a theft. `requests`: xen_p2m_requests() before that reading.
+ *
+ * Xen may clear the bit of a page that the guest balloons out. So an unpopulated page proves nothing, and a clean one
+ * is only suspicious if the guest has released any page since the previous reading; all pages are then copied anyway.
+ * (That is checked last, because a release is reported before the guest can repopulate the page.) Returns 0, -ESTALE
+ * (another process has used the log), or another negative errno. */
+static int check_log(struct xen_domain *d, uint64_t requests)
+{
+    int missing = update_expected(d);
+
+    if (missing < 0)
+        return missing;
+    if (missing && xen_p2m_requests(d) == d->requests) {
+        d->thefts++;
+        return -ESTALE;
     }
-    if (!missing)
-        return 0;
-    if (xen_p2m_requests(d) != d->requests) {
-        d->suspicions++;
-        return 0;
-    }
-    d->thefts++;
-    return -ESTALE;
+    d->suspicions += (uint64_t)missing;
+    d->requests = requests;
+    return 0;
 }
 
 int xen_log_start(struct xen_domain *d)
@@ -138,16 +177,11 @@ static int read_log(struct xen_domain *d, unsigned operation, unsigned mode)
         if (errno == EINTR || errno == EAGAIN || errno == EBUSY)
             return -EAGAIN;
         d->thefts += d->log_on && errno == EINVAL; /* another process has disabled it */
-        d->nr_out = 0;
         /* After an allocation failure, Xen refuses to read the log until it is restarted (paging_log_dirty_op(),
          * failed_allocs). Do not restart it here: it may belong to another process by now. */
         return errno == ENOMEM ? -ENOTRECOVERABLE : errno ? -errno : -EIO;
     }
-    if ((uint64_t)rc != d->nr_pfns) {
-        d->nr_out = 0;
-        return -EPROTO; /* the rest of the bitmap would be from an earlier harvest */
-    }
-    return 0;
+    return (uint64_t)rc == d->nr_pfns ? 0 : -EPROTO; /* the rest of the bitmap would be from an earlier harvest */
 }
 
 /* Re-mark the pages that this harvest took from another process's log, or that process would never send them: xl
@@ -199,7 +233,8 @@ static int remark_pages(struct xen_domain *d)
 int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags)
 {
     struct xen_domain *d = domain;
-    bool clean = flags & CK_HARVEST_CLEAN, final = flags & CK_HARVEST_FINAL;
+    bool final = flags & CK_HARVEST_FINAL, clean = (flags & CK_HARVEST_CLEAN) || (final && d->must_clean);
+    uint64_t requests;
     int rc;
 
     if (!d->log_on || bitmap->nr_bits != d->nr_pfns || (final && !d->suspended))
@@ -207,11 +242,16 @@ int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags)
     /* xl save and xl migrate read the log once more after they have suspended the guest, so do not clear it. */
     if (!final && (clean || d->suspended) && xen_foreign_suspend(d))
         return -EAGAIN;
+    if (d->thefts)
+        return -ESTALE; /* the log is the other process's now */
+    requests = xen_p2m_requests(d);
     rc = read_log(d, clean ? XEN_LOG_CLEAN : XEN_LOG_PEEK, final ? XEN_LOG_MODE_FINAL : 0);
+    if (rc && rc != -EAGAIN && clean)
+        expect_nothing(d);
     if (rc)
         return rc;
     ck_bitmap_take(bitmap, d->log.memory, false);
-    rc = check_canaries(d);
+    rc = check_log(d, requests);
     if (clean) {
         int back = rc == -ESTALE ? remark_ranges(d) : d->suspicions != d->resolved ? remark_pages(d) : 0;
         int sent = mark_canaries(d);
@@ -228,7 +268,14 @@ void xen_log_resolve(struct xen_domain *d, uint64_t suspicions)
 
 int xen_log_check(struct xen_domain *d)
 {
-    int rc = d->log_on ? read_log(d, XEN_LOG_PEEK, 0) : 0;
+    uint64_t requests;
+    int rc;
 
-    return rc ? rc : check_canaries(d);
+    if (!d->log_on)
+        return 0;
+    if (d->thefts)
+        return -ESTALE;
+    requests = xen_p2m_requests(d);
+    rc = read_log(d, XEN_LOG_PEEK, 0);
+    return rc ? rc : check_log(d, requests);
 }

@@ -41,7 +41,8 @@ static int prepare(struct xen_domain *d, uint64_t max_pfns)
     if (rc)
         return rc;
     d->canaries = calloc(XEN_CANARIES, sizeof *d->canaries);
-    if (!d->canaries
+    d->expected = calloc((size_t)log_pages(d), CK_PAGE_SIZE);
+    if (!d->canaries || !d->expected
         || !d->libs->xc__hypercall_buffer_alloc_pages(d->libs->ctrl, &d->log, log_pages(d)))
         return -ENOMEM;
     return xen_context_prepare(d);
@@ -81,6 +82,7 @@ void xen_domain_free(struct xen_domain *d)
     if (d->log.memory)
         d->libs->xc__hypercall_buffer_free_pages(d->libs->ctrl, &d->log, log_pages(d));
     free(d->canaries);
+    free(d->expected);
     d->libs->xs_close(d->store);
     free(d);
 }

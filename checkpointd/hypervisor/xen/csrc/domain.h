@@ -18,7 +18,6 @@ struct xen_invalidation; /* invalidation.c */
 
 #define XEN_PARAMS 16 /* maximum entries in HVM_PARAMS (context.c) */
 #define XEN_CANARIES 1024u /* maximum canary candidates (dirty_log.c) */
-#define XEN_CANARIES_OUT 4u /* canaries marked at a time; the guest may write to one of them, but hardly to all */
 
 struct xen_domain {
     struct ck_hypervisor table;
@@ -48,12 +47,12 @@ struct xen_domain {
     bool log_on;            /* enabled by this engine */
     uint64_t *canaries;     /* pfns that had memory when the log was enabled */
     uint32_t nr_canaries, next_canary;
-    uint64_t out[XEN_CANARIES_OUT]; /* canaries that were marked dirty after the last CLEAN */
-    uint32_t nr_out;
+    uint64_t *expected;     /* like `log`: its last reading, or the canaries if it was cleaned since */
     uint64_t requests;      /* xen_p2m_requests() at that time */
-    uint64_t thefts;        /* how often another process has cleaned or disabled the log */
-    uint64_t suspicions;        /* how often a canary was missing, which ballooning could also explain */
-    uint64_t resolved;       /* how many of those cases have been investigated */
+    bool must_clean;        /* the log has no canary, or does not cover added pages (p2m.h) */
+    uint64_t thefts;        /* nonzero once another process has cleaned or disabled the log */
+    uint64_t suspicions;    /* how often an expected page was missing, which ballooning could also explain */
+    uint64_t resolved;      /* how many of those cases have been investigated */
 
     /* context.c */
     uint32_t context_bytes; /* size of HVM_CONTEXT for the maximum number of vCPUs */

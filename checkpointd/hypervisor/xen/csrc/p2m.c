@@ -148,7 +148,7 @@ static int query_and_record(struct xen_p2m *p2m, uint64_t *words, const uint16_t
     return rc;
 }
 
-/* `trust`: skip the query for pages that are known to be present and that the guest has just written. Other pages are
+/* `trust`: skip the query for pages that are known to be present and that are in the dirty log. Other pages are
  * still queried, because one may have a memory error that the guest has survived. Such an error is not reported, and
  * Xen crashes the guest if that page is read again. */
 static int answer(struct xen_domain *domain, uint64_t *pfns, uint32_t count, bool trust)
@@ -283,7 +283,10 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
     p2m->settling = raised;
     p2m->seen = false;
     p2m->tot_pages = info.tot_pages;
-    return changed && !p2m->ignore_changes ? invalidate_all(p2m, bitmap) : 0;
+    if (!changed || p2m->ignore_changes)
+        return 0;
+    domain->must_clean = true;
+    return invalidate_all(p2m, bitmap);
 }
 
 /* ------------------------------------------------------------ mappings */

@@ -3,7 +3,7 @@
  *
  * The p2m of a PVH guest has a million pfns or more, most of them holes. A known hole is not queried again until the
  * p2m changes. So the first iteration queries every pfn once, and an epoch queries only dirty pages. A checkpoint also
- * skips pages that are known to be present and were written since the last checkpoint: the guest is suspended, and its
+ * skips pages that are known to be present and are in the dirty log: the guest is suspended, and its
  * earlier changes have been reported. Those pages are queried after the resume, because a toolstack may have removed
  * one, which then counts as a change.
  *
@@ -20,8 +20,9 @@
  * in that count while it is mapped, so the count proves nothing until those mappings are gone. That is why the call
  * after an invalidation reports a change again.
  *
- * Order: p2m_changes() is called before CLEAN, and a page is copied after CLEAN. So the log covers a page from its
- * report on, and a page that is added later changes the count for the next call.
+ * Order: p2m_changes() is called before CLEAN, and a page is copied after CLEAN. After a change, a checkpoint cleans
+ * the log even if its caller would keep it. So the log covers a page from its report on, and a page that is added
+ * later changes the count for the next call.
  */
 #ifndef CHECKPOINTD_XEN_P2M_H
 #define CHECKPOINTD_XEN_P2M_H

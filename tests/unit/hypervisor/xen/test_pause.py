@@ -535,6 +535,55 @@ def test_pages_from_suspect_log_are_marked_again_until_resolved(guest: SuspendRi
     assert guest.thefts == 0
 
 
+def test_theft_of_a_kept_log_is_detected_although_all_canaries_have_become_hot(guest: SuspendRig) -> None:
+    assert guest.begin_log() == guest.suspend() == 0
+    guest.lib.fake_dirty(999)
+    assert guest.harvest(FINAL)[0] == 0
+    guest.lib.fake_clean()
+    for pfn in CANARIES:
+        guest.lib.fake_dirty(pfn)
+    assert guest.harvest(FINAL)[0] == -errno.ESTALE
+
+
+def test_earlier_ballooning_does_not_hide_theft_of_a_kept_log(guest: SuspendRig) -> None:
+    assert guest.begin_log() == 0
+    guest.lib.fake_request()
+    assert guest.harvest(PEEK)[0] == 0
+    guest.lib.fake_clean()
+    assert guest.harvest(PEEK)[0] == -errno.ESTALE
+
+
+def test_log_is_left_unchanged_after_a_theft(guest: SuspendRig) -> None:
+    """The failed checkpoint is followed by one that would clean the log of xl migrate."""
+    assert guest.begin_log() == guest.suspend() == 0
+    guest.lib.fake_clean()
+    guest.lib.fake_dirty(3)
+    foreign = list(guest.facts.log)
+    for flags in (FINAL, FINAL | CLEAN, PEEK, CLEAN):
+        assert guest.harvest(flags)[0] == -errno.ESTALE
+        assert (list(guest.facts.log), guest.thefts) == (foreign, 1)
+
+
+def test_suspicion_of_a_kept_log_is_counted_once(guest: SuspendRig) -> None:
+    """Each one costs a scan of /proc."""
+    assert guest.begin_log() == 0
+    guest.lib.fake_request()
+    guest.lib.fake_clean()
+    assert [guest.harvest(PEEK)[0] for _ in range(3)] == [0] * 3
+    assert (guest.suspicions, guest.thefts) == (1, 0)
+
+
+@pytest.mark.parametrize("fault", [("fail_mark", errno.ENOMEM), ("short_log", 64)], ids=["mark", "read"])
+def test_log_without_canaries_is_not_kept(guest: SuspendRig, fault: tuple[str, int]) -> None:
+    assert guest.begin_log() == guest.suspend() == 0
+    setattr(guest.facts, *fault)
+    assert guest.harvest(CLEAN)[0] < 0
+    guest.facts.fail_mark = 0
+    assert guest.harvest(FINAL)[0] == 0
+    guest.lib.fake_clean()
+    assert guest.harvest(FINAL)[0] == -errno.ESTALE
+
+
 def test_unpopulated_pfn_is_no_canary(guest: SuspendRig) -> None:
     """Xen marks nothing there; and up to 4.19.4 and 4.20.2 not even the page that comes in later."""
     assert guest.begin_log() == 0
