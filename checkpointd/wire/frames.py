@@ -115,7 +115,6 @@ class Kind(IntEnum):
     PROGRESS = 0x8C
     MIRROR = 0x8D
     RESYNC = 0x8E
-    COMPRESSED_WRITES = 0x8F
     DELTAS = 0x90
 
     DIGESTS = 0xC1
@@ -228,9 +227,8 @@ _SHAPES: Final = {
     Kind.AUDIT: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.PART_END: _shape(_IN_PART, low=16, high=16),
     Kind.DIGESTS_REQUEST: _shape("flags"),
-    Kind.COMPRESSED: _shape(_IN_PART, low=33, high=BULK_PAYLOAD_MAX),
+    Kind.COMPRESSED: _shape(_IN_PART, low=2, high=BULK_PAYLOAD_MAX),
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
-    Kind.COMPRESSED_WRITES: _shape(_IN_PART, low=17, high=BULK_PAYLOAD_MAX),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.RESYNC: _shape(_IN_PART, low=12, high=BULK_PAYLOAD_MAX, unit=12),

@@ -45,13 +45,7 @@ from checkpointd.secondary.guest.monitor import (
     ReplicaChecked,
     SwitchoverChecked,
 )
-from checkpointd.secondary.guest.receiver import (
-    AdmissionDone,
-    EpochReceiver,
-    FramePrefetched,
-    PartCommitted,
-    PartRejected,
-)
+from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, PartCommitted, PartRejected
 from checkpointd.secondary.guest.record_writer import store_conflict, store_mode
 from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
@@ -505,8 +499,6 @@ class GuestDriver:
         """Pass an event to the part that it is for. Return the event that follows from it at once, if any."""
         result: GuestEvent | None = None
         match event:
-            case FramePrefetched(prefetcher):
-                prefetcher.on_prefetched()
             case _ if isinstance(event, ev.SecondaryEvent):
                 self._run_machine(event)
                 result = self._colo.follow()

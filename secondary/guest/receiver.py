@@ -14,7 +14,7 @@ from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.problems import context_rejected, delta_mismatch
 from checkpointd.secondary.receive.assembler import EpochAssembler
-from checkpointd.secondary.receive.content import CompressedPages, Part
+from checkpointd.secondary.receive.content import Part
 from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
@@ -22,15 +22,12 @@ from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
-from checkpointd.wire.frames import BulkFrames, BytesLike
+from checkpointd.wire.frames import BulkFrames
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import ReplicaMetrics
 
 
-# Frames queued for the replica thread. With one, that thread would wait for the busy server thread after each frame.
-# Without a limit, frames of a discarded part would stay in memory while the replica thread is busy (invariant 6).
-PREFETCH_DEPTH = 4
 # The errors of ReplicaWorker.admit().
 _NOT_ADMITTED = (
     NoSpaceError,
@@ -41,11 +38,6 @@ _NOT_ADMITTED = (
     DiskError,
     UnsupportedGuestError,
 )
-
-
-@dataclass(frozen=True, slots=True)
-class FramePrefetched:
-    prefetcher: Prefetcher
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,34 +60,7 @@ class PartCommitted:
     result: ev.CommitDone | ev.CommitFailed
 
 
-ReceiverEvent = FramePrefetched | AdmissionDone | PartRejected | PartCommitted
-
-
-class Prefetcher:
-    """Has the replica thread prepare frames for the commit while the rest of their part is still arriving."""
-
-    def __init__(
-        self, session: int, assembler: EpochAssembler, worker: ReplicaWorker, jobs: JobQueue[FramePrefetched]
-    ) -> None:
-        self._session = session
-        self._assembler = assembler
-        self._worker = worker
-        self._jobs = jobs
-        self._queued = 0
-
-    def fill(self) -> None:
-        """Queue frames up to PREFETCH_DEPTH. Call this on the server thread after each received frame."""
-        while self._queued < PREFETCH_DEPTH and (frame := self._assembler.next_to_prefetch()):
-            self._queued += 1
-            self._jobs.submit(self._prefetch, *frame)
-
-    def on_prefetched(self) -> None:
-        self._queued -= 1
-        self.fill()
-
-    def _prefetch(self, epoch: int, content: BytesLike | CompressedPages) -> FramePrefetched:
-        self._worker.prefetch(self._session, epoch, content)
-        return FramePrefetched(self)
+ReceiverEvent = AdmissionDone | PartRejected | PartCommitted
 
 
 class BlockedPart(NamedTuple):
@@ -134,7 +99,6 @@ class EpochReceiver:
         self._budget = worker.buffer.parts
         self._metrics = metrics
         self._connections = connections
-        self._prefetch: Prefetcher | None = None  # of the session
         self._discarded = 0  # the last value of assembler.discarded that the state machine has received
         self._final: dict[int, Part] = {}  # admitted final parts by epoch, until commit()
         # Waits for a disk sync if the journal is full. Otherwise it waits for the primary's next message, because the
@@ -154,12 +118,11 @@ class EpochReceiver:
             first_epoch=hello.first_epoch,
             urgent=lambda: self._machine.committed is not None,
         )
-        self._prefetch = Prefetcher(hello.session, self.assembler, self._worker, self._jobs)
         self._discarded = 0
 
     def receive(self, frames: BulkFrames) -> ev.EpochAborted | None:
         """Process a message of the current session and term. Raises FrameError."""
-        if not self._machine.accepts_epochs or self.assembler is None or self._prefetch is None:
+        if not self._machine.accepts_epochs or self.assembler is None:
             return None
         result, nbytes = None, 0
         for header, payload in frames:
@@ -176,7 +139,6 @@ class EpochReceiver:
             self._admit(result)
         else:
             self._reply(result)
-            self._prefetch.fill()
         return ev.EpochAborted() if aborted else None
 
     def query(self, epoch: int, part: int) -> None:
@@ -314,7 +276,8 @@ class EpochReceiver:
             part.memory.release()
             return ev.ReplicaDamaged(Problem("disk-write-failed", str(error)))
         if awaited and isinstance(error, DeltaBaseError):
-            part.memory.release()
+            # In PEER_LOST the state machine keeps the replica. A primary that returns must then repeat this error.
+            self._reject(session, part, error)
             self._metrics.delta_rejected()
             return ev.ReplicaDamaged(delta_mismatch(part.epoch, str(error)))
         if awaited and isinstance(error, UnsupportedGuestError):

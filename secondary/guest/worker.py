@@ -35,7 +35,7 @@ from checkpointd.secondary.machine.events import (
 )
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import ReceiveBuffer
-from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, CompressedPages, Part
+from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.secondary.replica.replica import Replica
@@ -49,7 +49,6 @@ from checkpointd.util.errors import (
     VolumeSizeError,
 )
 from checkpointd.util.problem import Problem, ProblemCode, sentence
-from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.messages import ContentRequest, Hello
 
 log = logging.getLogger(__name__)
@@ -173,13 +172,8 @@ class ReplicaWorker:
         elif self._replica.epoch is None:
             self._describe(description)
 
-    def prefetch(self, session: int, epoch: int, content: BytesLike | CompressedPages) -> None:
-        """Prepare one frame for its commit."""
-        if self._replica is not None and self._key is not None and session == self._session:
-            self._replica.prefetch(epoch, content, self._key)
-
     def admit(self, part: Part) -> None:
-        """Decompress a complete part, and admit it to the disks and the replica. Raises DeltaBaseError, and
+        """Admit a complete part to the disks and the replica. Raises DeltaBaseError, and
         UnsupportedGuestError if this host could never start the guest. After NoSpaceError, BufferFullError or an
         error of GuestDisks.admit(), the same part may be admitted again.
         """
@@ -197,7 +191,6 @@ class ReplicaWorker:
             final=part.final,
             no_replica=replica.epoch is None,
         )
-        replica.decompress(part, self._key)
         replica.admit(part, self._key)
         if not part.final:  # otherwise the commit does this, after the ack
             self.nbytes = replica.size

@@ -1,19 +1,18 @@
 """Assembles received frames into complete parts (docs/reference/wire-protocol.md, section 4).
 
-Each frame is verified on arrival: first its digest, then its structure and bounds. The commit of a complete part
-therefore cannot fail on its content.
+Each frame is decompressed and verified on arrival: first its digest, then its structure and bounds. The commit of a
+complete part therefore cannot fail on its content.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from typing import Any
 
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import SECTIONS, Part, Section
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.wire.compressed_writes import WritesCodec
+from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.frames import U32_MAX, BytesLike, Digester, FrameError, Header, Kind, PartEnd, check_digest
 from checkpointd.wire.messages import EVERYTHING, RANGES_MAX, Ack, Missing
 
@@ -33,7 +32,6 @@ class PartBuffer:
         self.end: PartEnd | None = None  # None until PART_END arrives
         self.complete = False  # set by join(); the Part then owns the frames and the memory
         self.starved = False  # a frame was dropped for memory; none is kept until claim_rest() succeeds
-        self.to_prefetch: deque[Any] = deque()  # content that the replica thread has not prepared yet
         self.memory = Reservation(budget)
         self._size = 0  # bytes that the frames take
         self._limit = budget.limit
@@ -42,18 +40,14 @@ class PartBuffer:
         """Store a verified frame. Without memory, drop it and set `starved`. Raises FrameError."""
         if self.end and sequence >= self.end.frames:
             raise FrameError("sequence", f"is {sequence} of {self.end.frames} frames")
-        content = section.keep(payload)
-        # A compressed frame is charged at its decompressed size, because the pages replace it.
-        size = self._size + max(len(content), len(payload)) + FRAME_OVERHEAD
+        size = self._size + len(payload) + FRAME_OVERHEAD
         if size > self._limit:
             raise FrameError("nbytes", f"of a part exceed the limit of {self._limit}")
         if not self.memory.claim(size, urgent=urgent):
             self.starved = True
             return
         self._size = size
-        self.frames[sequence] = section, content
-        if section.prefetch:
-            self.to_prefetch.append(content)
+        self.frames[sequence] = section, payload
 
     def finish(self, end: PartEnd) -> None:
         """Store PART_END, which has the length of the part. Raises FrameError."""
@@ -124,7 +118,6 @@ class PartBuffer:
 
     def _clear(self) -> None:
         self.frames = {}
-        self.to_prefetch.clear()
         self._size = 0
 
 
@@ -148,7 +141,7 @@ class EpochAssembler:
         """`first_epoch`: frames of earlier epochs are ignored. `urgent`: whether the guest has a replica."""
         self._info = info
         self._key = key
-        self._writes_codec = WritesCodec()
+        self._codec = FrameCodec()
         self._budget = budget
         self._urgent = urgent
         self._current = PartBuffer(first_epoch, 0, budget)
@@ -184,11 +177,8 @@ class EpochAssembler:
             buffer.finish(PartEnd.unpack(header, payload))
             # A starved part is not requested yet, because there is still no memory for it.
             return buffer.join() or (None if buffer.starved else Missing(*at, buffer.gaps()))
-        section = SECTIONS.get(header.kind)
-        if section is None:
-            raise FrameError(header.kind.name, "does not belong in a part")
         starved = buffer.starved
-        self._keep(section, header, payload)
+        self._keep(header, payload)
         if buffer.starved and not starved:
             return Missing(*at, ())  # stops the primary from sending the rest
         return buffer.join()
@@ -224,11 +214,6 @@ class EpochAssembler:
             buffer.defer()  # immediately, because the part ahead may delay a guest's output
         return None
 
-    def next_to_prefetch(self) -> tuple[int, Any] | None:
-        """Return the epoch and content of the next frame to prefetch, if any. Each frame is returned once."""
-        frames = self._current.to_prefetch
-        return (self._current.epoch, frames.popleft()) if frames else None
-
     def acked(self, epoch: int, part: int, *, final: bool) -> None:
         """Advance to the next part."""
         if (epoch, part) != self.current:
@@ -256,15 +241,17 @@ class EpochAssembler:
 
     # ------------------------------------------------------------ parts
 
-    def _keep(self, section: Section[Any], header: Header, payload: BytesLike) -> None:
-        buffer = self._current
+    def _keep(self, header: Header, payload: BytesLike) -> None:
+        buffer, kind = self._current, header.kind
+        if kind is Kind.COMPRESSED:
+            kind, payload = self._codec.unpack(payload)
+        if (section := SECTIONS.get(kind)) is None:
+            raise FrameError(kind.name, "does not belong in a part")
         check_digest(header, payload, self._key)
         if buffer.starved or header.sequence in buffer.frames:
             return
-        if header.kind is Kind.COMPRESSED_WRITES:
-            payload = self._writes_codec.unpack(payload, self._key)
         if fault := section.check(payload, self._info):
-            raise FrameError(header.kind.name, fault)
+            raise FrameError(kind.name, fault)
         buffer.keep(header.sequence, section, payload, urgent=self._urgent())
 
     def _abort_epoch(self, next_epoch: int) -> None:

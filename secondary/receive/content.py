@@ -17,7 +17,7 @@ from checkpointd.secondary.receive import disk_records
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import StreamError
-from checkpointd.wire.compression import CompressedPayload, ZstdCodec, unpack
+from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.frames import AUDIT_ENTRY, BytesLike, FrameError, Kind
 from checkpointd.wire.resync_state import ResumePoint
 from checkpointd.wire.stream.libxl import LibxlType
@@ -34,27 +34,8 @@ class Section(Generic[Joined]):
     join: Callable[[list[Any]], Joined]  # receives a part's frames in order; raises FrameError
     # Returns the text of the FrameError for an invalid payload.
     check: Callable[[BytesLike, DomainInfo], str | None] = lambda _, __: None
-    # Converts a verified payload to what is stored. PART_END counts the length of that. Raises FrameError.
-    keep: Callable[[BytesLike], Any] = lambda payload: payload
     final: bool = False  # only the final part of an epoch has this content
     needed: bool = False  # every final part has it
-    prefetch: bool = False  # Replica.prefetch() receives its frames while the rest of their part arrives
-
-
-class CompressedPages:
-    """A frame of delta-encoded or compressed pages, which Decompressor turns into a PAGE_DATA record."""
-
-    __slots__ = ("length", "payload", "record")
-
-    def __init__(self, payload: BytesLike) -> None:
-        """Parse the frame's payload. Raises FrameError."""
-        self.payload: CompressedPayload | None = unpack(payload)  # None once there is a record
-        self.record: BytesLike | None = None  # set by Decompressor
-        self.length = self.payload.length
-
-    def __len__(self) -> int:
-        """Return the length of the PAGE_DATA record in bytes."""
-        return self.length
 
 
 def _words_fault(payload: BytesLike, info: DomainInfo, *, with_data: bool) -> str | None:
@@ -97,12 +78,11 @@ def _devices(frames: list[BytesLike]) -> bytes:
 
 
 PAGES: Section[list[BytesLike]] = Section(  # PAGE_DATA records
-    Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns), prefetch=True
+    Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns)
 )
 DELTAS: Section[list[BytesLike]] = Section(  # the changed words of pages that the secondary has
     Kind.DELTAS, list, lambda payload, info: native.check_deltas(payload, info.nr_pfns)
 )
-COMPRESSED: Section[list[CompressedPages]] = Section(Kind.COMPRESSED, list, keep=CompressedPages, prefetch=True)
 ZERO: Section[list[BytesLike]] = Section(Kind.ZERO, list, partial(_words_fault, with_data=True))  # pfn words
 UNPOPULATED: Section[list[BytesLike]] = Section(
     Kind.UNPOPULATED, list, partial(_words_fault, with_data=False)
@@ -129,21 +109,8 @@ PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk res
 
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
-    for section in (
-        PAGES,
-        DELTAS,
-        COMPRESSED,
-        ZERO,
-        UNPOPULATED,
-        CONTEXT,
-        DEVICES,
-        AUDIT,
-        WRITES,
-        UNCHANGED,
-        RESYNC,
-        PROGRESS,
-    )
-} | {Kind.COMPRESSED_WRITES: WRITES}  # decompressed on arrival, so that all writes of a part stay in order
+    for section in (PAGES, DELTAS, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, RESYNC, PROGRESS)
+}
 
 
 @dataclass(slots=True)

@@ -98,14 +98,6 @@ class PrecopyBuffer:
         else:
             self._spilled -= data
 
-    @contextmanager
-    def delta_bases(self, body: BytesLike) -> Iterator[tuple[int, native.Bitmap]]:
-        """Yield the address of pfn 0, and which pages this buffer has. Those to which the delta-encoded `body` refers
-        are readable there meanwhile. Raises SpillError.
-        """
-        with self._loaded(array("Q", native.base_pfns(body)).tobytes()):
-            yield self._memory.address, self._pages
-
     def merge(self) -> None:
         """Apply this buffer to the image, whose lock the caller holds. Raises SpillError, after which the image has
         only some of the pages.

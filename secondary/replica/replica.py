@@ -3,32 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from copy import copy
 from enum import StrEnum
 
 from checkpointd import native
-from checkpointd.hypervisor.base import NoSpaceError, ReplicaMemory
+from checkpointd.hypervisor.base import ReplicaMemory
 from checkpointd.native import DeltaBaseError
-from checkpointd.secondary.receive.content import (
-    AUDIT,
-    COMPRESSED,
-    CONTEXT,
-    DELTAS,
-    DEVICES,
-    PAGES,
-    UNPOPULATED,
-    ZERO,
-    CompressedPages,
-    Part,
-)
-from checkpointd.secondary.receive.decompressor import Decompressor
+from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DELTAS, DEVICES, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.secondary.replica.image import Image, patched_words
 from checkpointd.secondary.replica.precopy import PrecopyBuffer, PrecopySpace, SpillError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.frames import BytesLike, Digester
 from checkpointd.wire.stream.bodies import words_of
 
 
@@ -63,7 +49,6 @@ class Replica(Image):
         self.changed_for_snapshot: native.Bitmap | None = None  # the same for a drill, beside a secondary VM
         self.damage: Problem | None = None  # set by a reader that has found a wrong checksum
         self._space = space
-        self._decompressor = Decompressor()
         self._precopy: PrecopyBuffer | None = None
         self._bases = native.BasePages((self.address, self.populated, self.checksums))
         self._current_epoch = 0  # the epoch whose parts were admitted last
@@ -76,26 +61,6 @@ class Replica(Image):
         return self.state is ImageState.COMPLETE
 
     # ------------------------------------------------------------ parts
-
-    def prefetch(self, epoch: int, content: BytesLike | CompressedPages, key: Digester) -> None:
-        """Do the work of decompress() and admit() for one frame. Errors are ignored, because those calls repeat
-        them.
-        """
-        self._begin_epoch(epoch)
-        with suppress(NoSpaceError, DeltaBaseError):
-            record = self._decompress(content, key) if isinstance(content, CompressedPages) else content
-            self.reserve([words_of(record)])
-            self.prefault([words_of(record)])
-
-    def decompress(self, part: Part, key: Digester) -> None:
-        """Decompress a complete part. Call this before admit(), which may change the base pages of its deltas. Raises
-        DeltaBaseError, after which the part is unusable, and SpillError.
-        """
-        self._begin_epoch(part.epoch)
-        frames = part[COMPRESSED]
-        while frames:
-            part[PAGES].append(self._decompress(frames[-1], key))
-            frames.pop()
 
     def can_block(self, part: Part) -> bool:
         """Return whether admit() or commit() may allocate or free memory, or use the pre-copy buffer. Otherwise they
@@ -118,7 +83,9 @@ class Replica(Image):
         again, also after NoSpaceError or BufferFullError. After SpillError or DeltaBaseError, the epoch is lost, and
         its parts raise the same error.
         """
-        self._begin_epoch(part.epoch)
+        if part.epoch != self._current_epoch:
+            self.discard_precopy()  # of an aborted epoch
+            self._current_epoch = part.epoch
         if self._epoch_error:
             raise copy(self._epoch_error)
         if part.number < self._applied_parts:  # retransmitted; its deltas have replaced their own bases
@@ -211,17 +178,6 @@ class Replica(Image):
     def _merge_precopy(self) -> None:
         if self._precopy:
             self._precopy.merge()
-
-    def _begin_epoch(self, epoch: int) -> None:
-        """Discard the pre-copy parts of an aborted epoch, if this one is new."""
-        if epoch != self._current_epoch:
-            self.discard_precopy()
-            self._current_epoch = epoch
-
-    def _decompress(self, pages: CompressedPages, key: Digester) -> BytesLike:
-        precopy = self._precopy.delta_bases if self._precopy else None
-        with self.lock:
-            return self._decompressor.decompress(pages, key, self.nr_pfns, (self.address, self.populated), precopy)
 
     def _mark_changed(self, part: Part) -> None:
         for changed in (self.changed, self.changed_for_snapshot):

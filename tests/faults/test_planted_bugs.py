@@ -19,7 +19,7 @@ from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEv
 from checkpointd.primary.machine.inflight import InFlightParts
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.memory.dirty import DirtySet
-from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, DEVICES, PAGES, Part
+from checkpointd.secondary.receive.content import CONTEXT, DELTAS, DEVICES, PAGES, Part
 from checkpointd.util import failpoints
 from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
@@ -378,13 +378,11 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
         frames = assembler._current.frames.values()
         assert frames, "nothing of an unacked epoch has arrived"
         came = {
-            each: [frame for section, frame in frames if section is each]
-            for each in (PAGES, COMPRESSED, CONTEXT, DEVICES)
+            each: [frame for section, frame in frames if section is each] for each in (PAGES, DELTAS, CONTEXT, DEVICES)
         }
         context = b"".join(came.pop(CONTEXT)) or replica.context
         devices = b"".join(came.pop(DEVICES)) or replica.devices
         torn = parts.part(assembler.current[0], 0, {**came, CONTEXT: context, DEVICES: devices})
-        replica.decompress(torn, key)
         replica.admit(torn, key)
         replica.commit(torn, key)
         return start(term)

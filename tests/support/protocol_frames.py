@@ -122,7 +122,6 @@ BULK: dict[Kind, bytes] = {
     Kind.WRITES: struct.pack("<IIQQQ", 0, 1, 512, 512, 3),
     Kind.DEVICES: b"\1",
     Kind.UNCHANGED: UNCHANGED_ENTRY.pack(0, 2, bytes(range(16))),
-    Kind.COMPRESSED_WRITES: bytes(range(17)),
     Kind.RESYNC: RESYNC_ENTRY.pack(0, 1, 3),
     Kind.PROGRESS: _POINT.pack(),
 }

@@ -69,7 +69,7 @@ def test_replica_that_cannot_grow_ends_the_session(
         engine.send(engine.frames(2, {INFO.nr_pfns - 1: 5}, final=final))
         assert engine.wait(m.Refused).code == "replica-unavailable"
     assert m.Ack(2, 0, final=final) not in engine.got
-    assert full.call_count <= 2, "once each for the prefetch and the admission"
+    assert full.call_count == 1
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
     assert lab.secondary.domain()["not_ready"]["code"] == "replica-unavailable"
     until(lambda: not lab.secondary.domain()["replica_bytes"], "the release of the replica")

@@ -94,7 +94,6 @@ def test_kind_values_match_specification() -> None:
         "UNCHANGED": 0x8B,
         "PROGRESS": 0x8C,
         "RESYNC": 0x8E,
-        "COMPRESSED_WRITES": 0x8F,
         "DELTAS": 0x90,
         "DIGESTS": 0xC1,
         "BULK_ACK": 0xC2,

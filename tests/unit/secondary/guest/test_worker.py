@@ -1,4 +1,4 @@
-"""ReplicaWorker: compressed parts, their reservations, and failures."""
+"""ReplicaWorker: parts, their reservations, and failures."""
 
 from __future__ import annotations
 
@@ -15,15 +15,13 @@ import pytest
 from checkpointd.ha.ownership import Ownership
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.local_memory import LocalMemory
-from checkpointd.native import DeltaBaseError, DigestKey
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
-from checkpointd.secondary.receive.content import COMPRESSED, CONTEXT, PAGES, CompressedPages, Part
+from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
@@ -33,7 +31,6 @@ from tests.support.fakes.page_parts import SPILL_DIR
 UUID = "11111111-2222-4333-8444-555555555555"
 NR_PFNS = 2048
 SEED = bytes(range(32))
-KEY = DigestKey(SEED)
 MIB = 1 << 20
 FRAME = 50  # pages
 TAIL = record(RecordType.HVM_CONTEXT, b"registers" * 9)
@@ -46,13 +43,6 @@ def page_data_of(count: int, first: int = 0) -> bytes:
     words = struct.pack(f"<{count}Q", *range(first, first + count))
     data = random.Random(first).randbytes(count * 3500) + bytes(count * 596)
     return record(RecordType.PAGE_DATA, struct.pack("<II", count, 0) + words + data)
-
-
-def compressed_pages(page_data: bytes, *, length: int | None = None, digest: bytes = b"") -> CompressedPages:
-    """Compressed pages. `length` and `digest` are correct unless given."""
-    body = ZstdCodec().compress(page_data)
-    length = len(page_data) if length is None else length
-    return CompressedPages(CompressedPayload(digest or KEY.digest(page_data), length, length, ZSTD, body).pack())
 
 
 class Bench:
@@ -93,14 +83,11 @@ class Bench:
         self.started.append((self.described, info))
         return info
 
-    def part(self, epoch: int, number: int, first: int, count: int, *, final: bool, compressed: bool) -> Part:
-        """A part of slightly compressible pages, as the assembler returns it."""
+    def part(self, epoch: int, number: int, first: int, count: int, *, final: bool) -> Part:
+        """A part of pages, as the assembler returns it."""
         records = [page_data_of(min(FRAME, first + count - at), at) for at in range(first, first + count, FRAME)]
         part = Part(epoch, number, final, Reservation(self.budget), {CONTEXT: TAIL if final else b""})
-        if compressed:
-            part[COMPRESSED].extend(map(compressed_pages, records))
-        else:
-            part[PAGES].extend(records)
+        part[PAGES].extend(records)
         assert part.memory.resize(sum(map(len, records)))
         self.parts.append(part)
         return part
@@ -120,7 +107,7 @@ def bench() -> Iterator[Bench]:
 
 
 def committed(bench: Bench) -> None:
-    first = bench.part(1, 0, 0, 8, final=True, compressed=False)
+    first = bench.part(1, 0, 0, 8, final=True)
     bench.worker.admit(first)
     bench.worker.commit(first)
     first.memory.release()
@@ -133,7 +120,7 @@ def test_start_uses_description_of_committed_epoch(bench: Bench, complete: bool)
     changed = replace(INFO, config={"disks": "none"})
     bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1")
     if complete:
-        part = bench.part(2, 0, 0, 8, final=True, compressed=False)
+        part = bench.part(2, 0, 0, 8, final=True)
         bench.worker.admit(part)
         bench.worker.commit(part)
     bench.worker.start(2)
@@ -146,39 +133,13 @@ def test_admit_after_no_space_can_be_repeated(bench: Bench) -> None:
     other = 2_300_000  # too much for both the part and what it is laid into
     others = Reservation(bench.budget)
     assert others.resize(other)
-    precopy = bench.part(2, 0, 0, 500, final=False, compressed=True)
+    precopy = bench.part(2, 0, 0, 500, final=False)
     with patch("shutil.disk_usage", lambda _: SimpleNamespace(free=0)), pytest.raises(BufferFullError):
         bench.worker.admit(precopy)
-    assert (len(precopy[COMPRESSED]), len(precopy[PAGES])) == (0, 500 // FRAME)
     others.release()
     bench.worker.admit(precopy)
     precopy.memory.release()
     assert bench.budget.used == 500 * 4096
-
-
-def test_admit_digest_mismatch_leaves_no_trace(bench: Bench) -> None:
-    """The second frame is corrupt. The decompressed pages of the first are discarded with the part."""
-    committed(bench)
-    part = bench.part(2, 0, 0, 8, final=False, compressed=True)
-    part[COMPRESSED].append(compressed_pages(page_data_of(3), digest=bytes([1] * 16)))
-    before = bench.worker.digests(0, 64)
-    with pytest.raises(DeltaBaseError, match="differ from the primary's"):
-        bench.worker.admit(part)
-    assert bench.worker.digests(0, 64) == before
-
-
-def test_prefetched_frame_is_decompressed_once(bench: Bench) -> None:
-    committed(bench)
-    part = bench.part(2, 0, 0, 8, final=True, compressed=True)
-    (arrived,) = part[COMPRESSED]
-    bench.worker.prefetch(8, 2, arrived)  # of another session
-    assert arrived.record is None
-    bench.worker.prefetch(7, 2, arrived)
-    made = arrived.record
-    assert made is not None
-    bench.worker.admit(part)
-    assert part[PAGES][-1] is made
-    bench.worker.commit(part)
 
 
 def test_start_returns_before_the_memory_is_unmapped(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,13 +178,3 @@ def test_damage_lasts_and_a_quarantine_does_not_keep_the_replica(bench: Bench) -
     bench.restorer.prepare = Mock(side_effect=[damage, None])
     assert bench.worker.prepare() == bench.worker.prepare() == bench.worker.problem() == damage
     assert bench.worker.intact_epoch is None
-
-
-def test_prefetch_error_is_raised_by_admit(bench: Bench) -> None:
-    committed(bench)
-    part = bench.part(2, 0, 0, 8, final=True, compressed=True)
-    part[COMPRESSED][0] = bad = compressed_pages(page_data_of(3), length=8)
-    bench.worker.prefetch(7, 2, bad)
-    assert bad.record is None
-    with pytest.raises(DeltaBaseError, match="bytes, and the limit is 8"):
-        bench.worker.admit(part)

@@ -17,23 +17,23 @@ from checkpointd.secondary.receive.assembler import FRAME_OVERHEAD, PART_END_ONL
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.content import (
     AUDIT,
-    COMPRESSED,
     CONTEXT,
     DEVICES,
     PAGES,
+    SECTIONS,
     UNPOPULATED,
     WRITES,
     ZERO,
     Part,
 )
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.wire.compressed_writes import WritesCodec
-from checkpointd.wire.compression import DELTA, CompressedPayload, ZstdCodec
+from checkpointd.wire.compression import FrameCodec, ZstdCodec
 from checkpointd.wire.frames import BULK_PAYLOAD_MAX, U32_MAX, FrameError, Header, Kind, PartEnd, seal
 from checkpointd.wire.messages import Ack, Missing
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
+from tests.support.deltas import entry
 from tests.support.fakes.disk_writes import written, zeroed
 
 INFO = DomainInfo(
@@ -615,76 +615,54 @@ def test_arbitrary_frames_yield_reply_or_frame_error(frames: list[tuple[Kind, in
 # ---------------------------------------------------------------- compressed frames
 
 
-def compressed(record: bytes, nbytes: int = 100, sequence: int = 0) -> Frame:
-    """A COMPRESSED frame for a record, with a meaningless body of `nbytes`."""
-    body = CompressedPayload(KEY.digest(record), len(record), nbytes, DELTA, bytes(nbytes))
-    return frame(Kind.COMPRESSED, body.pack(), sequence=sequence)
+def compressed(kind: Kind, payload: bytes, sequence: int = 0) -> Frame:
+    packed = FrameCodec().pack(kind, payload)
+    return Header(Kind.COMPRESSED, 1, 1, 1, sequence=sequence, length=len(packed), digest=KEY.digest(payload)), packed
 
 
-def compressed_part(nbytes: int = 100, *, final: bool = True) -> list[Frame]:
-    """Two frames of pages, the first of them compressed."""
-    first, second = pages(1, 2), pages(3)
-    frames = [compressed(first, nbytes), frame(Kind.PAGES, second, sequence=1)]
-    length = len(first) + len(second)
-    if final:
-        frames.append(frame(Kind.CONTEXT, TAIL, sequence=2))
-        length += len(TAIL)
-    end = PartEnd(len(frames), final, length).pack()
-    return [*frames, frame(Kind.PART_END, end, sequence=len(frames))]
+def delta(pfn: int) -> bytes:
+    return entry(pfn, bytes(4096), b"x" * 100 + bytes(3996), KEY)
 
 
-def test_compressed_frame_is_charged_at_decompressed_size(bench: Bench) -> None:
-    frames = compressed_part()
-    (complete,) = bench.feed(*frames)
+each_compressible = pytest.mark.parametrize(
+    ("kind", "payload"),
+    [(Kind.PAGES, pages(1, 2)), (Kind.DELTAS, delta(1)), (Kind.WRITES, written(0, 0, bytes(range(64)) * 8))],
+    ids=["pages", "deltas", "writes"],
+)
+
+
+@each_compressible
+def test_compressed_frame_is_stored_and_charged_as_its_original(bench: Bench, kind: Kind, payload: bytes) -> None:
+    end = frame(Kind.PART_END, PartEnd(1, False, len(payload)).pack(), sequence=1)
+    (complete,) = bench.feed(compressed(kind, payload), end)
     assert isinstance(complete, Part)
-    assert [len(frame) for frame in complete[COMPRESSED]] == [len(pages(1, 2))]
-    assert complete[PAGES] == [frames[1][1]]
-    assert bench.budget.used == len(pages(1, 2)) + len(pages(3)) + len(TAIL) + 3 * FRAME_OVERHEAD
+    assert complete[SECTIONS[kind]] == [payload]
+    assert bench.budget.used == len(payload) + FRAME_OVERHEAD
 
 
-def test_compressed_frame_malformed_raises(bench: Bench) -> None:
-    with pytest.raises(FrameError, match="COMPRESSED has a body of 0"):
-        bench.feed(frame(Kind.COMPRESSED, compressed(pages(1), 0)[1] + b"?"))
+@each_compressible
+def test_compressed_frame_corrupted_is_rejected_or_unchanged(bench: Bench, kind: Kind, payload: bytes) -> None:
+    header, packed = compressed(kind, payload)
+    for at in range(len(packed)):
+        with pytest.raises(FrameError):
+            bench.feed((header, packed[:at]))
+        for bit in range(8):
+            with suppress(FrameError):
+                bench.feed((header, packed[:at] + bytes([packed[at] ^ 1 << bit]) + packed[at + 1 :]))
+                assert bench.assembler._current.frames == {0: (SECTIONS[kind], payload)}
+            bench.assembler.restart_part()
 
 
-def test_compressed_part_fits_where_uncompressed_does() -> None:
-    bench = Bench(len(pages(1, 2)) + len(pages(3)) + len(TAIL) + 3 * FRAME_OVERHEAD)
-    assert isinstance(bench.feed(*compressed_part(nbytes=4000))[-1], Part)
-    bench.close()
-
-
-# ---------------------------------------------------------------- prefetching
-
-
-def to_prefetch(bench: Bench) -> list[tuple[int, object]]:
-    return [*iter(bench.assembler.next_to_prefetch, None)]
-
-
-def test_prefetch_returns_each_page_frame_once(bench: Bench) -> None:
-    frames = a_part()
-    bench.feed(*frames[:-1], frames[0])
-    assert to_prefetch(bench) == [(1, payload) for header, payload in frames[:3]]
-    assert to_prefetch(bench) == []
-
-
-@pytest.mark.parametrize("how", ["complete", "restart", "higher epoch", "discard"])
-def test_prefetch_skips_discarded_frames(bench: Bench, how: str) -> None:
-    bench.feed(*a_part()[:2])
-    if how == "complete":
-        bench.feed(*a_part()[2:])
-    elif how == "restart":
-        bench.assembler.restart_part()
-    elif how == "discard":
-        bench.assembler.discard()
-    else:
-        bench.feed(frame(Kind.ZERO, words(1), epoch=2))
-    assert to_prefetch(bench) == []
+def test_delta_beyond_the_guest_raises(bench: Bench) -> None:
+    for build in (frame, compressed):
+        with pytest.raises(FrameError, match=r"DELTAS .* beyond the guest"):
+            bench.feed(build(Kind.DELTAS, delta(INFO.nr_pfns)))
 
 
 def test_compressed_part_too_large_raises() -> None:
     bench = Bench(len(pages(1, 2)) + FRAME_OVERHEAD - 1)
     with pytest.raises(FrameError, match="exceed the limit"):
-        bench.feed(compressed(pages(1, 2)))
+        bench.feed(compressed(Kind.PAGES, pages(1, 2)))
     bench.close()
 
 
@@ -692,11 +670,12 @@ def test_compressed_part_too_large_raises() -> None:
 
 
 def writes_frame(kind: Kind, records: bytes, sequence: int = 0) -> Frame:
-    payload = records if kind is Kind.WRITES else WritesCodec().pack(records, KEY.digest(records))
-    return frame(kind, payload, sequence=sequence)
+    if kind is Kind.WRITES:
+        return frame(kind, records, sequence=sequence)
+    return compressed(Kind.WRITES, records, sequence)
 
 
-either_kind = pytest.mark.parametrize("kind", [Kind.WRITES, Kind.COMPRESSED_WRITES])
+either_kind = pytest.mark.parametrize("kind", [Kind.WRITES, Kind.COMPRESSED])
 
 
 @either_kind
@@ -731,20 +710,3 @@ def test_disk_writes_keep_their_order(bench: Bench, kind: Kind) -> None:
 def test_disk_write_invalid_raises(bench: Bench, kind: Kind, payload: bytes, why: str) -> None:
     with pytest.raises(FrameError, match=why):
         bench.feed(writes_frame(kind, payload))
-
-
-def test_compressed_writes_corrupted_are_rejected_or_unchanged() -> None:
-    codec, records = WritesCodec(), written(0, 0, bytes(range(64)) * 8)
-    packed = codec.pack(records, KEY.digest(records))
-    for at in range(len(packed)):
-        with pytest.raises(FrameError):
-            codec.unpack(packed[:at], KEY)
-        for bit in range(8):
-            with suppress(FrameError):
-                assert codec.unpack(packed[:at] + bytes([packed[at] ^ 1 << bit]) + packed[at + 1 :], KEY) == records
-
-
-@pytest.mark.parametrize(("count", "why"), [(0, "has no writes"), (1 << 16, "decompresses to 2097152 bytes")])
-def test_compressed_writes_of_invalid_size_raise(bench: Bench, count: int, why: str) -> None:
-    with pytest.raises(FrameError, match=why):
-        bench.feed(writes_frame(Kind.COMPRESSED_WRITES, zeroed(0, 0, 512) * count))

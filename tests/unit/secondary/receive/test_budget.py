@@ -22,17 +22,18 @@ from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
 from checkpointd.primary.memory.capture import part_bytes
-from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, FramePrefetched, PartCommitted
+from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, PartCommitted
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
 from checkpointd.secondary.receive.content import Part
-from checkpointd.wire.compression import ZSTD, CompressedPayload, ZstdCodec
-from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd, seal
+from checkpointd.wire.compression import FrameCodec
+from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
+from tests.support.deltas import entry
 from tests.support.fakes.disk_writes import no_disks, no_record
 from tests.support.fakes.page_parts import SPILL_DIR
 
@@ -93,8 +94,6 @@ class Secondary:
 
     def handle(self, event: object) -> None:
         match event:
-            case FramePrefetched(prefetcher):
-                prefetcher.on_prefetched()
             case AdmissionDone():
                 self.handle(self.receiver.on_admission_done(event))
             case PartCommitted():
@@ -218,12 +217,14 @@ class Engine:
         page_data = record(RecordType.PAGE_DATA, head + content.randbytes(64) * 64 * len(pfns))
         if self.dice.random() < 0.5:
             return Kind.PAGES, page_data, len(page_data)
-        digest = KEY.digest(page_data) if self.dice.random() < 0.9 else bytes([1] * 16)  # not what was staged
-        compressed = CompressedPayload(digest, len(page_data), len(page_data), ZSTD, ZstdCodec().compress(page_data))
-        return Kind.COMPRESSED, compressed.pack(), len(page_data)
+        if self.dice.random() < 0.1:
+            stale = entry(pfns[0], b"?" * 4096, b"?" * 4095 + b"!", KEY)
+            return Kind.DELTAS, stale, len(stale)
+        return Kind.COMPRESSED, FrameCodec().pack(Kind.PAGES, page_data), len(page_data)
 
     def sealed(self, kind: Kind, payload: bytes, epoch: int, part: int, sequence: int) -> tuple[Header, bytes]:
-        return seal(Header(kind, self.session, 1, epoch, part, sequence), payload, KEY), payload
+        digest = KEY.digest(FrameCodec().unpack(payload)[1] if kind is Kind.COMPRESSED else payload)
+        return Header(kind, self.session, 1, epoch, part, sequence, length=len(payload), digest=digest), payload
 
 
 @pytest.fixture(scope="module")
