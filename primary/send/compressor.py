@@ -20,9 +20,8 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native import Arena, PageCache, body_size
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send.compression_policy import AdaptiveCompression, AlwaysCompress
-from checkpointd.wire.compressed_writes import WritesCodec
-from checkpointd.wire.compression import DELTA, ZSTD, CompressedPayload, ZstdCodec
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX, BytesLike, Kind
+from checkpointd.wire.compression import FrameCodec
+from checkpointd.wire.frames import BULK_PAYLOAD_MAX, Kind
 
 if TYPE_CHECKING:
     from checkpointd.primary.send.compression_policy import CompressionPolicy
@@ -53,8 +52,7 @@ class Compressor:
         self.policy = policy
         self._cache = PageCache(cache_bytes)
         self._out = bytearray(body_size(BULK_PAYLOAD_MAX))
-        self._codec = ZstdCodec()
-        self._writes_codec = WritesCodec()
+        self._codec = FrameCodec()
         self._clock = clock
         self._verify_at = clock() + VERIFY_PERIOD_NS
         # For the current part: compression time in ns, input bytes and output bytes.
@@ -110,31 +108,9 @@ class Compressor:
         length = frame.payload.nbytes
         if length < MIN_CODEC_INPUT:
             return None
-        packed = self._writes_codec.pack(frame.payload, frame.digest)
+        packed = self._codec.pack(frame.kind, frame.payload)
         return packed if len(packed) <= length - length // MIN_GAIN_DIVISOR else None
 
     def _pages(self, frame: Frame) -> bytes | None:
-        policy, length = self.policy, frame.payload.nbytes
-        flags, body = self._delta(frame.payload)
-        content = body
-        if policy.compress and len(body) >= MIN_CODEC_INPUT:
-            content = self._compress(body)
-            flags |= ZSTD if content is not body else 0
-        if not flags or policy.calibrating or len(content) > length - length // MIN_GAIN_DIVISOR:
-            return None
-        return CompressedPayload(frame.digest, length, len(body), flags, content).pack()
-
-    def _delta(self, record: memoryview) -> tuple[int, BytesLike]:
-        every, started = self.policy.every, self._clock()
-        result = self._cache.encode(record, self._out if every == 1 else None, every=every)
-        self.policy.delta_encoded(result.seen * PAGE_SIZE, result.nbytes, self._clock() - started)
-        if not result.changes or not result.body:
-            return 0, record
-        return DELTA, memoryview(self._out)[: result.body]
-
-    def _compress(self, body: BytesLike) -> BytesLike:
-        started = self._clock()
-        packed = self._codec.compress(body)
-        shorter = len(packed) < len(body)
-        self.policy.compressed(len(body), min(len(packed), len(body)), self._clock() - started)
-        return packed if shorter else body
+        self._cache.encode(frame.payload)
+        return self._writes(frame) if self.policy.compress else None

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DIGEST_BYTES = len(NO_DIGEST)
-_COMPRESSED_KINDS = {Kind.PAGES: Kind.COMPRESSED, Kind.WRITES: Kind.COMPRESSED_WRITES}
+
 
 # s without a confirmation after which sending fails. The control link detects a dead secondary much earlier. This limit
 # is for a running one that does not read.
@@ -296,8 +296,8 @@ class Sender:
             header = replace(header, length=length, digest=frame.digest)
             self._send(header, frame.payload, staged=length)
         else:
-            header = self._header(job, _COMPRESSED_KINDS[frame.kind], sequence)
-            self._send(seal(header, compressed, job.session.key), compressed, staged=length)
+            header = self._header(job, Kind.COMPRESSED, sequence)
+            self._send(replace(header, length=len(compressed), digest=frame.digest), compressed, staged=length)
 
     @staticmethod
     def _header(job: _Job, kind: Kind, sequence: int) -> Header:

@@ -169,7 +169,7 @@ class Tapped:
         return getattr(self._domain, name)
 
 
-DISK_KINDS = (Kind.WRITES, Kind.COMPRESSED_WRITES)
+DISK_KINDS = (Kind.WRITES, Kind.COMPRESSED)
 
 
 class Gate(BulkLink):
