@@ -15,7 +15,7 @@ from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.full_sync import FullSync
-from checkpointd.primary.memory.capture import MemoryCapture, StagedPart
+from checkpointd.primary.memory.capture import Frame, MemoryCapture
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.send import ReplicaDigests
 from checkpointd.primary.stats import PrimaryStats
@@ -30,6 +30,7 @@ from checkpointd.util.errors import (
     SplitBrainError,
     StateError,
 )
+from checkpointd.wire.frames import Kind
 from checkpointd.wire.messages import SyncedDisks
 
 if TYPE_CHECKING:
@@ -266,10 +267,11 @@ class Checkpointer:
         """Bytes that the disk resync has left."""
         return self._disks.to_copy if self._disks else 0
 
-    def part(self, arena: int) -> StagedPart:
+    def part(self, arena: int) -> list[Frame]:
         """Return the memory and the disk writes of the part in `arena`."""
         memory = self._memory.part(arena)
-        return StagedPart(memory.pages, [*memory.frames, *self._disks.frames(arena)]) if self._disks else memory
+        pages = [Frame(Kind.PAGES, record, b"") for record in memory.records]
+        return [*pages, *memory.frames, *(self._disks.frames(arena) if self._disks else ())]
 
     def retain(self, arena: int) -> None:
         """Free the arena of an acked pre-copy part. Its dirty bits are kept until the epoch is acked."""

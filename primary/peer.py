@@ -11,6 +11,7 @@ from checkpointd.native import DigestKey
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine import problems, translation
 from checkpointd.primary.send import SendSession
+from checkpointd.util.clock import Clock
 from checkpointd.wire import messages
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
@@ -30,7 +31,7 @@ class SecondaryLinks:
     endpoint: Endpoint
     keys: KeyPair  # of this host
 
-    def bulk(self, control: ControlLink) -> BulkLink:
+    def bulk(self, control: ControlLink, clock: Clock) -> BulkLink:
         return BulkLink(
             self.context,
             self.endpoint,
@@ -38,6 +39,7 @@ class SecondaryLinks:
             lambda: control.bulk_address,
             lambda: control.version,
             control.is_bulk_stable,
+            clock,
         )
 
     def mirror(self, control: ControlLink, session: SendSession) -> MirrorLink:

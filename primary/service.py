@@ -1,6 +1,6 @@
 """The driver of the state machine (primary/machine): runs one engine's threads and sockets, and executes instructions.
 
-The epoch loop runs in the thread that calls run(). The control link, the sender and the packet mirror of COLO each have
+The epoch loop runs in the thread that calls run(). The control link and the packet mirror of COLO each have
 a thread. All input reaches the loop through one queue, so the state machine processes one event at a time.
 The status and the metrics come from the StatusSnapshot that the loop publishes between events (status.py).
 """
@@ -39,12 +39,12 @@ from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.machine.states import REPLICATING
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
-from checkpointd.primary.memory.sizing import arena_bytes, delta_cache_bytes
+from checkpointd.primary.memory.sizing import arena_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Configuration, check_heartbeat, with_reloadable
 from checkpointd.primary.scheduler_driver import SchedulerDriver
-from checkpointd.primary.send import ReplicaDigests, Sender, create_compressor
+from checkpointd.primary.send import ReplicaDigests, Sender
 from checkpointd.primary.send.compressor import Compressor
 from checkpointd.primary.stats import PrimaryStats
 from checkpointd.primary.status import EngineObserver, EngineReporter
@@ -68,7 +68,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 _PHASES = {state: number for number, state in enumerate(PrimaryState)}  # the encoding of states in heartbeats
-DISCARD_TIMEOUT = 30.0  # s; time for the sender to stop reading the arenas. It polls at least once a second
 # s; a pause that exceeds --suspend-timeout by this much is stuck. Pauses take milliseconds, and a call that hangs keeps
 # the guest suspended.
 PAUSE_LIMIT = 15.0
@@ -214,13 +213,8 @@ class PrimaryService:
         )
         self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, epochs, clock)
         self._fencer = SecondaryFencer(options, info, self._peer, self._control, self._events.put, clock)
-        self._sender = Sender(
-            links.bulk(self._control),
-            self._events.put,
-            self._events.put,
-            metrics.sent_bytes,
-            self._new_compressor(options),
-        )
+        bulk, compressor = links.bulk(self._control, clock), Compressor(options.compression, clock)
+        self._sender = Sender(bulk, self._events, compressor, lambda: self._control.round_trip_ns, metrics, clock)
         self._scheduling = SchedulerDriver(self._machine, domain, options.run_dir, self._events, clock)
         self._colo = ColoDriver(
             self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
@@ -230,7 +224,6 @@ class PrimaryService:
         )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
-        self._send_started_ns = 0  # of the part on the wire
         self._ticked_ns = clock()
         self._tick_queued_ns: int | None = None  # see _next_event()
         self._stats_read_at = 0.0
@@ -256,10 +249,6 @@ class PrimaryService:
         )
         metrics.follow_snapshot(self._reporter.read)
 
-    def _new_compressor(self, options: PrimaryOptions) -> Compressor | None:
-        arena = self._machine.policy.arena_pages * PAGE_SIZE
-        return create_compressor(options.compression, delta_cache_bytes(options.delta_cache, arena))
-
     # ------------------------------------------------------------ from other threads
 
     def stop(self) -> None:
@@ -284,10 +273,7 @@ class PrimaryService:
 
     def reconfigure(self, configuration: Configuration) -> None:
         """See Reconfigurable."""
-        old, new = self._accepted, with_reloadable(self._accepted, configuration.options)
-        if (new.compression, new.delta_cache) != (old.compression, old.delta_cache):
-            self._sender.set_compressor(self._new_compressor(new))  # here, because it can fail
-        self._accepted = new
+        self._accepted = new = with_reloadable(self._accepted, configuration.options)
         self._events.put(replace(configuration, options=new))
 
     def switchover(self) -> None:
@@ -361,7 +347,6 @@ class PrimaryService:
                 self._storage.start()
             self._state_probe.start()
             self._network_monitor.follow(self._attachments, self._peer.settings.network)
-            self._sender.start()
             self._control.start()
             self._scheduling.start()
             self._send_hello()
@@ -392,8 +377,12 @@ class PrimaryService:
         """
         idle_until = min(self._clock() + self._options.heartbeat, self._ticked_ns + TICK_NS)
         while True:
+            if self._sender.deadline <= self._clock():
+                self._sender.step()
             count_at = self._count_backlog()
-            has_event = self._events.wait(self._clock.seconds_until(min(self._tick_at(idle_until), count_at)))
+            has_event = self._events.wait(
+                self._clock.seconds_until(min(self._tick_at(idle_until), count_at, self._sender.deadline))
+            )
             now = self._clock()
             if not has_event:
                 if now >= self._tick_at(idle_until):  # a trigger may have moved it
@@ -433,8 +422,6 @@ class PrimaryService:
             event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)
         if isinstance(event, BaseException):
             raise event
-        if isinstance(event, e.Sent):
-            self._metrics.sent(self._clock() - self._send_started_ns)
         if isinstance(event, ReplicaDigests):
             self._checkpointer.set_replica_digests(event)
             event = e.DigestsReceived()
@@ -476,6 +463,7 @@ class PrimaryService:
             self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options))
             self._record.arbiter.set_fence_delay(options.effective_fence_delay)
             self._fencer.reconfigure(options)
+            self._sender.compressor.mode = options.compression
             self._memory.suspend_timeout_ns = options.suspend_timeout
             self._memory.audit_rate = options.audit_pages
             self._metrics.max_output_delay(options.max_output_delay)
@@ -487,7 +475,7 @@ class PrimaryService:
         before, was_lost = self._machine.state, self._machine.peer_lost
         result: e.PrimaryEvent | None = event
         while result is not None:
-            instructions = self._machine.handle(result, self._clock())
+            instructions = self._machine.handle(result, now := self._clock())
             self._trace.record(result, instructions, self._machine.state)
             if self._disk_capture:
                 suspending = any(isinstance(step, e.Checkpoint | e.SuspendGuest) for step in instructions)
@@ -497,6 +485,8 @@ class PrimaryService:
                 assert result is None, "an instruction with an immediate result must be the last of its batch"
                 self._progress += 1  # each instruction gets the watchdog's full timeout
                 result = self._execute(step)
+            if result is not None:
+                self._sender.blocked(self._clock() - now)
         requested = isinstance(event, e.SwitchoverRequested)
         if requested or (self._machine.state, self._machine.peer_lost) != (before, was_lost):
             self._reporter.publish(self._exit_status)  # any other change waits for the end of this iteration
@@ -525,13 +515,14 @@ class PrimaryService:
                 self._observer.on_progress(self._stats.copied, self._domain.info.ram_pages)
                 return staged
             case e.SendPart(arena):
-                self._send_started_ns = self._clock()
                 self._sender.send(self._peer.session, step, self._checkpointer.part(arena))
-            case e.AbortSend(epoch, part):
-                self._sender.abort_part(epoch, part)
+            case e.AbortSend():
+                self._sender.abort_part()
             case e.RetainDirty(arena):
+                self._sender.release(arena)
                 self._checkpointer.retain(arena)
             case e.ClearDirty(arena, epoch):
+                self._sender.release(arena)
                 self._checkpointer.complete_epoch(arena)
                 self._stats.acked(epoch)
                 self._colo.acked(epoch)
@@ -542,12 +533,7 @@ class PrimaryService:
                 self._colo.released(closed)
                 failpoints.point("primary.after-release")
             case e.DiscardInFlight():
-                if not self._sender.discard(DISCARD_TIMEOUT):
-                    raise CheckpointdError(
-                        "The sender thread is stuck. Exiting, so that no checkpoint is overwritten while it is sent. "
-                        "Restart `checkpointd primary`, and report this as a bug, with the output of `checkpointd "
-                        "diagnose`."
-                    )
+                self._sender.discard()
                 self._checkpointer.requeue_all()
                 self._stats.discarded()
             case e.NewSession():
@@ -738,7 +724,7 @@ class PrimaryService:
         self._colo.close()
         self._scheduling.close()
         self._sync.close()
-        self._sender.close()
+        self._sender.discard()
         if self._storage is not None:
             self._storage.close()
         if self._comparer is not None:

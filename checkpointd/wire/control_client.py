@@ -1,4 +1,4 @@
-"""The primary's control link: a thread that sends heartbeats and receives acks."""
+"""The primary's control link: a thread that sends heartbeats and requests, and receives their replies."""
 
 from __future__ import annotations
 

@@ -126,7 +126,7 @@ class Kind(IntEnum):
         return Channel(self >> 6)
 
 
-@dataclass(slots=True)  # never modified, but a frozen one takes four times as long to create
+@dataclass(slots=True)  # a frozen one takes four times as long to create
 class Header:
     """The header of a message, decoded. A field that this kind of message does not use is 0."""
 
@@ -319,7 +319,7 @@ def unpack_message(parts: Sequence[BytesLike], channel: Channel) -> tuple[Header
     if not 1 <= len(parts) <= 2:
         raise FrameError("message", f"has {len(parts)} parts, not 1 or 2")
     header = unpack(parts[0])
-    # ACK returns on the connection of the request, which is a part or a QUERY.
+    # ACK is first sent on the bulk connection, and repeated on the control connection.
     if header.kind >> 6 != channel and (header.kind, channel) != (Kind.ACK, Channel.BULK_TO_PRIMARY):
         raise FrameError("kind", f"{header.kind.name} does not belong on {channel.name}")
     payload = memoryview(parts[1] if len(parts) == 2 else b"")

@@ -182,7 +182,7 @@ class ColoUseChanged(PrimaryEvent):
 
 @dataclass(frozen=True, slots=True)
 class Sent(PrimaryEvent):
-    """The secondary has confirmed the arrival of every frame that was sent of the part."""
+    """The secondary has confirmed the arrival of every frame that was sent of the part, but not acked it yet."""
 
     epoch: int
     part: int
@@ -435,7 +435,7 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class SendPart:
-    """Send a part. Result: Sent or SendFailed."""
+    """Send a part. Result: Sent, SendFailed, or directly Acked."""
 
     arena: int
     epoch: int

@@ -20,7 +20,6 @@ class InFlightPart:
     staged_ns: int
     sent: bool = False  # SendPart has been issued
     delivered: bool = False  # all frames have arrived, or sending has failed; cleared by a retransmission
-    acked: bool = False
     queried_ns: int = 0  # when the part was last sent or queried
     delivered_ns: int = 0  # when `delivered` was first set; 0: the first transmission is in progress
 
@@ -80,33 +79,25 @@ class InFlightParts:
             head.delivered_ns = now
         return True
 
-    def acked(self, epoch: int, part: int) -> bool:
-        """Record an ack. Return False if it is stale."""
+    def acked(self, epoch: int, part: int) -> InFlightPart | None:
+        """Remove the head, free its arena, and return it. None: the ack is stale."""
         head = self._on_wire(epoch, part)
         if head is None or not head.sent:
-            return False
-        head.acked = True
-        return True
-
-    def pop_complete(self) -> InFlightPart | None:
-        """Remove the head and free its arena, if it is both acked and delivered."""
-        head = self.head
-        if head is None or not (head.acked and head.delivered):
             return None
         self._free.append(head.arena)
         return self._queue.popleft()
 
     def resend(self, epoch: int, part: int, ranges: tuple[tuple[int, int], ...] | None, now: int) -> SendPart | None:
-        """Return the instruction to retransmit frames. None: the part is being sent, is acked, or is not the head."""
+        """Return the instruction to retransmit frames. None: the part is being sent, or is not the head."""
         head = self._on_wire(epoch, part)
-        return None if head is None or not head.delivered or head.acked else head.send(now, ranges)
+        return None if head is None or not head.delivered else head.send(now, ranges)
 
     def deferred(self, epoch: int, part: int, now: int) -> AbortSend | None:
         """Restart the ack timeout of a part that the secondary has deferred, and return the instruction to stop sending
-        it. None: the part is acked or not on the wire.
+        it. None: the part is not on the wire.
         """
         head = self._on_wire(epoch, part)
-        if head is None or not head.sent or head.acked:
+        if head is None or not head.sent:
             return None
         head.queried_ns = now
         if head.delivered_ns:

@@ -29,7 +29,7 @@ Invariants enforced here (see docs/design/invariants.md):
    secondary has invalidated it (`Invalidated`, `ReplicaRejected`), or has none (`HelloAcked`, `NoReplicaReceived`).
 3. *No dirty page is lost.* The dirty bits of a part are cleared only at the ack of its epoch's final part. Every other
    outcome goes through `DiscardInFlight`, which marks the pages as pending again before an arena is reused. An arena is
-   free only when its part is acked *and* delivered, because the sender reads it until then.
+   free only when its part is acked, because a retransmission reads it again.
 
 At most one part is on the wire at a time. The others wait in their arenas.
 """
@@ -79,6 +79,7 @@ LAST_WRITES_NS = 30_000_000_000
 MAX_DEFERRAL_NS = 15_000_000_000
 
 
+_CaptureResult = e.Staged | e.StageFailed | e.ArenaOverflow | e.GuestSuspended | e.SuspendDelayed
 _PendingRequest = PendingInvalidation | PendingShutdown | PendingHandover
 
 
@@ -228,6 +229,8 @@ class PrimaryMachine:
         """
         if self.state is PrimaryState.STOPPED:
             return []
+        if isinstance(event, _CaptureResult):
+            self.flow.window.blocked_ns += now - self._now
         self._now, self._out = now, []
         if isinstance(event, e.DetachRequested):
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
@@ -308,15 +311,14 @@ class PrimaryMachine:
             case e.ColoChanged(transfer_ns):
                 self.scheduler.stretch(transfer_ns, self._now)
             case e.Sent(epoch, part):
-                if self._in_flight.delivered(epoch, part, self._now):
-                    self._complete_part()
+                self._in_flight.delivered(epoch, part, self._now)
             case e.SendFailed(epoch, part, error):
                 # An unacked part is still in its arena, and the secondary will report which frames are missing.
-                if self._in_flight.delivered(epoch, part, self._now, complete=False) and not self._complete_part():
+                if self._in_flight.delivered(epoch, part, self._now, complete=False):
                     self._alarm_once(event, problems.send_failed(epoch, error))
             case e.Acked(epoch, part):
-                if self._in_flight.acked(epoch, part):
-                    self._complete_part()
+                if head := self._in_flight.acked(epoch, part):
+                    self._complete_part(head)
             case e.FramesMissing(epoch, part, ranges):
                 if send := self._in_flight.resend(epoch, part, ranges, self._now):
                     self._emit(send)
@@ -623,18 +625,13 @@ class PrimaryMachine:
         if (problem := self.suspend_problem) and not reported:
             self._emit(e.Warn(problem))
 
-    def _complete_part(self) -> bool:
-        """If the part on the wire is acked and delivered, free its arena and return True. The final part of an epoch
-        also releases that epoch's output.
-        """
-        head = self._in_flight.pop_complete()
-        if head is None:
-            return False
+    def _complete_part(self, head: InFlightPart) -> None:
+        """Free the arena of an acked part. The final part of an epoch also releases that epoch's output."""
         self._peer_progressed()
-        self.flow.window.completed(head.delivered_ns, self._now)
+        self.flow.window.completed(head.delivered_ns or self._now, self._now)
         if not head.final:
             self._emit(e.RetainDirty(head.arena))
-            return True
+            return
         if head.closed is not None:
             self._emit(e.ReleaseOutput(head.closed))  # first, because clients are waiting
         self._emit(e.ClearDirty(head.arena, head.epoch))
@@ -644,7 +641,6 @@ class PrimaryMachine:
         if self.state is PrimaryState.SYNCING and not self._next.is_overdue(self._now):
             self._enter(PrimaryState.PROTECTED, None)
         self._switchover.acked(head.epoch)
-        return True
 
     def _on_deferred(self, event: e.Deferred) -> None:
         abort = self._in_flight.deferred(event.epoch, event.part, self._now)

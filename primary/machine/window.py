@@ -38,6 +38,7 @@ class Window:
         self.parts: deque[int] = deque()  # the size of each part in flight
         self._is_measured = False
         self._started = 0  # when the transmission of the first began
+        self.blocked_ns = 0  # time since then that the epoch loop has spent on captures, and could not send or receive
         self.reconfigure(policy)
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:
@@ -46,22 +47,29 @@ class Window:
 
     def queued(self, nbytes: int, now: int) -> None:
         if not self.parts:
-            self._started = now
+            self._started, self.blocked_ns = now, 0
         self.parts.append(nbytes)
 
     def reconnected(self, now: int) -> None:
         """Keep an outage out of the measured rate."""
-        self._started = now
+        self._started, self.blocked_ns = now, 0
 
     def completed(self, delivered: int, now: int) -> None:
         """Record the ack of the oldest part, whose last frame has arrived at the time `delivered`."""
         nbytes, elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
+        blocked_ns, self.blocked_ns = self.blocked_ns, 0
         if nbytes >= MIN_SAMPLE_BYTES:
+            # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
+            longest_ns = max(elapsed_ns - self.round_trip_ns, 1)
+            sample = min(max(self.ns_per_byte, (longest_ns - blocked_ns) / nbytes), longest_ns / nbytes)
             # A mean of times, not of rates: a slow part shrinks the window at once, and a fast one at most doubles it.
-            sample = max(elapsed_ns - self.round_trip_ns, 1) / nbytes
             self.ns_per_byte = (self.ns_per_byte + sample) / 2 if self._is_measured else sample
             self._is_measured = True
-            self.bottleneck = Bottleneck.SECONDARY if 2 * (now - delivered) > elapsed_ns else Bottleneck.LINK
+            self.bottleneck = (
+                Bottleneck.SECONDARY
+                if 2 * (now - delivered - blocked_ns) > elapsed_ns - blocked_ns
+                else Bottleneck.LINK
+            )
             self.reconfigure(self._policy)
 
     @property

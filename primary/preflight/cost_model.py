@@ -15,13 +15,14 @@ from checkpointd.daemon.units import SECOND
 from checkpointd.primary.machine.flow_control import MIN_RUN_NS, min_run_ns
 from checkpointd.primary.machine.scheduler import MIN_QUIET_NS, QUIET_DIVISOR, SATURATION, Fixed, IntervalPolicy
 from checkpointd.primary.machine.window import window_bytes
-from checkpointd.primary.send.compression_policy import CODEC_DECODE_COST, DELTA_DECODE_COST
+from checkpointd.primary.send.compression_policy import CODEC_DECODE_COST
 
 # Each daemon's CPU time for an empty epoch, in empty probes. Both consist mostly of system calls and thread wakeups.
 EPOCH_PROBES: Final = 10
 EPOCH_BYTES: Final = 2048  # the headers of an empty epoch, and the registers of a vCPU
 SECONDARY_COPIES: Final = 2  # verifying a page, and committing it, each take about as long as capturing it
 RUN_STEP: Final = 1.02  # the ratio of two consecutive run times that are tried
+DELTA_DECODE_COST = 1.0  # the secondary's time for deltas, relative to the primary's
 
 
 @dataclass(frozen=True, slots=True)

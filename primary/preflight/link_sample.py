@@ -17,13 +17,13 @@ from checkpointd.daemon.units import SECOND
 from checkpointd.primary.preflight.cost_model import LinkSample
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import WireError
-from checkpointd.wire.bulk_client import CONFIRM_EVERY
 from checkpointd.wire.credit import MAX_CREDIT
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.sockets import BULK, PROBE, Endpoint, Socket, dealer, new_context
 
 TIMEOUT: Final = 5.0  # s for the connection, and for each reply; the secondary allows as much for its handshake
 MIN_BURST_BYTES: Final = 32 << 10  # takes 26 ms at 10 Mb/s
+PROBE_BYTES: Final = 256 << 10  # a larger burst is divided, so that encryption and transmission overlap
 BURST_NS: Final = 25_000_000  # bursts stop doubling at this duration, so one takes at most half of BASE_INTERVAL
 REPEATS: Final = 7  # of each measurement, whose median counts
 # In one burst. The secondary drops replies if its queue is full, and libzmq frees half of a queue at a time.
@@ -69,7 +69,7 @@ def measure(send_burst: Callable[[int], int]) -> LinkSample:
 
 def _send_burst(socket: Socket, nbytes: int) -> int:
     """Send `nbytes`, a power of two or 0, and then wait for as long as that has taken. Raises zmq.Again."""
-    count = min(max(nbytes // CONFIRM_EVERY, 1), MAX_PROBES)
+    count = min(max(nbytes // PROBE_BYTES, 1), MAX_PROBES)
     padding, started = bytes(nbytes // count), MONOTONIC()
     for _ in range(count):
         socket.send_multipart([PROBE, padding])

@@ -1,6 +1,6 @@
-"""Sends staged parts to the secondary on a dedicated thread, and compresses them if that saves time."""
+"""Sends staged parts to the secondary, and compresses them if that saves time."""
 
-from checkpointd.primary.send.compressor import create_compressor
-from checkpointd.primary.send.sender import ReplicaDigests, Sender, SendSession
+from checkpointd.primary.send.sender import ReplicaDigests, Sender
+from checkpointd.primary.send.transmission import SendSession
 
-__all__ = ["ReplicaDigests", "SendSession", "Sender", "create_compressor"]
+__all__ = ["ReplicaDigests", "SendSession", "Sender"]

@@ -1,98 +1,47 @@
-"""The sender thread: sends staged parts to the secondary while the guest runs.
+"""Sends staged parts to the secondary and receives their acks, in short steps of the epoch loop.
 
-The thread owns the bulk link. A part counts as sent once the secondary has confirmed the arrival of its PART_END.
-libzmq copies each frame, so an arena is no longer read once its job has finished or was discarded.
+A part that fits one message has one reply, its ACK. Each message of a larger part is confirmed, which returns
+credit, and the last confirmation is reported as Sent. That event starts the state machine's ack timeout and queries, so
+a small part whose ACK is late also requests a confirmation.
 """
 
 from __future__ import annotations
 
 import logging
 import mmap
-import queue
-import struct
-import threading
-import time
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
-from itertools import chain
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
 
-from checkpointd.native import DigestKey
 from checkpointd.native.library import reserve
-from checkpointd.primary.machine.events import SendFailed, SendPart, Sent
-from checkpointd.primary.memory.capture import Frame, StagedPart
+from checkpointd.primary.machine.events import Acked, SendFailed, SendPart, Sent
+from checkpointd.primary.machine.scheduler import NEVER
+from checkpointd.primary.send.transmission import SendSession, Transmission
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.wire.frames import NO_DIGEST, Header, Kind, PartEnd, check_digest, seal
+from checkpointd.wire.bulk_client import READABLE, WRITABLE, BulkLink
+from checkpointd.wire.frames import FLAG, NO_DIGEST, Header, Kind, check_digest
 from checkpointd.wire.links import REOPEN_MS
 
 if TYPE_CHECKING:
+    from checkpointd.daemon.metrics import PrimaryMetrics
+    from checkpointd.primary.memory.capture import Frame
     from checkpointd.primary.send.compressor import Compressor
-    from checkpointd.wire.bulk_client import BulkLink
+    from checkpointd.util.clock import Clock
+    from checkpointd.util.event_queue import EventQueue
 
 log = logging.getLogger(__name__)
 
 DIGEST_BYTES = len(NO_DIGEST)
-
-
+# Messages that one step sends or receives. A step fills the credit of a 1 Gb/s link, which then works during a capture.
+STEP_MESSAGES = 3
 # s without a confirmation after which sending fails. The control link detects a dead secondary much earlier. This limit
 # is for a running one that does not read.
 SEND_TIMEOUT = 5.0
 CONNECT_TIMEOUT = REOPEN_MS / 1000  # s without a connection after which sending fails: the time of one attempt
-POLL_INTERVAL = 0.05  # s; how often a waiting thread checks whether its job was discarded
 DIGESTS_TIMEOUT = 30.0  # s per frame of digests. Each covers 64 MiB of pages, which may have to be read from disk
-
-
-@dataclass(frozen=True, slots=True)
-class SendSession:
-    """The session's values for frame headers."""
-
-    number: int
-    term: int
-    key: DigestKey  # for the digests of frames and pages
-
-
-@dataclass(frozen=True, slots=True)
-class _Job:
-    session: SendSession
-    send: SendPart
-    part: StagedPart
-
-
-@dataclass(frozen=True, slots=True)
-class _Position:
-    """Identifies a part."""
-
-    session: int
-    send: SendPart
-
-    def follows(self, last: _Position) -> bool:
-        """Return whether the secondary applies this part on top of `last`. It discards an epoch that was aborted."""
-        if self.session != last.session:
-            return False
-        if last.send.final:
-            return self.send.epoch > last.send.epoch and self.send.part == 0
-        return (self.send.epoch, self.send.part) == (last.send.epoch, last.send.part + 1)
-
-
-@dataclass(frozen=True, slots=True)
-class _SetCompressor:
-    compressor: Compressor | None
-
-
-@dataclass(frozen=True, slots=True)
-class _Fetch:
-    session: SendSession
-    nr_pfns: int
-
-
-@dataclass(slots=True)
-class _Discard:
-    done: threading.Event = field(default_factory=threading.Event)
-
-
-class _DiscardedError(Exception):
-    pass
+LATE_ACK_NS = 200_000_000  # until a small part requests a confirmation; longer than the round trip of most links
+CHECK_INTERVAL_NS = 50_000_000  # while waiting, between two checks of the timeouts and of the selected link
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,242 +52,186 @@ class ReplicaDigests:
 
 
 class Sender:
-    """Runs the sender thread, and queues its jobs.
+    """Runs one job at a time: the transmission of a part, or a request for digests. Never blocks. Epoch loop only.
 
-    That thread calls `report` with the result of each job, and `fatal` with an error that must end the daemon.
+    It puts Acked, Sent, SendFailed and ReplicaDigests into `events`, which also calls step() when the link needs it.
     """
 
     def __init__(
         self,
         link: BulkLink,
-        report: Callable[[Sent | SendFailed | ReplicaDigests], None],
-        fatal: Callable[[BaseException], None],
-        count_sent: Callable[[int, int], None],
-        compressor: Compressor | None = None,
+        events: EventQueue[Any],
+        compressor: Compressor,
+        round_trip_ns: Callable[[], int],
+        metrics: PrimaryMetrics,
+        clock: Clock,
     ) -> None:
-        """`count_sent` is called for each frame with its size before and after compression."""
+        """`round_trip_ns` returns that of the control link."""
+        self.compressor = compressor
+        self.deadline = NEVER  # when the loop has to call step()
+        self.sent_bytes = self.staged_bytes = 0  # total payload after and before compression
         self._link = link
-        self._report = report
-        self._fatal = fatal
-        self._count_sent = count_sent
-        self._compressor = compressor
-        # Total payload bytes after and before compression.
-        self.sent_bytes = self.staged_bytes = 0
-        self._jobs: queue.Queue[_Job | _Fetch | _Discard | _SetCompressor | None] = queue.Queue()
-        self._discarding = threading.Event()  # set by discard(), cleared by the thread
-        self._aborted: tuple[int, int] | None = None  # (epoch, part) of abort_part()
-        self._last: _Position | None = None  # of the last part that was begun
-        self._digests: list[bytes] = []  # of that part's records of pages, as far as they were reached
-        self._thread = threading.Thread(target=self._run, name="sender", daemon=True)
-
-    def start(self) -> None:
-        self._thread.start()
-
-    def send(self, session: SendSession, send: SendPart, part: StagedPart) -> None:
-        self._jobs.put(_Job(session, send, part))
+        self._report = events.put
+        self._round_trip_ns = round_trip_ns
+        self._metrics = metrics
+        self._clock = clock
+        self._session: SendSession | None = None  # of the last job
+        self._part: Transmission | None = None  # until it has arrived or failed
+        self._frame_digests: dict[int, bytes] = {}  # see Transmission
+        self._fetched: mmap.mmap | None = None  # while the replica's digests are requested
+        # The time, BulkLink.blocked_ns and sent_bytes at the job's first message; None: it has not been sent.
+        self._start: tuple[int, int, int] | None = None
+        self._waited_ns = 0  # since the job's last progress
+        self._stepped_ns = 0
+        link.attach(events, self.step)
 
     @property
     def confirmed_bytes(self) -> int:
-        """Total bytes that have arrived at the secondary. Thread-safe."""
+        """Total bytes that have arrived at the secondary."""
         return self._link.confirmed
 
-    def abort_part(self, epoch: int, part: int) -> None:
-        """Skip the remaining frames of this part if it is being sent, except PART_END."""
-        self._aborted = (epoch, part)
-
-    def set_compressor(self, compressor: Compressor | None) -> None:
-        """Use this new compressor from the next part on, and close the old one. Thread-safe."""
-        self._jobs.put(_SetCompressor(compressor))
+    def send(self, session: SendSession, send: SendPart, frames: Sequence[Frame]) -> None:
+        """Start to send a part. Its memory is read until the result is reported, or until release() or discard()."""
+        if send.ranges is None:
+            self._frame_digests = {}
+        self._session, self._part = session, Transmission(session, send, frames, self._frame_digests)
+        self.compressor.policy.begin(self._part.nbytes)
+        self.step()
 
     def fetch_digests(self, session: SendSession, nr_pfns: int) -> None:
-        self._jobs.put(_Fetch(session, nr_pfns))
-
-    def discard(self, timeout: float) -> bool:
-        """Abort the current job, drop queued ones, and close the link. Return True once no arena is read any more, or
-        False after `timeout` seconds.
-        """
-        request = _Discard()
-        self._discarding.set()
-        self._jobs.put(request)
-        return request.done.wait(timeout)
-
-    def close(self) -> None:
-        """Stop the thread. Afterwards the arenas can be freed."""
-        self._discarding.set()
-        self._jobs.put(_Discard())
-        self._jobs.put(None)
-        if self._thread.ident is None:  # it could not be started
-            self._run()
-        else:
-            self._thread.join()
-
-    # ------------------------------------------------------------ on the thread
-
-    def _run(self) -> None:
+        """Start to request the digests of the replica's pages."""
         try:
-            while (job := self._jobs.get()) is not None:
-                if isinstance(job, _Discard):
-                    self._link.close()
-                    self._invalidate_cache()
-                    self._discarding.clear()
-                    job.done.set()
-                elif isinstance(job, _SetCompressor):
-                    self._replace_compressor(job.compressor)
-                elif not self._discarding.is_set():
-                    self._perform(job)
-        except BaseException as error:  # noqa: BLE001 - the daemon cannot continue without this thread
-            self._fatal(error)
-        finally:
-            self._link.close()
-            self._replace_compressor(None)
-
-    def _replace_compressor(self, compressor: Compressor | None) -> None:
-        if self._compressor is not None:
-            self._compressor.close()
-        self._compressor = compressor
-
-    def _invalidate_cache(self) -> None:
-        if self._compressor is not None:
-            self._compressor.invalidate_cache()
-
-    def _perform(self, job: _Job | _Fetch) -> None:
-        try:
-            if isinstance(job, _Fetch):
-                self._report(ReplicaDigests(self._fetch(job)))
-            else:
-                self._send_part(job)
-                self._report(Sent(job.send.epoch, job.send.part))
-        except _DiscardedError:
-            pass
+            # Mapped lazily, because zeroing the digests of a large guest would stall the loop.
+            self._session, self._fetched = session, reserve(nr_pfns * DIGEST_BYTES, "--checkpoint-buffer")
         except CheckpointdError as error:
-            self._link.close()  # the secondary will report the missing frames
-            if isinstance(job, _Fetch):
-                log.warning(
-                    "Cannot fetch page digests from the secondary: %s. Sending every page. The full sync takes "
-                    "longer; no action is needed.",
-                    error,
-                )
-                self._report(ReplicaDigests(None))
+            self._report_no_digests(error)
+        self.step()
+
+    def abort_part(self) -> None:
+        """Skip the remaining frames of the part that is being sent, if any, except PART_END."""
+        if self._part:
+            self._part.abort()
+            self.step()
+
+    def release(self, arena: int) -> None:
+        """Stop reading an arena whose part is acked. A late ack may arrive during a retransmission."""
+        if self._part and self._part.send.arena == arena:
+            self._end_job()
+
+    def discard(self) -> None:
+        """End the job without a result, and close the connection. The next job opens another."""
+        self._link.close()
+        self._end_job()
+
+    def blocked(self, ns: int) -> None:
+        """Record that the loop has spent `ns` on a capture, so that this time is not attributed to the link."""
+        self._link.blocked_ns += ns
+
+    def step(self) -> None:
+        """Send and receive up to STEP_MESSAGES, and set `deadline`."""
+        try:
+            self._link.maintain(needed=self._has_job, awaited=self._start is not None)
+            for _ in range(STEP_MESSAGES):
+                ready = self._link.poll()
+                if ready & READABLE:
+                    self._receive()
+                elif not (ready & WRITABLE and self._send_next()):
+                    self._wait()
+                    return
+            self.deadline = 0
+        except CheckpointdError as error:
+            if self._part:  # the secondary will report the missing frames
+                self._report(SendFailed(self._part.send.epoch, self._part.send.part, str(error)))
+            elif self._fetched is not None:
+                self._report_no_digests(error)
             else:
-                self._report(SendFailed(job.send.epoch, job.send.part, str(error)))
+                log.warning("Closed the bulk connection. %s", error)
+            self.discard()
 
-    def _send_part(self, job: _Job) -> None:
-        send, started = job.send, time.monotonic_ns()
-        self._aborted = None  # an earlier abort_part() applied to an earlier attempt
-        retransmit = send.ranges is not None
-        self._begin_part(job, retransmit=retransmit)
-        key, records = job.session.key, job.part.records
-        count = len(records) + len(job.part.frames)
-        for sequence, frame in enumerate(chain(self._page_frames(records, key), job.part.frames)):
-            if self._aborted == (send.epoch, send.part):
-                break
-            if sequence >= len(records) - 1:
-                self._link.cork()  # not earlier: the secondary decodes one record while the next is encoded
-            if send.ranges is None or any(first <= sequence <= last for first, last in send.ranges):
-                self._check_discarded()
-                failpoints.point("send.frame")
-                self._send_frame(job, frame, sequence, retransmit=retransmit)
-        nbytes = sum(map(len, records)) + sum(frame.payload.nbytes for frame in job.part.frames)
-        failpoints.point("send.end")
-        end = PartEnd(count, send.final, nbytes).pack()
-        self._send(seal(self._header(job, Kind.PART_END, count), end, key), end)
-        self._wait_for(self._link.flush)
-        if self._compressor is not None and not retransmit:
-            # Every part waits for one round trip, which is not a cost per byte.
-            self._compressor.sent(max(0, time.monotonic_ns() - started - self._link.round_trip_ns))
-        failpoints.point("send.done")
+    @property
+    def _has_job(self) -> bool:
+        return self._part is not None or self._fetched is not None
 
-    def _page_frames(self, records: list[memoryview], key: DigestKey) -> Iterator[Frame]:
-        """Yield a frame for each record. Its digest is computed while libzmq sends the previous one, and only once:
-        with a new digest, the secondary would accept the retransmission of a record that was corrupted meanwhile.
-        """
-        for index, record in enumerate(records):
-            if index == len(self._digests):
-                self._digests.append(key.digest(record))
-            yield Frame(Kind.PAGES, record, self._digests[index])
-
-    def _begin_part(self, job: _Job, *, retransmit: bool) -> None:
-        """Remove the part's unchanged pages, unless its frames have been numbered by an earlier transmission."""
-        last, self._last = self._last, _Position(job.session.number, job.send)
-        if retransmit or (last and not self._last.follows(last)):
-            self._invalidate_cache()
-        if not retransmit:
-            self._digests.clear()
-        if self._compressor is None or retransmit:
-            return
-        self._compressor.begin(final=job.send.final)
-        if job.part.pages:
-            unchanged = self._compressor.drop_unchanged(job.part.pages)
-            self.staged_bytes += unchanged
-            self._count_sent(unchanged, 0)
-
-    def _wait_for(self, done: Callable[[float], bool]) -> None:
-        """Call `done` with a timeout until it returns True. Raises CheckpointdError after SEND_TIMEOUT without a
-        confirmation, or CONNECT_TIMEOUT without a connection. A slow link that confirms bytes never times out.
-        """
-        waited, confirmed = 0.0, self._link.confirmed
-        while not done(POLL_INTERVAL):
-            self._check_discarded()
-            waited += POLL_INTERVAL
-            if self._link.confirmed != confirmed:
-                waited, confirmed = 0.0, self._link.confirmed
-            elif waited >= (CONNECT_TIMEOUT if self._link.problem else SEND_TIMEOUT):
-                why = self._link.problem or "the secondary is not reading"
-                raise CheckpointdError(f"no data was delivered for {waited:.0f} s: {why}")
-
-    def _send_frame(self, job: _Job, frame: Frame, sequence: int, *, retransmit: bool) -> None:
-        length = frame.payload.nbytes
-        compressed = None
-        if self._compressor is not None and not retransmit:
-            compressed = self._compressor.compress(frame)
-        if compressed is None:
-            header = self._header(job, frame.kind, sequence)
-            header = replace(header, length=length, digest=frame.digest)
-            self._send(header, frame.payload, staged=length)
+    def _send_next(self) -> bool:
+        """Send the job's next message. Return False if there is none."""
+        start = self._start or (self._clock(), self._link.blocked_ns, self.sent_bytes)
+        if self._part and self._part.has_message:
+            message, staged, sent = self._part.next_message(self.compressor)
+            self._link.send(message)
+            self.staged_bytes += staged
+            self.sent_bytes += sent
+            self._metrics.sent_bytes(staged, sent)
+        elif self._session and self._fetched is not None and self._start is None:
+            self._link.send([(Header(Kind.DIGESTS_REQUEST, self._session.number, self._session.term, flags=FLAG), b"")])
         else:
-            header = self._header(job, Kind.COMPRESSED, sequence)
-            self._send(replace(header, length=len(compressed), digest=frame.digest), compressed, staged=length)
+            return False
+        self._start, self._waited_ns = start, 0
+        return True
 
-    @staticmethod
-    def _header(job: _Job, kind: Kind, sequence: int) -> Header:
-        session, send = job.session, job.send
-        return Header(kind, session.number, session.term, send.epoch, send.part, sequence)
-
-    def _send(self, header: Header, payload: bytes | memoryview, *, staged: int | None = None) -> None:
-        """Send one frame, and count its bytes. `staged`: its size before compression, if it is compressed."""
-        self._wait_for(lambda slice_s: self._link.send(header, payload, timeout_s=slice_s))
-        before = header.length if staged is None else staged
-        self.sent_bytes += header.length
-        self.staged_bytes += before
-        self._count_sent(before, header.length)
-
-    def _check_discarded(self) -> None:
-        if self._discarding.is_set():
-            raise _DiscardedError
-
-    def _fetch(self, job: _Fetch) -> mmap.mmap:
-        session = job.session
-        # Mapped lazily. Zeroing a bytearray holds the GIL, which made the supervisor of a slow host report a stall.
-        digests = reserve(job.nr_pfns * DIGEST_BYTES, "--checkpoint-buffer")
-        self._send(Header(Kind.DIGESTS_REQUEST, session.number, session.term), b"")
-        waited = 0.0
-        while waited < DIGESTS_TIMEOUT:
-            received = self._link.receive(POLL_INTERVAL)
-            self._check_discarded()
-            if received is None:
-                waited += POLL_INTERVAL
-                continue
-            header, payload = received
-            if (header.kind, header.session, header.term) != (Kind.DIGESTS, session.number, session.term):
-                continue
+    def _receive(self) -> None:
+        header, payload = self._link.receive()
+        session, part = self._session, self._part
+        if session is None or (header.session, header.term) != (session.number, session.term):
+            return
+        if header.kind is Kind.ACK:
+            if part and (part.send.epoch, part.send.part) == (header.epoch, header.part):
+                self._on_arrival(part)
+            self._report(Acked(header.epoch, header.part))
+        elif header.kind is Kind.BULK_ACK:
+            self._waited_ns = 0
+            if part and not (part.has_message or self._link.unconfirmed):
+                self._on_arrival(part)
+                self._report(Sent(part.send.epoch, part.send.part))
+        elif header.kind is Kind.DIGESTS and self._fetched is not None:
             check_digest(header, payload, session.key)
-            (first,) = struct.unpack_from("<Q", payload)
-            body = payload[8:]
-            waited = 0.0
-            at = first * DIGEST_BYTES
-            if at + len(body) > len(digests):
-                raise CheckpointdError("the secondary's page digests exceed the guest's memory size")
-            digests[at : at + len(body)] = body
-            if header.flags:
-                return digests
-        raise CheckpointdError(f"no reply within {DIGESTS_TIMEOUT:.0f} s")
+            self._on_digests(self._fetched, payload, is_last=bool(header.flags))
+
+    def _on_arrival(self, part: Transmission) -> None:
+        if self._start and part.is_whole:
+            started_ns, blocked_ns, sent_bytes = self._start
+            elapsed_ns, blocked_ns = self._clock() - started_ns, self._link.blocked_ns - blocked_ns
+            self._metrics.sent(elapsed_ns)
+            self.compressor.policy.sent(self.sent_bytes - sent_bytes, elapsed_ns - self._round_trip_ns(), blocked_ns)
+        failpoints.point("send.done")
+        self._end_job()
+
+    def _on_digests(self, digests: mmap.mmap, payload: memoryview, *, is_last: bool) -> None:
+        at, body = int.from_bytes(payload[:8], "little") * DIGEST_BYTES, payload[8:]
+        if at + len(body) > len(digests):
+            raise CheckpointdError("the secondary's page digests exceed the guest's memory size")
+        digests[at : at + len(body)] = body
+        self._waited_ns = 0
+        if is_last:
+            self._report(ReplicaDigests(digests))
+            self._end_job()
+
+    def _wait(self) -> None:
+        """Set the deadline. Raises CheckpointdError if the job has made no progress for too long."""
+        if not self._has_job:
+            self.deadline = NEVER
+            return
+        now = self._clock()
+        # A longer time between two steps is a pause or a stall of this host, and no evidence against the link.
+        self._waited_ns += min(now - self._stepped_ns, CHECK_INTERVAL_NS)
+        self._stepped_ns, self.deadline = now, now + CHECK_INTERVAL_NS
+        if self._waited_ns <= LATE_ACK_NS:
+            return
+        if self._part:
+            self._part.request_confirmation()
+        timeout = CONNECT_TIMEOUT if self._link.problem else SEND_TIMEOUT if self._part else DIGESTS_TIMEOUT
+        if self._waited_ns >= timeout * 1e9:
+            why = self._link.problem or "the secondary does not reply"
+            raise CheckpointdError(f"no data was delivered for {timeout:.0f} s: {why}")
+
+    def _end_job(self) -> None:
+        self._link.confirm_all()
+        self._part = self._fetched = self._start = None
+        self._waited_ns = 0
+
+    def _report_no_digests(self, error: CheckpointdError) -> None:
+        log.warning(
+            "Cannot fetch page digests from the secondary: %s. Sending every page. The full sync takes longer; no "
+            "action is needed.",
+            error,
+        )
+        self._report(ReplicaDigests(None))

@@ -615,7 +615,7 @@ class GuestDriver:
             case ev.SendAck(epoch, part, final):
                 failpoints.point("secondary.before-ack")
                 self._receiver.acked(epoch, part, final=final)
-                self._send(messages.Ack(epoch, part, final))
+                self._connections.send_ack(messages.Ack(epoch, part, final))
                 if final:
                     self._reporter.acked_ns = self._clock()
                 failpoints.point("secondary.after-ack")

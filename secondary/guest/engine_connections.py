@@ -111,6 +111,11 @@ class Connections:
         if self.peer and self.hello and self._is_open(self.hello):
             self._server.send(self.peer, message, session=self.hello.session, term=self.hello.term)
 
+    def send_ack(self, ack: messages.Ack) -> None:
+        """Send a part's first ack, on its bulk connection. That may have failed, so send() repeats the ack."""
+        if self.bulk_peer and self.hello and self._is_open(self.hello):
+            self._server.send_ack(self.bulk_peer, ack, session=self.hello.session, term=self.hello.term)
+
     def reply(self, step: ev.PlainReply) -> None:
         """Send an instruction's message, as send() does."""
         if self.hello:

@@ -12,7 +12,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -24,11 +24,11 @@ from checkpointd.primary.disk.resync import AHEAD, BATCH
 from checkpointd.util.closing import Closing
 from checkpointd.util.spawn import module_command
 from checkpointd.wire import messages as m
-from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
+from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.secondary import INFO, KEY, SEED, TAIL, SecondaryRig
 
 TIMEOUT = 60.0  # s; for any reply
@@ -92,7 +92,9 @@ class Session(Closing):
                 context, endpoint, keys.own(), heartbeat_s=HEARTBEAT, deliver=put, on_error=put, on_fatal=put
             )
             stack.callback(self._control.close)
-            self._bulk = stack.enter_context(closing(BulkLink(context, endpoint, keys.own())))
+            self._acks: list[m.Ack] = []
+            self._bulk = BlockingLink(context, endpoint, keys.own(), on_ack=self._acks.append)
+            stack.callback(self._bulk.close)
             self._control.start()
             info = replace(INFO, disks={"xvda": size})
             self._control.hello(m.Hello(SESSION, TERM, info, 10**8, SEED, b"", 1, resume=False, generations=("first",)))
@@ -132,8 +134,8 @@ class Session(Closing):
     def _send(self, part: Part) -> None:
         for header, payload in part.frames:
             assert self._bulk.send(header, payload, timeout_s=TIMEOUT)
-        assert self._bulk.flush(TIMEOUT)
-        self._wait(m.Ack, lambda ack: (ack.epoch, ack.part) == (header.epoch, header.part))
+        assert self._bulk.wait(lambda _: self._acks, TIMEOUT)
+        assert self._acks.pop().epoch == header.epoch
 
     def _wait(self, kind: type, is_wanted: Callable[[Any], bool]) -> None:
         deadline = time.monotonic() + TIMEOUT

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import queue
 import random
 import struct
 import tempfile
@@ -12,12 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from checkpointd.daemon.metrics import PrimaryMetrics
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import SendPart, Sent
-from checkpointd.primary.memory.capture import Frame, StagedPart
+from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send import Sender, SendSession
-from checkpointd.primary.send.compression_policy import WARM_UP, AdaptiveCompression
 from checkpointd.primary.send.compressor import Compressor
+from checkpointd.util.clock import MONOTONIC
+from checkpointd.util.event_queue import EventQueue
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.keys import KeyStore
@@ -33,16 +34,13 @@ TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 SIZES = {Size.SMALL: (4, 2, 1), Size.FULL: (32, 32, 8)}
 PAGES = 256  # of a frame
 PAGE = 4096
-FIRST = WARM_UP + 4  # parts that do not count
+FIRST = 4  # parts that do not count
 PART_END = 16  # bytes that end each part
-TIMEOUT = 60.0  # s, for one part
-HISTORY = 64 << 20  # bytes; --delta-cache as it is by default
 LIMITS = {"curve": ("CURVE alone", Goal(0.9, least=True)), "zmq": ("plain pyzmq", None), "tcp": ("plain TCP", None)}
 
 
 def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
     frames, parts, rounds = SIZES[size]
-    # Two versions of the same pages, sent in turn, so that each page has changed throughout when it is sent again.
     records = [[_record(i, kind) for i in range(frames)] for kind in (0, 1)]
     nbytes = parts * sum(map(len, records[0]))
     costs: dict[str, list[float]] = {kind: [] for kind in ("ours", "off", *LIMITS)}
@@ -51,7 +49,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
         if kind in LIMITS:
             flow = sink.flow(kind, nbytes)
         else:
-            flow = _flow(records, parts, Compressor(AdaptiveCompression(), HISTORY) if kind == "ours" else None)
+            flow = _flow(records, parts, Compressor("auto" if kind == "ours" else "off", MONOTONIC))
         costs[kind].append(flow.cost)
         return flow.rate
 
@@ -71,28 +69,30 @@ def _record(number: int, kind: int) -> bytes:
     return struct.pack("<IIII", 1, 8 + len(words) + len(data), PAGES, 0) + words + data
 
 
-def _flow(records: list[list[bytes]], parts: int, compressor: Compressor | None) -> sink.Flow:
+def _flow(records: list[list[bytes]], parts: int, compressor: Compressor) -> sink.Flow:
     """Send all parts, and return the rate and the CPU cost. The first FIRST parts are not timed: they open the
     connection and warm up the compression policy.
     """
     size = sum(map(len, records[0]))
     nbytes = (FIRST + parts) * (size + PART_END)
-    events: queue.Queue[Any] = queue.Queue()
+    events = EventQueue[Any]()
     session = SendSession(1, 0, DigestKey(bytes(32)))
     frames = [[Frame(Kind.PAGES, memoryview(one), session.key.digest(one)) for one in kind] for kind in records]
     with tempfile.TemporaryDirectory() as directory, new_context() as context:
         keys = KeyStore(Path(directory))
         with sink.process("ours", nbytes, str(keys.directory)) as (port, key, printed):
             link = BulkLink(context, Endpoint("127.0.0.1", key.encode(), bulk_port=port), keys.own())
-            sender = Sender(link, events.put, events.put, lambda staged, nbytes: None, compressor)
-            sender.start()
+            sender = Sender(link, events, compressor, lambda: 0, PrimaryMetrics("bench", "", []), MONOTONIC)
             for part in range(FIRST + parts):
                 if part == FIRST:
                     started, spent = time.monotonic(), time.process_time_ns()
-                sender.send(session, SendPart(0, part + 1, 0, final=True), StagedPart(None, frames[part % 2]))
-                done = events.get(timeout=TIMEOUT)
+                sender.send(session, SendPart(0, part + 1, 0, final=True), frames[part % 2])
+                while not events.wait(MONOTONIC.seconds_until(sender.deadline)):
+                    sender.step()
+                done = events.pop()
                 assert done == Sent(part + 1, 0), done
             taken, spent = time.monotonic() - started, time.process_time_ns() - spent
-            sender.close()
+            sender.discard()
+            events.close()
             cost = spent / (parts * size) + int(printed.readline()) / nbytes
     return sink.Flow(parts * size / taken, cost)

@@ -213,20 +213,19 @@ def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> Non
     for engine in (faulty, healthy):
         engine.wait("protected")
         engine.committed()
-    send = faulty.gate.send
     corrupted: list[int] = []
 
-    def corrupt(header: Header, payload: Any = b"", *, timeout_s: float) -> Any:
+    def corrupt(header: Header, payload: Any) -> Any:
         if header.kind is kind and not corrupted:
             wrong = bytearray(payload)
             wrong[at] ^= 0xFF
             corrupted.append(header.epoch)
             if what != "digest":
                 header = replace(header, digest=faulty.service._peer.session.key.digest(wrong))
-            return send(header, bytes(wrong), timeout_s=timeout_s)
-        return send(header, payload, timeout_s=timeout_s)
+            return header, bytes(wrong)
+        return header, payload
 
-    faulty.gate.send = corrupt  # type: ignore[method-assign]  # corrupts one frame
+    faulty.gate.rewrite = corrupt
     until(lambda: secondary.alarm(guests[0]), "an alarm")
     assert "suspended" in secondary.alarm(guests[0])
     (epoch,) = corrupted

@@ -139,17 +139,15 @@ def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monke
     """The native call refuses an arena whose epoch is not acknowledged."""
     guest, secondary, engine = pair.protected("dirty:16@50")
     acks = secondary.acks(guest)
-    delivered = InFlightParts.delivered
+    send = InFlightParts.send
 
-    def too_early(self: InFlightParts, epoch: int, part: int, now: int, *, complete: bool = True) -> bool:
-        known = delivered(self, epoch, part, now, complete=complete)
-        if acks.lose:
-            assert self.head is not None
-            self._free.append(self.head.arena)
-        return known
+    def too_early(self: InFlightParts, now: int) -> Any:
+        if (step := send(self, now)) and acks.lose:
+            self._free.append(step.arena)
+        return step
 
     if planted:
-        monkeypatch.setattr(InFlightParts, "delivered", too_early)
+        monkeypatch.setattr(InFlightParts, "send", too_early)
     with engine.at_rest():
         acks.lose = True
     if planted:
@@ -211,8 +209,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
             return
         head = self._in_flight.head
         assert head is not None
-        head.acked = head.delivered = True
-        self._in_flight.pop_complete()
+        self._in_flight.acked(head.epoch, head.part)
         self._emit(ClearDirty(head.arena, head.epoch))
 
     if planted:

@@ -25,7 +25,7 @@ from checkpointd.wire.frames import BytesLike, Header
 from tests.support import planted_merge
 from tests.support.oracles.kv_history import Overwriter
 from tests.support.processes import until
-from tests.support.rigs.pair import DISK_KINDS, Guest, Pair, Secondary
+from tests.support.rigs.pair import Guest, Pair, Secondary, disk_bytes
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
@@ -104,14 +104,14 @@ def test_merge_that_keeps_the_earlier_write_is_detected(
 def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A frame is lost in transit. The secondary must request it again instead of acknowledging the epoch."""
     guest, secondary, engine = pair.protected(LOAD, disk=SIZE)
-    send, lost = engine.gate.send, set[tuple[int, int, int]]()
+    lost = set[tuple[int, int, int]]()
 
-    def losing(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
+    def losing(header: Header, payload: BytesLike) -> tuple[Header, BytesLike] | None:
         frame = header.epoch, header.part, header.sequence
-        if header.kind in DISK_KINDS and frame not in lost:
+        if disk_bytes(header, payload) and frame not in lost:
             lost.add(frame)
-            return True
-        return send(header, payload, timeout_s=timeout_s)
+            return None
+        return header, payload
 
     join = PartBuffer.join
 
@@ -124,7 +124,7 @@ def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, m
 
     if planted:
         monkeypatch.setattr(PartBuffer, "join", premature)
-    engine.gate.send = losing  # type: ignore[method-assign]  # the fault
+    engine.gate.rewrite = losing
     until(lambda: lost, "a frame of writes")
     engine.committed()
     assert_detected(secondary.replica(guest).difference, planted)

@@ -221,10 +221,10 @@ def test_sender_error_is_the_engines_error(pair: Pair) -> None:
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
 
-    def broken(header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
+    def broken(header: Header, payload: BytesLike) -> None:
         raise ValueError("broken")
 
-    engine.gate.send = broken  # type: ignore[method-assign]  # fault injection
+    engine.gate.rewrite = broken
     guest.transport().send(b"one 1 set k v")
     engine.thread.join()
     assert isinstance(engine.thread.error, ValueError)

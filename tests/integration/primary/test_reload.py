@@ -46,7 +46,7 @@ def parameters(engine: Engine) -> list[object]:
         service._memory.audit_rate,
         service._reporter._late_acks._unit,
         service._fencer._options.fence_command,
-        type(service._sender._compressor.policy),
+        service._sender.compressor.mode,
         service._colo._policy._max_grace_ns,
         service._peer.settings,
     ]

@@ -28,13 +28,13 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire import messages as m
-from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.frames import Header, Kind, OutputAck
 from checkpointd.wire.sockets import Endpoint
 from tests.support.fakes.disk_writes import zeroed
 from tests.support.fakes.xl_guest import STATIC
 from tests.support.internal_errors import fail_at_instruction, recover_quickly
 from tests.support.processes import until
+from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 
 SIZE = 1 << 20
@@ -129,7 +129,7 @@ class Pair:
         self.engine = lab.engine(info=GUEST, static=STATIC)
         keys = lab.primary_keys
         endpoint = Endpoint("127.0.0.1", keys.trusted()["beta"], *lab.secondary.ports)
-        self.mirror = BulkLink(lab.context, endpoint, keys.own())
+        self.mirror = BlockingLink(lab.context, endpoint, keys.own())
         self.epoch = self.frames = 0
         self.engine.wait(m.HelloAck)
         self.checkpoint(zeroed(0, 0, SIZE))

@@ -131,7 +131,7 @@ def test_digests_are_sent_only_on_requesting_connection(lab: SecondaryLab) -> No
     driver._worker.digests = slowly  # type: ignore[method-assign]  # to break the connection meanwhile
     again.bulk.send(Header(Kind.DIGESTS_REQUEST, 8, 1), timeout_s=LIMIT_S)
     assert asked.wait(LIMIT_S)
-    again.bulk.close()
+    again.bulk.disconnect()
     again.send(again.frames(2, {3: 3}))
     until(lambda: driver._receiver.assembler and driver._receiver.assembler.current[0] == 2, "a frame by the new one")
     proceed.set()
@@ -146,8 +146,8 @@ def test_garbage_frame_suspends_session(lab: SecondaryLab) -> None:
     engine.wait(m.HelloAck)
     bulk = engine.bulk
     engine.send(engine.frames(1, {1: 1}))
-    assert bulk._socket is not None
-    bulk._socket.send(bytes(HEADER_BYTES))
+    assert bulk.link._socket is not None
+    bulk.link._socket.send(bytes(HEADER_BYTES))
     until(lambda: lab.secondary.domain()["alarm"], "an alarm")
     assert "magic" in problem_text(lab.secondary.domain()["alarm"])
 

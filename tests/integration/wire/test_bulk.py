@@ -7,13 +7,14 @@ from dataclasses import replace
 
 import pytest
 
+from checkpointd.util.clock import Clock
 from checkpointd.util.errors import WireError
-from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.credit import MAX_CREDIT
-from checkpointd.wire.frames import HEADER_BYTES, MESSAGE_FRAMES_MAX, FrameError, Header, Kind
+from checkpointd.wire.frames import HEADER_BYTES, MESSAGE_FRAMES_MAX, Header, Kind
 from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
 from tests.support.processes import until
+from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages
 
 FULL = 1 + MAX_CREDIT // (MIB + HEADER_BYTES)  # frames; the first one is confirmed before the secondary stalls
@@ -23,7 +24,7 @@ def end(sequence: int, epoch: int = 1) -> Header:
     return Header(Kind.PART_END, SESSION, TERM, epoch, 0, sequence, length=16)
 
 
-def finish(rig: Rig, link: BulkLink, sequence: int, epoch: int = 1) -> None:
+def finish(rig: Rig, link: BlockingLink, sequence: int, epoch: int = 1) -> None:
     """End the part, and wait until the secondary has all of it."""
     assert link.send(end(sequence, epoch), bytes(16), timeout_s=LIMIT_S)
     assert link.flush(LIMIT_S)
@@ -54,7 +55,7 @@ def assert_true(value: bool) -> None:
     assert value
 
 
-def send_until_full(link: BulkLink) -> int:
+def send_until_full(link: BlockingLink) -> int:
     """Return the number of frames that the link accepted."""
     memory, sent = bytes(MIB), 0
     while sent < 500 and link.send(pages(sent), memory, timeout_s=LIMIT_S if sent < FULL else 0.5):
@@ -67,12 +68,12 @@ def test_bytes_in_flight_never_exceed_credit(rig: Rig) -> None:
     link = rig.bulk()
     sent = send_until_full(link)
     assert sent == FULL
-    assert link._unconfirmed <= MAX_CREDIT
-    assert link.confirmed == MIB + HEADER_BYTES
-    assert not link.problem
+    assert link.link.unconfirmed <= MAX_CREDIT
+    assert link.link.confirmed == MIB + HEADER_BYTES
+    assert not link.link.problem
     go.set()
     finish(rig, link, sent)
-    assert link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
+    assert link.link.confirmed == sent * (MIB + HEADER_BYTES) + 16 + HEADER_BYTES
 
 
 def test_lowered_credit_limits_frames_in_flight(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -99,53 +100,29 @@ def test_blocked_confirmation_is_retried_and_cumulative(rig: Rig) -> None:
     assert link.send(end(1, epoch=2), bytes(16), timeout_s=LIMIT_S)
     until(lambda: len(secondary.bulk) == 3, "all frames")
     assert link.flush(LIMIT_S)
-    assert link.confirmed == MIB + 2 * 16 + 3 * HEADER_BYTES
+    assert link.link.confirmed == MIB + 2 * 16 + 3 * HEADER_BYTES
 
 
-def test_large_frames_are_confirmed_individually(rig: Rig) -> None:
-    """On a slow link one frame takes seconds, and the sender aborts if nothing is confirmed for too long."""
-    link = rig.bulk()
-    size = MIB // 2  # a compressed frame
-    for sequence in range(4):
-        assert link.send(pages(sequence, length=size), bytes(size), timeout_s=LIMIT_S)
-    finish(rig, link, 4)
-    assert [bool(header.flags) for _, header, _ in rig.secondary.bulk] == [True] * 5
-
-
-def test_small_frames_are_confirmed_together(rig: Rig) -> None:
-    link = rig.bulk()
-    for sequence in range(50):
-        assert link.send(pages(sequence, length=4096), bytes(4096), timeout_s=LIMIT_S)
-    finish(rig, link, 50)
-    assert [header.sequence for _, header, _ in rig.secondary.bulk if header.flags] == [50]
-
-
-@pytest.mark.parametrize("size", [16, MIB // 8])
-def test_corked_frames_arrive_in_order_and_are_confirmed(rig: Rig, size: int) -> None:
-    link, memory, count = rig.bulk(), bytearray(size), 2 * MESSAGE_FRAMES_MAX + 1
-    link.cork()
-    for sequence in range(count):
-        memory[0] = sequence
-        assert link.send(pages(sequence, length=size), memory, timeout_s=LIMIT_S)
-    finish(rig, link, count)
-    assert [payload[0] for _, _, payload in rig.secondary.bulk[:-1]] == list(range(count))
-    assert link.confirmed == count * (size + HEADER_BYTES) + 16 + HEADER_BYTES
-
-
-def test_close_discards_corked_frames(rig: Rig) -> None:
-    link = rig.bulk()
-    link.cork()
-    assert link.send(pages(0, length=16), bytes(16), timeout_s=0)
-    link.close()
-    finish(rig, link, 0, epoch=2)
-    assert [header.epoch for _, header, _ in rig.secondary.bulk] == [2]
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_confirmation_that_waited_for_a_capture_does_not_lower_the_credit(rig: Rig, is_blocked: bool) -> None:
+    link = BlockingLink(rig.peers, rig.endpoint, rig.primary_keys.own(), clock=Clock(lambda: now))
+    rig.stack.callback(link.close)
+    now = 0
+    for count, elapsed_ns in ((1, 1000), (4, 10**9)):
+        assert link.wait(bool, LIMIT_S)
+        for sequence in range(count):
+            link.link.send([(replace(pages(sequence), flags=1), bytes(MIB))])
+        now += elapsed_ns
+        link.link.blocked_ns += elapsed_ns * is_blocked
+        assert link.flush(LIMIT_S)
+    assert (link.link._credit == MAX_CREDIT) == is_blocked
 
 
 def test_close_discards_frames_in_flight(rig: Rig) -> None:
     go = stalled(rig)
     link = rig.bulk()
     sent = send_until_full(link)
-    link.close()
+    link.disconnect()
     assert link.flush(0.0), "nothing is in flight any more"
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S)
     go.set()
@@ -167,8 +144,8 @@ def test_lost_connection_raises_only_with_frames_in_flight(rig: Rig) -> None:
     finish(rig, link, 1)
     proxy.cut()
     proxy.heal()
-    assert link._monitor is not None
-    assert link._monitor.poll(int(LIMIT_S * 1000)), "the end of the connection"
+    assert link.link._monitor is not None
+    assert link.link._monitor.poll(int(LIMIT_S * 1000)), "the end of the connection"
     assert link.send(pages(0, epoch=2), bytes(MIB), timeout_s=LIMIT_S), "nothing was in flight"
     finish(rig, link, 1, epoch=2)
     proxy.freeze()
@@ -188,15 +165,15 @@ def test_bulk_link_uses_address_of_control_link(rig: Rig) -> None:
     until(lambda: rig.delivered, "welcome")
     assert control.peer_address == "127.0.0.1"
     elsewhere = replace(rig.endpoint, host="nowhere.invalid")
-    link = BulkLink(rig.peers, elsewhere, rig.primary_keys.own(), lambda: control.peer_address)
+    link = BlockingLink(rig.peers, elsewhere, rig.primary_keys.own(), lambda: control.peer_address)
     rig.stack.callback(link.close)
-    assert link.connect(LIMIT_S), link.problem
+    assert link.link.connect(LIMIT_S), link.link.problem
 
 
 def test_frames_in_flight_are_abandoned_only_on_an_unstable_link(rig: Rig) -> None:
     endpoint, _, proxy = rig.proxied()
     address, stable = endpoint.host, True
-    link = BulkLink(rig.peers, endpoint, rig.primary_keys.own(), lambda: address, is_stable=lambda _: stable)
+    link = BlockingLink(rig.peers, endpoint, rig.primary_keys.own(), lambda: address, is_stable=lambda _: stable)
     rig.stack.callback(link.close)
     finish(rig, link, 0)
     proxy.freeze()
@@ -208,26 +185,10 @@ def test_frames_in_flight_are_abandoned_only_on_an_unstable_link(rig: Rig) -> No
         link.flush(LIMIT_S)
 
 
-def test_receive_lost_connection_raises(rig: Rig) -> None:
-    endpoint, _, proxy = rig.proxied()
-    link = rig.bulk(endpoint)
-    assert link.send(Header(Kind.DIGESTS_REQUEST, SESSION, TERM), timeout_s=LIMIT_S)
-    assert link.flush(LIMIT_S)
-    proxy.cut()
-    with pytest.raises(WireError, match="Lost the connection"):
-        link.receive(LIMIT_S)
-
-
-def test_send_invalid_frame_raises(rig: Rig) -> None:
-    link = rig.bulk()
-    with pytest.raises(FrameError, match="length"):
-        link.send(pages(0), bytes(16), timeout_s=LIMIT_S)
-
-
 def test_closed_port_is_reported(rig: Rig) -> None:
     link = rig.bulk(Endpoint("127.0.0.1", rig.endpoint.key, rig.endpoint.control_port, 2))
     assert not link.send(pages(0, length=16), bytes(16), timeout_s=0.1)
-    assert "No connection to 127.0.0.1:2" in str(link.problem)
+    assert "No connection to 127.0.0.1:2" in str(link.link.problem)
 
 
 def test_digests_are_routed_to_requester(rig: Rig) -> None:
@@ -276,9 +237,9 @@ def test_heartbeat_waits_for_at_most_one_bulk_batch(rig: Rig, size: int, count: 
     until(lambda: secondary.bulk, "a first frame")
     secondary.before_bulk = hold
     link = rig.link()
-    bulk.cork()
-    for sequence in range(1, 1 + count):
-        assert bulk.send(pages(sequence, length=size), bytes(size), timeout_s=LIMIT_S)
+    step = 1 if size == MIB else MESSAGE_FRAMES_MAX
+    for first in range(1, 1 + count, step):
+        bulk.link.send([(pages(sequence, length=size), bytes(size)) for sequence in range(first, first + step)])
     link.hello(HELLO)
     until(lambda: len(secondary.bulk) == 1 + count, "all frames")
     assert "control" in secondary.order

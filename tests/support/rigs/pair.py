@@ -52,9 +52,9 @@ from checkpointd.secondary.service import SecondaryService
 from checkpointd.util import failpoints
 from checkpointd.util.proc import kill, start_time
 from checkpointd.wire import messages
-from checkpointd.wire.bulk_client import BulkLink
+from checkpointd.wire.bulk_client import READABLE, WRITABLE, BulkLink
 from checkpointd.wire.control_client import ControlLink
-from checkpointd.wire.frames import BytesLike, Header, Kind
+from checkpointd.wire.frames import HEADER_BYTES, BulkFrames, BytesLike, Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
 from deploy.demos.ports import free_port
@@ -169,15 +169,17 @@ class Tapped:
         return getattr(self._domain, name)
 
 
-DISK_KINDS = (Kind.WRITES, Kind.COMPRESSED)
+DISK_KINDS = (Kind.WRITES, Kind.COMPRESSED)  # the second may also contain memory
 
 
 class Gate(BulkLink):
-    """A bulk link that can block frames like a dead peer: send() times out."""
+    """A bulk link that can change frames, and block them like a dead peer."""
 
     disk_bytes = 0  # bytes of disk writes sent, before compression
-    _held: Callable[[Header], bool] | None = None
     waiting: Header | None = None  # the frame that waits at the gate
+    rewrite: Callable[[Header, BytesLike], tuple[Header, BytesLike] | None] | None = None  # its None drops the frame
+    _held: Callable[[Header], bool] | None = None
+    _rest: BulkFrames = ()  # of the last message, from the frame that waits
 
     def hold(self, which: Callable[[Header], bool]) -> None:
         self._held = which
@@ -185,48 +187,68 @@ class Gate(BulkLink):
     def let_go(self) -> None:
         self._held = self.waiting = None
 
-    def cork(self) -> None:
-        if self._held is None:  # the frames before a held one must arrive
-            super().cork()
+    def poll(self) -> int:
+        if self._rest and super().poll() & WRITABLE:
+            self.send(self._rest)
+        return super().poll() & (READABLE if self._rest else READABLE | WRITABLE)
 
-    def send(self, header: Header, payload: BytesLike = b"", *, timeout_s: float) -> bool:
-        deadline = time.monotonic() + timeout_s
-        while (held := self._held) is not None and held(header):
-            self.waiting = header
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(POLL)
-        sent = super().send(header, payload, timeout_s=max(0.0, deadline - time.monotonic()))
-        if sent and header.kind in DISK_KINDS:  # the sender retries a frame after each timeout
-            plain = header.kind is Kind.WRITES
-            self.disk_bytes += header.length if plain else zstandard.frame_content_size(payload[len(header.digest) :])
-        return sent
+    def send(self, frames: BulkFrames) -> None:
+        rest, passed = list(frames), []
+        while rest and not ((held := self._held) and held(rest[0][0])):
+            header, payload = rest.pop(0)
+            if frame := self.rewrite(header, payload) if self.rewrite else (header, payload):
+                passed.append(frame)
+                self.disk_bytes += disk_bytes(*frame)
+        self._keep(rest)
+        if passed:
+            super().send(passed)
+        if rest:
+            self.waiting = rest[0][0]
+
+    def confirm_all(self) -> None:
+        self._keep(())
+        super().confirm_all()
+
+    def close(self) -> None:
+        self._keep(())
+        super().close()
+
+    def _keep(self, rest: BulkFrames) -> None:
+        self.unconfirmed += HEADER_BYTES * (len(rest) - len(self._rest))
+        self._rest = rest
+
+
+def disk_bytes(header: Header, payload: BytesLike) -> int:
+    """Return the bytes of disk writes in a frame, before compression."""
+    if header.kind is Kind.COMPRESSED and payload[0] == Kind.WRITES:
+        return zstandard.frame_content_size(payload[1:])
+    return header.length if header.kind is Kind.WRITES else 0
 
 
 class Acks:
-    """Intercepts the messages of one guest's driver on the secondary, and can drop its acks or all of them."""
+    """Intercepts the messages of one guest's driver on the secondary, and can drop its first acks or all of them."""
 
     def __init__(self, driver: GuestDriver) -> None:
         self.sent: list[int] = []  # epochs whose final part was acked, in order
         self.lose = False
         self.mute = False
-        self._driver = driver
-        self._send = driver._send
-        driver._send = self  # type: ignore[method-assign]  # the tap
+        self._driver: Any = driver
+        self._send, self._send_ack = driver._send, driver._connections.send_ack
+        vars(driver)["_send"] = vars(driver._connections)["send_ack"] = self
 
     def stop(self) -> None:
         """Remove the interception."""
-        self._driver._send = self._send  # type: ignore[method-assign]  # the tap
+        self._driver._send, self._driver._connections.send_ack = self._send, self._send_ack
 
     def __call__(self, message: messages.FromSecondary) -> None:
         if self.mute:
             return
-        if isinstance(message, messages.Ack):
-            if self.lose:
-                return
+        if not isinstance(message, messages.Ack):
+            self._send(message)
+        elif not self.lose:
             if message.final:
                 self.sent.append(message.epoch)
-        self._send(message)
+            self._send_ack(message)
 
 
 class _Thread:
@@ -400,7 +422,7 @@ class Secondary:
 class GatedLinks(SecondaryLinks):
     gate: Gate
 
-    def bulk(self, control: ControlLink) -> Gate:
+    def bulk(self, control: ControlLink, clock: object) -> Gate:
         return self.gate
 
 

@@ -35,7 +35,6 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
-from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import RESYNC_ENTRY, Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
@@ -47,6 +46,7 @@ from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
 from tests.support.clock import ON_REQUEST_NS, TIMED_OUT_NS, SkippingClock, long_timeouts
 from tests.support.processes import until
+from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.published import SecondaryObserver
 
 LIMIT_S = 60.0  # for any wait
@@ -274,7 +274,7 @@ class ScriptedEngine:
     ) -> None:
         """`static`: the records at the start of its stream. `tail`: those at the end of each epoch."""
         endpoint = Endpoint("127.0.0.1", keys.trusted().get("beta", keys.own().public), *ports)
-        self.got: list[m.Message] = []
+        self._got: list[m.Message] = []
         self.fatal: list[BaseException] = []
         self.session, self.term = session, term
         self._has_disks = bool(info.disks)
@@ -290,14 +290,20 @@ class ScriptedEngine:
             fitness=lambda: FIT,
         )
         self.control.progress(0, 0, 0, ready_until_ns=1 << 62)
-        self.bulk = BulkLink(context, endpoint, keys.own())
+        self.bulk = BlockingLink(context, endpoint, keys.own(), on_ack=self._got.append)
         self.control.start()
         self.control.hello(
             m.Hello(session, term, info, 10**8, SEED, static, first_epoch, resume=resume, generations=generations)
         )
 
+    @property
+    def got(self) -> list[m.Message]:
+        """The messages that have arrived on either link. Only for the thread that sends."""
+        self.bulk.drain()
+        return self._got
+
     def _deliver(self, message: m.Message) -> None:
-        self.got.append(message)
+        self._got.append(message)
         if isinstance(message, m.ContentRequest) and self.answers_content:  # as if the guest had rewritten everything
             content = {
                 disk: ContentReport(tuple(Reading(*extent, 0, written=True) for extent in extents))
@@ -344,7 +350,7 @@ class ScriptedEngine:
     def send(self, frames: list[tuple[Header, bytes]]) -> None:
         for header, payload in frames:
             assert self.bulk.send(header, payload, timeout_s=LIMIT_S)
-        if frames[-1][0].kind is Kind.PART_END:  # the secondary acknowledges no other frame of a short burst
+        if frames[-1][0].kind is Kind.PART_END:
             assert self.bulk.flush(LIMIT_S)
 
     def protect(self, epoch: int = 1, fill: int = 1) -> Self:

@@ -18,7 +18,6 @@ from typing import Any
 from unittest.mock import patch
 
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
-from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import BulkFrames, FrameError, Header, Kind
 from checkpointd.wire.keys import KeyPair, KeyStore
@@ -27,6 +26,7 @@ from checkpointd.wire.server import Peer, ReplicationServer
 from checkpointd.wire.sockets import CONTROL, Context, Endpoint, Traffic, dealer, new_context
 from tests.support.clock import ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
+from tests.support.rigs.bulk import BlockingLink
 
 LIMIT_S = 60.0  # for any wait; none comes near it
 BEAT_S = 0.02
@@ -235,8 +235,8 @@ class Rig:
         link.start()
         return link
 
-    def bulk(self, endpoint: Endpoint | None = None) -> BulkLink:
-        link = BulkLink(self.peers, endpoint or self.endpoint, self.primary_keys.own())
+    def bulk(self, endpoint: Endpoint | None = None) -> BlockingLink:
+        link = BlockingLink(self.peers, endpoint or self.endpoint, self.primary_keys.own())
         self.stack.callback(link.close)
         return link
 

@@ -17,6 +17,7 @@ from checkpointd.primary.machine import PrimaryMachine, PrimaryState, translatio
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.scheduler import Fixed, OutputDriven
+from checkpointd.primary.send.sender import LATE_ACK_NS
 from checkpointd.primary.status import not_ready
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import NO_EVIDENCE
@@ -26,7 +27,7 @@ from checkpointd.wire.server import Peer
 from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
 from tests.support.rigs.primary_machine import BASE
 from tests.support.simulation.colo import ColoMode
-from tests.support.simulation.event_loop import LATENCY, SECOND, TICK, Process
+from tests.support.simulation.event_loop import SECOND, TICK, Process
 from tests.support.simulation.host import FAULT, UUID, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.secondary import Epoch, Secondary
@@ -290,7 +291,7 @@ class Engine(Process):
                 return e.Staged(arena, 1, closed=closed)
             case e.SendPart(arena, epoch, part):
                 self._send(Epoch(epoch, self._arenas[arena]))
-                self.after(LATENCY, lambda: self.handle(e.Sent(epoch, part)))
+                self.after(LATE_ACK_NS / 1e9, lambda: self.handle(e.Sent(epoch, part)))
             case e.ReleaseOutput(closed):
                 host.release(domain, closed)
             case e.ClearDirty(_, epoch):

@@ -49,7 +49,7 @@ def staged_with(
     """Take a checkpoint of a guest with this disk and unbuffered output. Return the result and all calls."""
     calls = Mock()
     calls.key = DigestKey(bytes(32))
-    calls.part.return_value.frames = []
+    calls.part.return_value = Mock(records=[], frames=[])
     capture = DiskCapture(disks, 1, Mock(), Mock())
     capture.start_resync()
     disks.write(0, 0, b"x" * 4096)
@@ -70,7 +70,7 @@ def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks
     staged, _, checkpointer = staged_with(disks, output_closed)
     assert isinstance(staged, e.Staged)
     assert staged.closed == (output_closed[0] if output_closed else None)
-    assert records([frame.payload for frame in checkpointer.part(0).frames if frame.kind is Kind.WRITES]) == [
+    assert records([frame.payload for frame in checkpointer.part(0) if frame.kind is Kind.WRITES]) == [
         (0, 0, b"x" * 4096)
     ]
     assert staged.writes == 4096 + 32 + RESYNC_ENTRY.size

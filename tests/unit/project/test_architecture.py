@@ -36,7 +36,7 @@ READS_SYSTEM_CLOCK = re.compile(r"\b(monotonic|perf_counter|clock_gettime|uptime
 # These create a daemon's clock, run outside its drivers, or only time their own blocking calls.
 MAY_READ_SYSTEM_CLOCK = {
     "primary.overhead_table",  # other processes read its times
-    *("primary.main", "primary.send.compressor", "primary.send.sender", "secondary.main"),
+    *("primary.main", "secondary.main"),
     *("wire.bulk_client", "wire.one_shot_client", "wire.supervisor_client"),
 }
 STARTS_PYTHON = re.compile(r"""sys\.executable|multiprocessing|ProcessPoolExecutor|(?<!\w)python3?['"]""")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 from dataclasses import replace
 from hashlib import blake2b
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -13,6 +14,7 @@ from hypothesis import strategies as st
 from checkpointd.wire.frames import (
     BULK_PAYLOAD_MAX,
     HEADER_BYTES,
+    MESSAGE_FRAMES_MAX,
     Channel,
     FrameError,
     Header,
@@ -20,9 +22,11 @@ from checkpointd.wire.frames import (
     PartEnd,
     check_digest,
     pack,
+    pack_frames,
     pack_message,
     seal,
     unpack,
+    unpack_frames,
     unpack_message,
 )
 
@@ -271,3 +275,40 @@ def test_frame_error_survives_pickling() -> None:
         "Malformed message: term is wrong. Check that both hosts run the same or adjacent releases; if they do, "
         "report this as a bug.",
     )
+
+
+ZERO = Header(Kind.ZERO, 1, 1, 5, length=8)
+
+
+def test_frames_of_one_part_share_two_zeromq_parts() -> None:
+    sent = [(replace(ZERO, sequence=n), bytes([n]) * 8) for n in range(MESSAGE_FRAMES_MAX)]
+    headers, payloads = pack_frames(sent)
+    assert unpack_frames([headers, payloads]) == sent
+    for wrong in (
+        [headers],
+        [headers[:-1], payloads],
+        [headers, payloads[:-1]],
+        [headers[:-64], payloads],
+        [headers, payloads, payloads],
+        pack_frames([*sent, sent[0]]),
+    ):
+        with pytest.raises(FrameError):
+            unpack_frames(wrong)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"session": 2},
+        {"term": 2},
+        {"epoch": 6},
+        {"part": 1},
+        {"flags": 2},
+        {"kind": Kind.DIGESTS},
+        {"kind": Kind.MIRROR},
+    ],
+)
+def test_foreign_frame_in_a_message_is_rejected(change: dict[str, Any]) -> None:
+    first = replace(ZERO, epoch=0, length=24)
+    with pytest.raises(FrameError):
+        unpack_frames(pack_frames([(first, bytes(24)), (replace(first, **change), bytes(24))]))

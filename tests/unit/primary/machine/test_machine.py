@@ -311,9 +311,9 @@ def ack_next(machine: p.PrimaryMachine, now: int) -> None:
 
 def test_dropped_replica_leaves_protected_until_next_ack() -> None:
     machine = protected()
-    assert machine.acked_epoch
-    assert machine.handle(e.ReplicaDropped(machine.acked_epoch - 1), MS) == [], "the ack has overtaken this report"
-    (alarm,) = machine.handle(e.ReplicaDropped(machine.acked_epoch), MS)
+    acked = machine.acked_epoch or 0
+    assert machine.handle(e.ReplicaDropped(acked - 1), MS) == [], "the ack has overtaken this report"
+    (alarm,) = machine.handle(e.ReplicaDropped(acked), MS)
     assert "state directory" in str(alarm)
     assert (str(machine.state), machine.acked_epoch) == ("syncing", None)
     machine.handle(e.Tick(1), 2000 * MS)
@@ -360,16 +360,6 @@ def test_reconnect_with_overdue_checkpoint_enters_syncing() -> None:
     assert str(machine.state) == "disconnected"
     machine.handle(e.HelloAcked(same_process=True, has_image=True), 10_400 * MS)
     assert str(machine.state) == "syncing", "the last epoch is old"
-
-
-def test_acked_epoch_is_released_despite_send_failure() -> None:
-    machine = protected()
-    (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
-    assert isinstance(pause, e.Checkpoint)
-    machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
-    assert machine.handle(e.Acked(pause.epoch, pause.part), 110 * MS) == [], "the arena may still be read"
-    steps = machine.handle(e.SendFailed(pause.epoch, pause.part, "cut"), 120 * MS)
-    assert kinds(steps) == [e.ReleaseOutput, e.ClearDirty]
 
 
 def test_first_checkpoint_waits_for_the_acks_of_precopy() -> None:
@@ -455,13 +445,13 @@ def test_requested_checkpoint_starts_when_arena_becomes_free() -> None:
     assert e.Checkpoint in kinds(machine.handle(e.Acked(taken[0].epoch, 0), 411 * MS))
 
 
-def test_ack_before_delivery_does_not_free_arena() -> None:
+def test_ack_implies_delivery() -> None:
     machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 1, 0, closed=2), 100 * MS)
-    assert machine.handle(e.Acked(pause.epoch, pause.part), 101 * MS) == []
-    assert kinds(machine.handle(e.Sent(pause.epoch, pause.part), 102 * MS)) == [e.ReleaseOutput, e.ClearDirty]
+    assert kinds(machine.handle(e.Acked(pause.epoch, pause.part), 101 * MS)) == [e.ReleaseOutput, e.ClearDirty]
+    assert machine.handle(e.Sent(pause.epoch, pause.part), 102 * MS) == []
 
 
 def test_reconnect_of_same_process_resumes_session() -> None:

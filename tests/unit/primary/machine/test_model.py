@@ -87,7 +87,7 @@ class Driver(RuleBasedStateMachine):
         self.to_copy: set[int] = set()  # blocks
         self.copied = False  # the present session has begun to copy the disk
         self.arenas: list[Part | None] = [None, None]
-        self.in_use = [False, False]  # by a part in flight, or by ZeroMQ
+        self.in_use = [False, False]  # by a part in flight
         self.wire: Part | None = None  # passed to the sender, not yet delivered
         self.unreported: Part | None = None  # delivered, but Sent is not yet reported
         self.acks: list[Part] = []
@@ -270,8 +270,9 @@ class Driver(RuleBasedStateMachine):
         return None
 
     def free(self, arena: int) -> None:
-        self.in_use[arena] = self.unreported is not None and self.arenas[arena] is self.unreported
-        assert not self.in_use[arena], "freed before ZeroMQ has finished"
+        self.in_use[arena] = False
+        if self.wire is self.arenas[arena]:  # Sender.release()
+            self.wire = None
         self.arenas[arena] = None
 
     # ---------------------------------------------------------------- events
