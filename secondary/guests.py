@@ -38,6 +38,8 @@ from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
 from checkpointd.util.problem import Problem
+from checkpointd.wire.frames import Header
+from checkpointd.wire.server import Peer
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import SecondaryMetrics
@@ -101,6 +103,17 @@ class GuestTable:
         if driver := self.drivers.get(record.uuid):
             driver.handle(ev.RecordLoaded(record))
         return driver
+
+    def driver_of(self, peer: Peer, header: Header) -> GuestDriver | None:
+        """Return the driver whose session a message belongs to."""
+        for driver in self.drivers.values():
+            try:
+                if driver.machine.session.number == header.session and driver.owns(peer, header):
+                    return driver
+            except Exception as error:  # noqa: BLE001 - logged
+                self.quarantine(driver.uuid, error)
+                break
+        return None
 
     def admit(self, record: Ownership) -> GuestDriver:
         """Add a driver, closing obsolete ones if the limit is reached. Raises CheckpointdError."""
@@ -248,6 +261,7 @@ class GuestTable:
         if previous is None:
             metrics.follow_snapshot(partial(self._read_snapshot, uuid))
             metrics.follow_split_brain(partial(self._has_conflict, uuid))
+        metrics.lag(status.uncommitted)
         self._snapshots[uuid] = StatusSnapshot(
             status=replace(status, reserved_bytes=source.ram_pages * PAGE_SIZE),
             alarms=metrics.alarms,

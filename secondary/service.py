@@ -38,7 +38,6 @@ from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.drill.driver import DrillDriver
 from checkpointd.secondary.guest.admission import AdmissionError, LocalDomains, refusal_code, refuse_clone
 from checkpointd.secondary.guest.agent_contact import AgentContact
-from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.fencer import create_fence
 from checkpointd.secondary.guest.host import Host, ReplicaFacts
@@ -296,7 +295,7 @@ class SecondaryService:
         elif isinstance(message, messages.Handover):
             with self._guests.isolating(message.uuid):
                 self._on_handover(peer, header, message)
-        elif guest := self._driver_of(peer, header) or self._quarantine_of(peer, header):
+        elif guest := self._guests.driver_of(peer, header) or self._quarantine_of(peer, header):
             with self._guests.isolating(guest.uuid):
                 guest.on_control(peer, message)
         elif isinstance(message, messages.EngineLost):
@@ -307,7 +306,7 @@ class SecondaryService:
 
     def _on_bulk(self, peer: Peer, frames: BulkFrames) -> None:
         header, _ = frames[0]
-        if (driver := self._driver_of(peer, header)) is None:
+        if (driver := self._guests.driver_of(peer, header)) is None:
             self._dropped[header.kind.name] += 1
             return
         try:
@@ -320,9 +319,6 @@ class SecondaryService:
     def _on_bad_frame(self, peer: Peer, error: FrameError) -> None:
         self._metrics.bad_frame()
         self._guests.each(lambda driver: driver.on_bad_frame(peer, str(error)))
-
-    def _driver_of(self, peer: Peer, header: Header) -> GuestDriver | None:
-        return next(iter(self._guests.each(lambda driver: driver if driver.owns(peer, header) else None)), None)
 
     def _quarantine_of(self, peer: Peer, header: Header) -> Quarantine | None:
         return next((each for each in self._guests.quarantined.values() if each.owns(peer, header)), None)

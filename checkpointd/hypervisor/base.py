@@ -600,7 +600,7 @@ class ReplicaMemory(Protocol):
         ...
 
     @property
-    def lock(self) -> threading.Lock:
+    def lock(self) -> threading.RLock:
         """Acks wait for it, so other threads hold it for milliseconds at most."""
         ...
 
@@ -635,7 +635,7 @@ class ReplicaView(Protocol):
     context: bytes  # the tail records of that epoch
     devices: bytes  # device model state of that epoch, an EMULATOR_CONTEXT record; b"": no device model
     populated: Bitmap  # pfns that are backed by memory
-    lock: threading.Lock  # that of its ReplicaMemory; held by each commit
+    lock: threading.RLock  # that of its ReplicaMemory; held by each commit
     # Pages changed by commits. A restorer installs an empty bitmap to start tracking, and None to stop.
     changed: Bitmap | None
 

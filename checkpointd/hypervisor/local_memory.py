@@ -17,7 +17,7 @@ class LocalMemory:
 
     def __init__(self, name: str, nr_pfns: int) -> None:
         """`name` appears in /proc/PID/maps. Raises NoSpaceError."""
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
         self._nr_pfns = nr_pfns
         self.fd = -1
         try:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Generic, ParamSpec, Protocol, TypeVar
 
 Event_contra = TypeVar("Event_contra", contravariant=True)
+Result = TypeVar("Result")
 Arguments = ParamSpec("Arguments")
 
 
@@ -34,12 +36,30 @@ class JobQueue(Generic[Event_contra]):
         self._thread = thread
         self._events = events
         self._failed = False
+        self._queued: deque[Callable[[], Event_contra | None]] = deque()  # the first one may be running
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether all jobs are done, and their events are queued."""
+        return not self._queued
 
     def submit(
         self, job: Callable[Arguments, Event_contra | None], /, *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> None:
         """Run `job` after all earlier ones. It returns None if it has nothing to report."""
-        self._thread.submit(self._run, partial(job, *args, **kwargs))
+        self._queued.append(partial(job, *args, **kwargs))
+        self._thread.submit(self._run_next)
+
+    def run_inline(self, job: Callable[[], Result]) -> Result | None:
+        """Run `job` on the calling thread, while no other one can run, and return its event instead of queuing it.
+        None: it was skipped, or its exception is queued.
+        """
+        try:
+            return None if self._failed else job()
+        except Exception as error:  # noqa: BLE001 - raised by the event loop
+            self._failed = True
+            self._events.put(error)
+            return None
 
     def put_when_done(self, event: Event_contra) -> None:
         """Queue `event` behind the events of all earlier jobs."""
@@ -57,10 +77,9 @@ class JobQueue(Generic[Event_contra]):
         finally:
             self._thread.shutdown(wait=True)
 
-    def _run(self, job: Callable[[], Event_contra | None]) -> None:
+    def _run_next(self) -> None:
         try:
-            if not self._failed and (event := job()) is not None:
+            if (event := self.run_inline(self._queued[0])) is not None:
                 self._events.put(event)
-        except Exception as error:  # noqa: BLE001 - raised by the event loop
-            self._failed = True
-            self._events.put(error)
+        finally:
+            self._queued.popleft()

@@ -22,7 +22,7 @@ class DisksSynced:
 
 
 class DiskFlusher:
-    """Calls GuestDisks.sync() whenever the previous call has returned. Used by the server thread."""
+    """Calls GuestDisks.sync() while there is data to write, one call at a time. Used by the server thread."""
 
     def __init__(self, disks: GuestDisks, jobs: JobQueue[DisksSynced]) -> None:
         """`jobs`: of the disks thread."""
@@ -33,11 +33,14 @@ class DiskFlusher:
         self._poll_ns = 0  # when a closed journal is read next
         self._reported: Problem | None = None  # the last result of on_synced(); cleared by a successful sync
 
-    def tick(self, now_ns: int) -> None:
-        if self._disks.are_open and not self._running and now_ns >= self._not_before_ns:
+    def tick(self, now_ns: int, *, awaited: bool) -> None:
+        """`awaited`: a part waits for DisksSynced."""
+        if self._running:
+            return
+        if (self._disks.needs_sync or (awaited and self._disks.are_open)) and now_ns >= self._not_before_ns:
             self._running = True
             self._jobs.submit(lambda: DisksSynced(now_ns, self._disks.sync()))
-        elif self._disks.resync_interrupted and not self._running and now_ns >= self._poll_ns:
+        elif self._disks.resync_interrupted and now_ns >= self._poll_ns:
             self._running, self._poll_ns = True, now_ns + POLL_NS
             self._jobs.submit(self._disks.poll_superblock)
             self._jobs.put_when_done(DisksSynced(now_ns, ok=True))

@@ -15,7 +15,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
-from itertools import chain
+from itertools import chain, islice
 from pathlib import Path
 
 from checkpointd.daemon.status import ReplicaDiskStatus
@@ -34,6 +34,7 @@ from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.native import write_log
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.files import (
@@ -63,6 +64,7 @@ from checkpointd.wire.resync_state import ResumePoint
 
 log = logging.getLogger(__name__)
 
+INLINE_WRITES = 512  # in a part that the server thread admits; the time to sort them can grow with their square
 _NO_MEMORY = "The memory for disk writes is in use until the next sync. The epoch is retried automatically."
 
 
@@ -70,7 +72,7 @@ class GuestDisks:
     """The volumes and the journal of one guest. They are open from the start of a session until the guest is started
     here or its replica is dropped.
 
-    Only the replica thread may call the methods, except those in the section for any thread.
+    Only a job of the replica thread may call the methods, except those in the section for any thread.
     """
 
     def __init__(
@@ -104,7 +106,7 @@ class GuestDisks:
         self._name = ""  # the guest's, as of the last session
         self._find = find
         self._memory = Reservation(budget)
-        self._sizing = threading.Lock()  # held while `_memory` is resized
+        self._sizing = threading.RLock()  # held while `_memory` is resized
         self._store: DiskStore | None = None  # None: nothing is open
         self._stored: StoredDiskState | None = None  # None: the volumes are open, or never were a replica
         self._disks: Mapping[str, int] = {}  # the size of each disk, as of the last session
@@ -145,6 +147,12 @@ class GuestDisks:
         self._resize_reservation(store)
         self._log_overflow(store)
         return True
+
+    @property
+    def needs_sync(self) -> bool:
+        """Whether sync() may have anything to do. See DiskStore.is_synced."""
+        store = self._store
+        return store is not None and bool(self._memory.size or self.sync_problem or not store.is_synced)
 
     def _progressed(self) -> None:
         if not self.sync_problem:  # each retry repeats the writes before the one that fails
@@ -443,6 +451,25 @@ class GuestDisks:
     def refuse(self) -> None:
         """Admit no epoch until the next begin(), because the session may not write to the volumes."""
         self._accepting = False
+
+    @property
+    def locks(self) -> tuple[threading.RLock, ...]:
+        """The locks that admit() and commit() take after reserve_in_memory()."""
+        return (self._sizing, self._store.lock) if self._store else ()
+
+    def reserve_in_memory(self, frames: Sequence[BytesLike]) -> bool:
+        """Reserve memory for the writes of a final part without a resync. Return False unless admit() and commit() are
+        then short, and access no file. The caller holds `locks` until admit() has returned.
+        """
+        if (store := self._store) is None:
+            return True
+        if self._regions.missing_bytes:
+            return False
+        if not frames:
+            return store.is_quick_for(0, 0)
+        records = chain.from_iterable(map(write_log.extents, map(memoryview, frames)))
+        count, size = len([*islice(records, INLINE_WRITES + 1)]), sum(map(len, frames))
+        return count <= INLINE_WRITES and store.is_quick_for(count, size) and self._resize_reservation(store, size)
 
     def admit(
         self,

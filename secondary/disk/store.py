@@ -82,6 +82,8 @@ REFRESH: Final = 10.0
 # Bytes. A batch of this size shows that the volumes are slower than the guest: see DiskStore.is_behind. Smaller ones
 # would cost throughput, because each needs two syncs.
 LARGE_BATCH: Final = 16 << 20
+# Each commit with writes copies the table of the extents that wait for a batch. This many take about 0.1 ms.
+SHORT_TABLE: Final = 16384
 
 
 class DiskStore:
@@ -123,7 +125,7 @@ class DiskStore:
         self._volumes = volumes
         self._area = area_of(journal)
         self._files = threading.Lock()  # held while files are read or written, and taken before `_memory`
-        self._memory = threading.Lock()  # guards the next three
+        self._memory = threading.RLock()  # guards the next three
         self._admitted = WriteSet()  # of the uncommitted epoch
         self._committed = WriteSet()  # since the last batch
         self.committed = EpochId(0, 0)  # the last epoch that was committed
@@ -180,6 +182,30 @@ class DiskStore:
             self._committed_time = self.time  # when `committed` was current
 
     # ------------------------------------------------------------ epochs
+
+    @property
+    def lock(self) -> threading.RLock:
+        """The only lock that admit() and commit() take. While it is held, no batch starts or ends."""
+        return self._memory
+
+    @property
+    def is_synced(self) -> bool:
+        """Whether sync() has nothing to write. Never blocks. Only valid while no sync() is in progress."""
+        pending = self.unsynced or self._committed_spill or self.retained_overlay or self.overlay_log.in_use
+        return self.state is DiskState.CONSISTENT and not pending and abs(self._committed_time - self.time) <= REFRESH
+
+    def is_quick_for(self, count: int, size: int) -> bool:
+        """Return whether admit() accepts `count` more writes with `size` bytes, and commit() then has little to merge.
+        The caller holds `lock`.
+        """
+        if self.state is not DiskState.CONSISTENT or self._admitted_spill:
+            return False
+        if not (count or self._admitted.count):
+            return True
+        # Each of three merges can split an extent for each one that it adds: see admit().
+        extents = self._committed.count + 2 * self._admitted.count + 8 * count
+        size += self._committed.size + self._admitted.size
+        return extents <= SHORT_TABLE and batch_bytes(extents, size) <= min(self._area, LARGE_BATCH)
 
     @property
     def waiting(self) -> int:
@@ -305,8 +331,9 @@ class DiskStore:
             if self._admitted_spill:  # which includes `_committed`
                 self._committed_spill.extend(self._admitted_spill)
                 self._committed, self._admitted_spill = WriteSet(), Spill()
-            self._committed.update(self._admitted)
-            self._admitted = WriteSet()
+            if self._admitted.count:
+                self._committed.update(self._admitted)
+                self._admitted = WriteSet()
             self.committed, self._committed_time = epoch, self._clock()
             self._advanced, self.retained_overlay = True, None
 

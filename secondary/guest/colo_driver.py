@@ -87,12 +87,12 @@ class SecondaryVmDriver:
         self._acked_frames = 0  # the count of this comparison's last OUTPUT_ACK
         self._interval_ns = 0  # see on_request()
         self._rollback_started_ns = 0
-        self._report = self.machine.report()  # the current state
-        self._lost_since_ns = 0  # while `_report.lost`
+        self.report = self.machine.report()  # the current state
+        self._lost_since_ns = 0  # while `report.lost`
 
     def status(self) -> SecondaryVmStatus | None:
         """Return the state of the VM; None in Remus mode and after a failover."""
-        report, replica = self._report, self._replica
+        report, replica = self.report, self._replica
         lost = replica.session.vm_lost
         if replica.state in PROMOTED or not (self.machine.is_active or lost):
             return None
@@ -121,7 +121,7 @@ class SecondaryVmDriver:
 
     def follow(self) -> NextEvent:
         """Call this after each event of the guest's machine."""
-        return colo.ReplicaChanged() if self.machine.is_active or self._report.lost else None
+        return colo.ReplicaChanged() if self.machine.is_active or self.report.lost else None
 
     def on_mirror(self, peer: Peer, header: Header, payload: BytesLike) -> NextEvent:
         """Handle a MIRROR of the current session. Raises FrameError."""
@@ -217,7 +217,7 @@ class SecondaryVmDriver:
         if comparator.matched > self._acked_frames and comparator.output_epoch is not None and self._mirror:
             self._acked_frames = comparator.matched
             return ev.OutputMatched(self._mirror[1].session, base, comparator.output_epoch, self._acked_frames)
-        if self._report.divergence is not None:
+        if self.report.divergence is not None:
             return None
         full = overlay is not None and (overlay.fill >= OVERLAY_LEVEL or disks.overlay_log_full)
         cause = comparator.divergence or (Divergence.OVERLAY_FULL if full else None)
@@ -261,12 +261,12 @@ class SecondaryVmDriver:
         return result or self._next_result()
 
     def _update_report(self, *, requested: bool) -> None:
-        before, report = self._report, self.machine.report()
+        before, report = self.report, self.machine.report()
         if report.lost and not before.lost:
             self._lost_since_ns = self._clock()
         if report.problem and report.problem != before.problem:
             log.warning("%s: %s", self._uuid, report.problem.message)
-        self._report = report
+        self.report = report
         if self.machine.attempt is not None and (requested or report != before):
             self._connections.send(report)
 

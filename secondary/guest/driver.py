@@ -2,18 +2,18 @@
 
 The driver runs on the server thread, one event at a time. Blocking work is a job on one of the guest's threads, so that
 heartbeats are always answered. A job returns an event, which reaches _dispatch() through the queue (event_queue.py).
+A small epoch needs no other thread (receiver.py).
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVarTuple
 
 from checkpointd.daemon.client_network import ClientNetworkMonitor
 from checkpointd.daemon.crash_report import EventTrace
@@ -54,7 +54,7 @@ from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import PROMOTED, FailoverPolicy, SecondaryMachine, SecondaryState, translation
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
-from checkpointd.secondary.machine.states import REPLICATING
+from checkpointd.secondary.machine.states import READY_STATES, REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -70,11 +70,17 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+Arguments = TypeVarTuple("Arguments")
+
 # ns after a failed fence in which a request that it had sent may still cut the power. The primary's output may be
 # blocked for this long, and devices switch within a few seconds.
 LATE_FENCE_NS = 5_000_000_000
 GUEST_POLL_NS = 1_000_000_000  # how often to check that a promoted guest still runs here
 EVENTS_LOGGED = 20  # with an alarm that indicates a bug
+# ns between two runs of the monitors, each of which publishes the status. With the tick, that is four times a second.
+MONITOR_NS = 200_000_000
+# In READY_STATES, these frequent events are published only if they change the guest's _condition().
+ROUTINE_EVENTS = {ev.Tick, ev.MessageReceived, ev.HeartbeatReceived, ev.PartComplete, ev.CommitDone, ev.OutputMatched}
 
 
 class GuestDriver:
@@ -107,7 +113,7 @@ class GuestDriver:
         self._jobs = jobs = GuestJobs[GuestEvent](uuid, host.records, EventQueue(host.server, self._on_queued))
         self._fencer = Fencer(uuid, FailoverLog(host.records), host.make_fence, timeouts.fence_ns / 1e9, clock)
         self._monitor = FailoverMonitor(uuid, host, self._fencer, worker, jobs)
-        self._receiver = EpochReceiver(self.machine, worker, self._jobs.replica, self._connections, metrics)
+        self._receiver = EpochReceiver(self.machine, worker, jobs, self._connections, metrics)
         self._flusher = DiskFlusher(worker.disks, self._jobs.disks)
         self._volume_monitor = VolumeMonitor(worker.disks, self._jobs.disks)
         self.quiescer = VolumeQuiescer(worker.disks, self._jobs.disks, clock)
@@ -123,7 +129,8 @@ class GuestDriver:
             client_network=self._network_monitor.evidence,
         )
         self._handover_ns = 0  # when the last HANDOVER was accepted
-        self._stall: Problem | None = None  # of the storage, at the last tick
+        self._stall: Problem | None = None  # of the storage, at the last run of the monitors
+        self._monitors_due_ns = 0
         self._content_request: messages.ContentRequest | None = None  # of the session, until it is answered
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
@@ -131,8 +138,9 @@ class GuestDriver:
         self.peer_connected = False  # at the last punctual tick
         self._ready = False  # to fail over, according to the last status
         self._owner_ready = False  # according to its last heartbeat
-        self._in_event = False  # see _publishing()
-        self._status_changed = False  # possibly, since the last publication; most frames and job results leave it
+        self._in_event = False  # see _run_event()
+        self._status_changed = False  # possibly, since the last publication
+        self._published = self._condition()
         self._changes: list[StateChange] = []  # since the last publication
 
     # ------------------------------------------------------------ queries
@@ -215,16 +223,19 @@ class GuestDriver:
 
     # ------------------------------------------------------------ the published state
 
-    @contextmanager
-    def _publishing(self) -> Iterator[None]:
-        """Enclose one event, message or tick. Publish the guest's state at its end. Then report the changes, so that
-        `status` is never older than the log or the history.
+    def _run_event(self, handler: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
+        """Handle one event, message or tick, and the results of its inline jobs. Publish the guest's state if that has
+        changed. Then report the changes, so that `status` is never older than the log or the history.
         """
         assert not self._in_event, "the driver is not re-entrant"
         self._in_event = True
         try:
-            yield
-            if self._status_changed:
+            handler(*arguments)
+            while result := self._receiver.inline_result():
+                self._handle(result)
+            self._reporter.record_epochs()
+            if (condition := self._condition()) != self._published or self._status_changed:
+                self._published = condition
                 self._guests.publish(self.uuid)
         finally:
             self._in_event = self._status_changed = False
@@ -232,6 +243,12 @@ class GuestDriver:
             for change in changes:
                 self._reporter.log_change(change)
                 self._guests.report_change(change)
+
+    def _condition(self) -> tuple[object, ...]:
+        """Return the facts whose change is published at once, whichever event has caused it."""
+        machine, session = self.machine, self.machine.session
+        vm = self._colo.report, session.output_acked, session.vm_lost
+        return machine.state, machine.reason, session.resync_reason, self.peer_connected, vm
 
     def build_status(self) -> ReplicaStatus:
         """Return the status to publish."""
@@ -255,9 +272,7 @@ class GuestDriver:
         """See StatusSource."""
         hello, vm = self._connections.hello, status.secondary_vm
         return replace(
-            status,
-            epoch_age_ns=aged(status.epoch_age_ns, age_ns),
-            last_heartbeat_age_ns=aged(status.last_heartbeat_age_ns, age_ns),
+            self._reporter.with_progress(status, age_ns, self._liveness.detector),
             secondary_vm=vm and replace(vm, lost_ns=aged(vm.lost_ns, age_ns)),
             unverified=tuple(self._worker.unverified(hello.info)) if hello and status.state in REPLICATING else (),
             fitness=self._fitness.read(),
@@ -298,8 +313,7 @@ class GuestDriver:
 
     def on_control(self, peer: Peer, message: messages.Message) -> None:
         """Handle a control message of the current session."""
-        with self._publishing():
-            self._on_control(peer, message)
+        self._run_event(self._on_control, peer, message)
 
     def _on_control(self, peer: Peer, message: messages.Message) -> None:
         session = self._session
@@ -362,8 +376,8 @@ class GuestDriver:
         self._connections.bulk_peer = peer
         if header.kind is Kind.DIGESTS_REQUEST:
             self._send_digests(peer)
-        elif aborted := self._receiver.receive(frames):
-            self.handle(aborted)
+        elif (aborted := self._receiver.receive(frames)) or self._receiver.has_inline_result:
+            self._run_event(self._handle, aborted)
 
     def on_bad_frame(self, peer: Peer, text: str) -> None:
         """Suspend the session if the malformed frame arrived on one of its connections."""
@@ -402,25 +416,20 @@ class GuestDriver:
     # ------------------------------------------------------------ timers
 
     def tick(self, now_ns: int) -> None:
-        """Run the timers. This also publishes what has changed without an event."""
-        with self._publishing():
-            self._status_changed = True
-            self._tick(now_ns)
+        """Run the timers."""
+        self._run_event(self._tick, now_ns)
 
     def _tick(self, now_ns: int) -> None:
         unreachable_ns = self._tick_liveness(now_ns)
         self._receiver.tick()
         self._handle(self._colo.tick())
-        self._tick_disks(now_ns)
-        self._tick_fitness()
+        journal_full = self._receiver.waits_for_sync
+        if not self.quiescer.holds(journal_full=journal_full):
+            self._flusher.tick(now_ns, awaited=journal_full)
         if self._digests:
             self._digests.tick()
-        if self.state in REPLICATING:
-            self._monitor.check_if_due(self._hello.info, now_ns)
-        self._check_replica()
-        if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
-            self._next_poll_ns = None
-            self._jobs.fencer.submit(self._poll_guest)
+        if now_ns >= self._monitors_due_ns:
+            self._run_monitors(now_ns)
         if unreachable_ns is None:
             return
         if (
@@ -431,6 +440,21 @@ class GuestDriver:
             self._receiver.drop(keep_pages=False)  # they were kept for a resync
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
+
+    def _run_monitors(self, now_ns: int) -> None:
+        """Start the periodic checks that are due, and have what changes without an event published."""
+        self._monitors_due_ns, self._status_changed = now_ns + MONITOR_NS, True
+        self._volume_monitor.tick(now_ns)
+        stall = self._worker.disks.stall
+        self._metrics.storage_stalled(stall.seconds if stall else 0)
+        self._stall = self._monitor.storage_stall() if stall else None
+        self._tick_fitness()
+        if self.state in REPLICATING:
+            self._monitor.check_if_due(self._hello.info, now_ns)
+        self._check_replica()
+        if self.state in PROMOTED and self._next_poll_ns is not None and now_ns >= self._next_poll_ns:
+            self._next_poll_ns = None
+            self._jobs.fencer.submit(self._poll_guest)
 
     def _check_replica(self, *, at_once: bool = False) -> None:
         if not (self.is_idle or self.machine.is_past_claim):
@@ -456,14 +480,6 @@ class GuestDriver:
             self._receiver.yield_memory()
         return unreachable_ns
 
-    def _tick_disks(self, now_ns: int) -> None:
-        if not self.quiescer.holds(journal_full=self._receiver.waits_for_sync):
-            self._flusher.tick(now_ns)
-        self._volume_monitor.tick(now_ns)
-        stall = self._worker.disks.stall
-        self._metrics.storage_stalled(stall.seconds if stall else 0)
-        self._stall = self._monitor.storage_stall()
-
     def _storage_evidence(self) -> Evidence:
         hello = self._connections.hello
         return OK if hello and not hello.info.disks else self._volume_monitor.evidence()
@@ -488,8 +504,7 @@ class GuestDriver:
 
     def handle(self, event: GuestEvent) -> None:
         """Handle an event, and publish the result."""
-        with self._publishing():
-            self._handle(event)
+        self._run_event(self._handle, event)
 
     def _handle(self, event: GuestEvent | None) -> None:
         while event is not None:
@@ -543,43 +558,45 @@ class GuestDriver:
             case JobsDone(closed, remaining):
                 self._await_jobs(closed, remaining)
             case _:
-                self._status_changed = True
                 result = self._colo.handle(event)
         return result
 
     def _run_machine(self, event: ev.SecondaryEvent) -> None:
+        machine = self.machine
+        before, reason = machine.state, machine.reason
+        if type(event) not in ROUTINE_EVENTS:
+            event = self._prepare(event)
+            self._status_changed, self._monitors_due_ns = True, 0
+        self._status_changed |= before not in READY_STATES
+        instructions = machine.handle(event)
+        if not isinstance(event, ev.HeartbeatReceived):  # it would displace all other entries of the trace
+            self.trace.record(event, instructions, machine.state)
+        for instruction in instructions:
+            self._execute(instruction)
+        # The reasons of `peer-lost` are the steps of the arbiter, which belong in the history too.
+        if machine.state is not before or (
+            before is SecondaryState.PEER_LOST and _code_of(machine.reason) != _code_of(reason)
+        ):
+            self._on_state_change(before, machine.state)
+
+    def _prepare(self, event: ev.SecondaryEvent) -> ev.SecondaryEvent:
+        """Do the driver's part for the result of a failover's step, and return the event for the state machine."""
         match event:
             case ev.ProbeDone():
-                event = replace(event, neighbour_age=self._liveness.neighbour_age())
+                return replace(event, neighbour_age=self._liveness.neighbour_age())
             case ev.FenceDone():
                 self._metrics.fence_attempt(event.result.fenced)
                 self._monitor.check_soon()
             case ev.StartFailed() if event.memory_lost:
                 self._receiver.reset()
-        before, code = self.state, self._reason_code
-        self._status_changed = True
-        instructions = self.machine.handle(event)
-        # Heartbeats would displace all other entries of the trace.
-        self.trace.record(
-            event, [step for step in instructions if not isinstance(step, ev.SendHeartbeatAck)], self.state
-        )
-        for instruction in instructions:
-            self._execute(instruction)
-        # The reasons of `peer-lost` are the steps of the arbiter, which belong in the history too.
-        if self.state is not before or (before is SecondaryState.PEER_LOST and self._reason_code != code):
-            self._on_state_change(before, self.state)
-        if isinstance(event, ev.CommitDone | ev.CommitFailed):
-            self._receiver.after_commit()
-
-    @property
-    def _reason_code(self) -> str | None:
-        return self.machine.reason.code if self.machine.reason else None
+        return event
 
     def _on_state_change(self, before: SecondaryState, after: SecondaryState) -> None:
         detector, now_ns = self._liveness.detector, self._clock()
         idle_ns = now_ns - detector.last_message_ns if detector else None
         started = before is SecondaryState.PROMOTING and after is SecondaryState.ACTIVE
         duration_ns = now_ns - self._handover_ns if self.machine.handover else idle_ns
+        self._status_changed, self._monitors_due_ns = True, 0
         self._switchover.report()
         change = self._reporter.on_change(before, None if idle_ns is None else time.time() - idle_ns / 1e9)
         self._changes.append(replace(change, duration_ns=duration_ns) if started else change)
@@ -728,6 +745,7 @@ class GuestDriver:
             self._receiver.on_disks_synced()
 
     def _on_checked(self, event: FenceChecked | HostChecked) -> None:
+        self._status_changed, self._monitors_due_ns = True, 0
         match event:
             case FenceChecked() if problem := self._monitor.on_fence_checked(event):
                 self._raise_alarm(problem)
@@ -839,9 +857,12 @@ class GuestDriver:
 
     def report_restart(self, cause: Problem) -> None:
         """Report the end of the quarantine that `cause` had begun."""
-        with self._publishing():
-            self._reporter.alarm, self._status_changed = cause, True
-            self._on_state_change(SecondaryState.QUARANTINED, self.state)
+        self._reporter.alarm = cause
+        self._run_event(self._on_state_change, SecondaryState.QUARANTINED, self.state)
+
+
+def _code_of(problem: Problem | None) -> str | None:
+    return problem.code if problem else None
 
 
 def _opened(session: int, result: ev.SecondaryEvent | messages.ContentRequest | None) -> GuestEvent:

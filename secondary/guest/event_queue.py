@@ -5,6 +5,7 @@ Other threads reach the server thread only through this queue. That thread handl
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Generic
@@ -22,10 +23,17 @@ class EventQueue(Generic[Event_contra]):
         self._handle = handle
         self._watched: set[int] = set()
         self._connected = True
+        self._queued: deque[Event_contra | Exception] = deque()
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether all events of put() have been delivered."""
+        return not self._queued
 
     def put(self, event: Event_contra | Exception) -> None:
         """See EventSink. The only method for other threads."""
-        self._server.post(partial(self._deliver, event))
+        self._queued.append(event)
+        self._server.post(self._deliver_next)
 
     def watch(self, fd: int, event: Event_contra) -> None:
         """Deliver `event` whenever `fd` is readable, and rarely when it is not."""
@@ -43,6 +51,9 @@ class EventQueue(Generic[Event_contra]):
         self._connected = False
         for fd in list(self._watched):
             self.unwatch(fd)
+
+    def _deliver_next(self) -> None:
+        self._deliver(self._queued.popleft())
 
     def _deliver(self, event: Event_contra | Exception) -> None:
         if self._connected:

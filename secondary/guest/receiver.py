@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.hypervisor.base import NoSpaceError
 from checkpointd.native import DeltaBaseError, DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
 from checkpointd.secondary.guest.engine_connections import Connections
+from checkpointd.secondary.guest.event_queue import GuestJobs
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
@@ -19,7 +22,6 @@ from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
-from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BulkFrames
@@ -74,8 +76,9 @@ class BlockedPart(NamedTuple):
 class EpochReceiver:
     """Admits complete parts to the replica, and commits the epochs that the state machine has acked.
 
-    Runs on the server thread. All access to the replica is a job on the replica thread. The driver has to handle
-    a returned event before its next call.
+    Runs on the server thread. All access to the replica is a job of the replica thread. The two jobs of a small epoch
+    run inline instead, if they cannot block. The driver has to handle a returned event before its next call, and each
+    inline_result() before its next event.
 
     The receiver owns each complete part and releases its memory: for a pre-copy part after its admission, for a final
     part after its commit, and for any part when it is aborted or rejected.
@@ -85,17 +88,19 @@ class EpochReceiver:
         self,
         machine: SecondaryMachine,
         worker: ReplicaWorker,
-        jobs: JobQueue[ReceiverEvent | ev.DisksFlushed],
+        jobs: GuestJobs[ReceiverEvent | ev.DisksFlushed],
         connections: Connections,
         metrics: ReplicaMetrics,
     ) -> None:
-        """`jobs`: of the replica thread."""
         self.assembler: EpochAssembler | None = None  # of the session
         self.has_pages = False  # there is a full or partial replica; set before its first part is admitted
         self.commit_ns = 0  # duration of the last commit
         self._machine = machine
         self._worker = worker
-        self._jobs = jobs
+        self._jobs = jobs.replica
+        self._events = jobs.events
+        self._inline_part: Part | None = None  # was admitted inline during the driver's current event
+        self._inline_result: ReceiverEvent | None = None  # see inline_result()
         self._budget = worker.buffer.parts
         self._metrics = metrics
         self._connections = connections
@@ -208,8 +213,19 @@ class EpochReceiver:
     def commit(self, epoch: int) -> None:
         """Commit an acked epoch."""
         part = self._final.pop(epoch)
-        self._metrics.lag(len(self._machine.pending))
-        self._jobs.submit(self._commit, part)
+        if not (part is self._inline_part and self._try_inline(part, partial(self._commit, part))):
+            self._jobs.submit(self._commit, part)
+
+    @property
+    def has_inline_result(self) -> bool:
+        return self._inline_result is not None
+
+    def inline_result(self) -> ReceiverEvent | None:
+        """Return the event of the job that has run inline, once. Repeat this until it returns None."""
+        result, self._inline_result = self._inline_result, None
+        if result is None:
+            self._inline_part = None
+        return result
 
     def commit_acked(self) -> None:
         """Commit the epochs whose Commit instruction an internal error has prevented."""
@@ -239,7 +255,30 @@ class EpochReceiver:
         session = self._machine.session.number
         assert session is not None, "frames belong to a session"
         self.has_pages = True  # early, because a new session may start before the job is done
-        self._jobs.submit(self._try_admission, session, part)
+        job = partial(self._try_admission, session, part)
+        if not self._try_inline(part, job):
+            self._jobs.submit(job)
+
+    def _try_inline(self, part: Part, job: Callable[[], ReceiverEvent]) -> bool:
+        """Run the admission or the commit of a part on this thread. Return False, and do nothing, if that could delay
+        other guests, or overtake an earlier job or its event.
+        """
+        # In this order, because a job queues its event before it ends.
+        if not (self._jobs.is_idle and self._events.is_empty):
+            return False
+        held = []
+        try:
+            for lock in self._worker.locks:
+                if not lock.acquire(blocking=False):
+                    return False
+                held.append(lock)
+            if not (part is self._inline_part or self._worker.may_run_inline(part)):
+                return False
+            self._inline_part, self._inline_result = part, self._jobs.run_inline(job)
+            return True
+        finally:
+            for lock in held:
+                lock.release()
 
     def _try_admission(self, session: int, part: Part) -> AdmissionDone:
         try:
@@ -319,10 +358,6 @@ class EpochReceiver:
             self._metrics.committed(result.commit_ns)
             self._metrics.audited(result.audited, len(result.mismatches))
         return result
-
-    def after_commit(self) -> None:
-        """Call this once the state machine has the result of a commit."""
-        self._metrics.lag(len(self._machine.pending))
 
     def _reply(self, message: messages.Missing | messages.Ack | None) -> None:
         if message is not None:

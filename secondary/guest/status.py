@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import logging
 import time
+from dataclasses import replace
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.history import StateChange, utc
 from checkpointd.daemon.status import ReplicaStatus, SecondaryVmStatus
+from checkpointd.daemon.status_snapshot import aged
 from checkpointd.secondary.machine import PROMOTED, SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -50,6 +52,7 @@ class GuestReporter:
         self._clock = clock
         self.alarm: Problem | None = None  # the last one
         self._machine = machine
+        self._epochs: tuple[int | None, int | None, int] = None, None, 0  # see record_epochs()
         self._epoch = unfinished.epoch if unfinished else None
         self._promotion: Problem | None = None  # describes the failover while the guest runs here
         self._promoted_copy: str | None = None  # as in ReplicaStatus
@@ -122,6 +125,27 @@ class GuestReporter:
             copy_to_promote=None if over or machine.session.replica_epoch is None else machine.session.copy,
             never_acked=self.acked_ns is None,
             promoted_copy=self._promoted_copy if state is SecondaryState.ACTIVE else None,
+        )
+
+    def record_epochs(self) -> None:
+        """Call this at the end of each event. In `standby`, epochs advance without a new status."""
+        if self._machine.state is SecondaryState.STANDBY:
+            session = self._machine.session
+            self._epochs = session.acked or None, session.committed, len(session.pending)
+
+    def with_progress(self, status: ReplicaStatus, age_ns: int, detector: FailureDetector | None) -> ReplicaStatus:
+        """Return a `status` from `age_ns` ago with the current epochs and ages. Thread-safe."""
+        acked, committed, uncommitted = status.acked_epoch, status.committed_epoch, status.uncommitted
+        epoch_age_ns = aged(status.epoch_age_ns, age_ns)
+        if status.state is SecondaryState.STANDBY and (acked_ns := self.acked_ns):
+            (acked, committed, uncommitted), epoch_age_ns = self._epochs, self._clock() - acked_ns
+        return replace(
+            status,
+            acked_epoch=acked,
+            committed_epoch=committed,
+            uncommitted=uncommitted,
+            epoch_age_ns=epoch_age_ns,
+            last_heartbeat_age_ns=detector.message_age(self._clock()) if detector else None,
         )
 
     def reduced_status(self, error: Problem) -> ReplicaStatus:

@@ -1,4 +1,4 @@
-"""The jobs of one guest's replica thread, the only thread that may access the replica.
+"""The jobs of one guest's replica thread. Only a job may access the replica, and one runs at a time.
 
 ReplicaWorker owns the memory replica, the restorer that starts a guest from it, and the session's digest key. It
 advances the guest's disks (secondary/disk/) in step with the memory. It closes a secondary VM before the replica or
@@ -8,6 +8,7 @@ the disks, on which that depends. Other threads may call only the methods under 
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -52,6 +53,10 @@ from checkpointd.util.problem import Problem, ProblemCode, sentence
 from checkpointd.wire.messages import ContentRequest, Hello
 
 log = logging.getLogger(__name__)
+
+# The most Part.work, in bytes, that runs on the server thread. It takes about a millisecond, as the verification of one
+# large frame does. Beyond that, the changes of thread are a small share of an epoch's cost.
+INLINE_WORK = 2 << 20
 
 OpenResult = DisksUnusable | ContextRejected | MemoryUnavailable | ContentRequest | None
 
@@ -98,6 +103,7 @@ class ReplicaWorker:
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._snapshot: ReplicaSnapshot | None = None  # of the last drill
         self._memory_lost: Problem | None = None  # why a failover whose term is stored needs a boot
+        self._context_checked = False  # in this session; only the first check may block
         self._intact = True  # no commit or audit of the replica has failed
         self._damage: Problem | None = None  # why the pages are no longer trusted
         self.nbytes = 0  # size of the image; readable from any thread
@@ -122,7 +128,29 @@ class ReplicaWorker:
         """Return why a promotion of the complete replica is likely to fail."""
         return self._damage or self._restorer.problem() or self.disks.problem
 
-    # ------------------------------------------------------------ on the replica thread
+    # ------------------------------------------------------------ on the server thread, while no job runs
+
+    @property
+    def locks(self) -> tuple[threading.RLock, ...]:
+        """The locks that admit() and commit() share with a rollback, a drill, a move of the replica or a disk sync."""
+        return (self._replica.lock, *self.disks.locks) if self._replica else ()
+
+    def may_run_inline(self, part: Part) -> bool:
+        """Return whether admit() and commit() of this part are short, and use only memory: no file, hypercall or other
+        process. The caller holds `locks`, and calls admit() before it releases them.
+        """
+        return (
+            part.work <= INLINE_WORK
+            and self._context_checked
+            and self._committed == self._described
+            and self._replica is not None
+            and self._replica.is_complete
+            and not self._replica.can_block(part)
+            and not (part[RESYNC] or part[UNCHANGED])
+            and self.disks.reserve_in_memory(part[WRITES])
+        )
+
+    # ------------------------------------------------------------ jobs
 
     def start_session(self, hello: Hello, address: str) -> OpenResult:
         """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
@@ -145,6 +173,7 @@ class ReplicaWorker:
         request, call it again with the `content` of the primary's reply.
         """
         self.disks.refuse()
+        self._context_checked = False
         try:
             if extents := self._overwrite_check.begin(hello, address, self.disks, content):
                 return ContentRequest(extents)
@@ -180,6 +209,7 @@ class ReplicaWorker:
         assert self._key is not None, "a session has started"
         if part.final:
             self._restorer.check_context(part[CONTEXT])
+            self._context_checked = True
         if (replica := self._replica) is None:
             raise NoSpaceError("The session has no replica. The primary starts a new one automatically.")
         self.disks.admit(

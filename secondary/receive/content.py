@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar
 
 from checkpointd import native
 from checkpointd.devices.block.capture.out_of_sync import RegionRange
+from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native.write_log import check_records
 from checkpointd.secondary.receive import disk_records
 from checkpointd.secondary.receive.budget import Reservation
@@ -24,6 +25,8 @@ from checkpointd.wire.stream.libxl import LibxlType
 from checkpointd.wire.stream.records import split_records
 
 Joined = TypeVar("Joined")
+
+DELTA_WORK = 4  # bytes of the replica that one byte of deltas touches: a changed word costs a cache line
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -122,6 +125,12 @@ class Part:
     final: bool  # the last part of its epoch; the others are pre-copy parts
     memory: Reservation  # released by EpochReceiver, once
     content: dict[Section[Any], Any] = field(default_factory=dict)
+
+    @property
+    def work(self) -> int:
+        """An estimate of the bytes that the part's admission and commit pass over."""
+        listed = sum(map(len, self[ZERO])) // 8 + len(self[AUDIT]) // AUDIT_ENTRY.size
+        return self.memory.size + listed * PAGE_SIZE + DELTA_WORK * sum(map(len, self[DELTAS]))
 
     def __getitem__(self, section: Section[Joined]) -> Joined:
         """Return the part's content of one section, or an empty value if it has none."""

@@ -371,7 +371,7 @@ def test_acked_write_reaches_storage_when_periodic_syncs_end(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, then: str
 ) -> None:
     driver = pair.secondary.service._guests.drivers[INFO.uuid]
-    monkeypatch.setattr(driver._flusher, "tick", lambda _: None)
+    monkeypatch.setattr(driver._flusher, "tick", lambda *_, **__: None)
     pair.ack_output()
     if then == "quarantine":
         recover_quickly(monkeypatch, 10**15)

@@ -13,7 +13,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -398,8 +398,13 @@ class Secondary:
             snapshot.devices = replica.devices
             return snapshot, GuestContext.parse(replica.context).step
 
-        # On the replica's thread, and therefore between two commits.
-        snapshot, step = driver._jobs.replica._thread.submit(copy).result(LIMIT)
+        # Behind the queued commits. The lock excludes an inline one.
+        def copy_between_commits() -> tuple[Snapshot, int]:
+            replica = driver._worker._replica
+            with replica.lock if replica else nullcontext():
+                return copy()
+
+        snapshot, step = driver._jobs.replica._thread.submit(copy_between_commits).result(LIMIT)
         try:
             return snapshot.against(guest.logs[:1], step, volume)
         finally:

@@ -52,7 +52,13 @@ class SecondaryObserver:
         published. Messages that are still in the network are not awaited.
         """
         server = self._service._server
-        tick = server._on_tick
+        on_tick = server._on_tick
+
+        def tick() -> None:
+            for driver in self._service._guests.drivers.values():
+                driver._monitors_due_ns = 0
+            on_tick()
+
         # Ticks submit periodic jobs. On a slow machine, one of them would be due during every _drain().
         with patch.object(server, "_on_tick", lambda: None):
             until(self._drain, "the end of the secondary's earlier jobs")  # their results can make a check due

@@ -42,7 +42,7 @@ class MappedMemory:
     """
 
     def __init__(self, domains: DomainControl, nr_pfns: int) -> None:
-        self.lock = threading.Lock()
+        self.lock = threading.RLock()
         self.lost_pages = False  # in a move, because dom0 had no memory
         self._domains = domains
         self._nr_pfns = nr_pfns

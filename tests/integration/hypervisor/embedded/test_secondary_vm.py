@@ -94,7 +94,7 @@ def test_rollback_restores_pages_that_only_the_secondary_vm_or_a_concurrent_comm
 
         def copy_and_commit(replica: ReplicaView, pfns: Bitmap) -> None:
             copy(replica, pfns)
-            if not replica.lock.locked():
+            if not replica.lock._is_owned():  # type: ignore[attr-defined]
                 both.request("incr n", relay=False)
                 both.checkpoint()
 
@@ -185,7 +185,7 @@ def test_interrupt_ends_a_rollback_that_waits_for_a_stopped_secondary_vm(
         stop_process(both.vm_pid)
         rollback = thread.submit(both.vm.rollback, both.replica)
         until(lambda: both.vm._unanswered, "the rollback's request")
-        assert not both.replica.lock.locked()
+        assert not both.replica.lock._is_owned()  # type: ignore[attr-defined]
         both.vm.interrupt()
         with pytest.raises(HypervisorError, match="has ended"):
             rollback.result(PATIENCE)

@@ -68,7 +68,7 @@ class Standby:
         pages: dict[int, bytes] = {}
 
         def write(pfns: Sequence[int], data: bytes) -> None:
-            assert not self.replica.lock.locked()
+            assert not self.replica.lock._is_owned()  # type: ignore[attr-defined]
             pages.update({pfn: data[n * PAGE_SIZE : (n + 1) * PAGE_SIZE] for n, pfn in enumerate(pfns)})
             meanwhile()
 

@@ -64,7 +64,7 @@ class Secondary:
         self.held: list[ev.PartComplete] = []
 
         anything: Any = SimpleNamespace(
-            submit=lambda job, *args, **kwargs: self.jobs.append(partial(job, *args, **kwargs))
+            submit=lambda job, *args, **kwargs: self.jobs.append(partial(job, *args, **kwargs)), is_idle=False
         )
         nothing = lambda *_, **__: None  # noqa: E731
         restorer: Any = SimpleNamespace(
@@ -86,7 +86,7 @@ class Secondary:
         admit, commit = self.worker.admit, self.worker.commit
         self.worker.admit = lambda part: admit(self.reserved(part))  # type: ignore[method-assign]  # a tap
         self.worker.commit = lambda part: commit(self.reserved(part))  # type: ignore[method-assign]  # a tap
-        self.receiver = EpochReceiver(machine, self.worker, anything, Mock(send=nothing), METRICS)
+        self.receiver = EpochReceiver(machine, self.worker, Mock(replica=anything), Mock(send=nothing), METRICS)
 
     def reserved(self, part: Part) -> Part:
         assert part.memory.size > 0, "it is still in use"

@@ -158,7 +158,7 @@ class Shell:
     def _disks_quiet(self) -> None:
         assert self.guest.flags == lib.XEN_STATE_PAUSED
         assert not self.in_flight
-        assert not self.replica.lock.locked()
+        assert not self.replica.lock._is_owned()  # type: ignore[attr-defined]
         self.quiet_calls += 1
 
     def close(self) -> None:
