@@ -79,9 +79,13 @@ PROBES_MIN = 10  # per --peer-timeout
 FLUSH_TIMEOUT = 0.5  # s that an exit waits for the secondary's flush; that and a heartbeat take a third of it
 STATS_INTERVAL = 0.5  # s; between two readings of the output buffer, each of which costs a call to the guest's host
 READINGS_MIN = 10  # per --max-output-delay, because a packet's age is overestimated by up to the time between two
-# s; between two checks for ballooned-out memory. The guest may reclaim it immediately, and its balloon driver backs off
+# Between two checks for ballooned-out memory. The guest may reclaim it immediately, and its balloon driver backs off
 # for a second if that fails.
-MAINTENANCE_INTERVAL = 0.05
+MAINTENANCE_INTERVAL_NS = 50_000_000
+PUBLISH_INTERVAL_NS = 200_000_000  # between two snapshots while nothing changes; well below OVERDUE_NS
+
+# The events and instructions of an ordinary epoch. Unless the state changes, they change only counters in the status.
+_ROUTINE = frozenset({e.Tick, e.Checkpoint, e.Staged, e.SendPart, e.Sent, e.Acked, e.ReleaseOutput, e.ClearDirty})
 
 # An entry of the loop's queue. None: a tick is due.
 _Input = e.PrimaryEvent | ReplicaDigests | LocalChecksums | SessionMessage | Configuration | BaseException | None
@@ -101,11 +105,6 @@ def stats_interval(options: PrimaryOptions) -> float:
 def _settings(options: PrimaryOptions, policy: PrimaryPolicy, network: messages.ClientNetwork) -> messages.Settings:
     network = replace(network, probe_address=options.probe_address)
     return messages.Settings(policy.interval.ns, options.mode == "colo", network)
-
-
-def _is_intermediate(event: object) -> bool:
-    """Return whether this is a frequent event that changes no status, unless it causes an instruction."""
-    return isinstance(event.message if isinstance(event, SessionMessage) else event, (e.Sent, messages.RegionsReply))
 
 
 class PrimaryService:
@@ -226,8 +225,8 @@ class PrimaryService:
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._ticked_ns = clock()
         self._tick_queued_ns: int | None = None  # see _next_event()
-        self._stats_read_at = 0.0
-        self._maintained_at = 0.0
+        self._stats_read_ns = self._maintained_ns = 0
+        self._has_changed = True  # this iteration of the loop has to publish a snapshot
         self._trace = EventTrace()
         self._reporter = EngineReporter(
             self._machine,
@@ -379,13 +378,11 @@ class PrimaryService:
         while True:
             if self._sender.deadline <= self._clock():
                 self._sender.step()
-            count_at = self._count_backlog()
-            has_event = self._events.wait(
-                self._clock.seconds_until(min(self._tick_at(idle_until), count_at, self._sender.deadline))
-            )
+            count_at, tick_at = self._count_backlog(), self._tick_at(idle_until)
+            has_event = self._events.wait(self._clock.seconds_until(min(tick_at, count_at, self._sender.deadline)))
             now = self._clock()
             if not has_event:
-                if now >= self._tick_at(idle_until):  # a trigger may have moved it
+                if now >= tick_at:
                     return None
                 continue
             if now - self._ticked_ns >= TICK_NS and self._tick_queued_ns is None:
@@ -406,8 +403,9 @@ class PrimaryService:
     def _count_backlog(self) -> int:
         """Count the backlog if that is due, and return the next time. This only moves the state machine's deadline."""
         flow = self._machine.flow
-        if self._clock() >= flow.count_at:
-            flow.counted(*self._checkpointer.count_backlog(), self._clock())
+        if self._clock() < (count_at := flow.count_at):
+            return count_at
+        flow.counted(*self._checkpointer.count_backlog(), self._clock())
         return flow.count_at
 
     def _run_once(self) -> None:
@@ -420,6 +418,7 @@ class PrimaryService:
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
             storage_waiting = self._storage is not None and self._storage.is_waiting
             event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)
+            self._has_changed |= storage_waiting  # the agent acts on `awaits_storage`
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, ReplicaDigests):
@@ -429,28 +428,36 @@ class PrimaryService:
         if isinstance(event, LocalChecksums):
             assert self._comparer is not None, "only the comparer reads checksums"
             self._comparer.on_local(event)
-            return
-        progress = self._progress
-        if isinstance(event, Configuration):
+        elif isinstance(event, Configuration):
             self._apply(event)
         elif translated := self._on_message(event) if isinstance(event, SessionMessage) else event:
             self.handle(translated)
-        if self._progress != progress or not _is_intermediate(event):
-            self._end_iteration()
+        self._end_iteration()
 
     def _end_iteration(self) -> None:
-        """Check the host and the guest, do the periodic work, and publish. This costs more than most events."""
-        self._update_fitness()
-        ended = self._domain.ended() if self._exit_status is None else None
+        """Do what each event needs. The periodic work is expensive, so it runs only when due, or after a change."""
+        if self._exit_status is None:
+            self._check_guest()
+        if self._exit_status is None:
+            self._colo.update()
+        self._reporter.observe_epochs()
+        now = self._clock()
+        if self._has_changed or now - self._maintained_ns >= MAINTENANCE_INTERVAL_NS:
+            self._run_periodic_work(now)
+
+    def _check_guest(self) -> None:
+        if self._storage:
+            self._storage.observe()
+        ended, problem = self._domain.ended(), self._domain.problem
         suspect = ended is not None or (self._storage is not None and self._storage.has_error)
+        if suspect or problem:
+            self._update_fitness()  # it decides whether the replica is kept
         if suspect and (failure := self._checkpointer.volume_failure()):
             self.handle(failure)  # first, because the guest may have crashed on that error
         if ended is not None:
             self.handle(self._checkpointer.guest_ended(ended))
-        elif self._exit_status is None and (problem := self._domain.problem):
+        elif problem:
             self.handle(e.Unprotectable(problem))
-        self._observe()
-        self._reporter.publish(self._exit_status)
 
     def _apply(self, configuration: Configuration) -> None:
         """Pass reloaded options to each part that uses them. The COLO and scheduler drivers follow by themselves."""
@@ -469,6 +476,7 @@ class PrimaryService:
             self._metrics.max_output_delay(options.max_output_delay)
             self.handle(e.PolicyChanged(policy))
         self._reporter.reconfigure(configuration)
+        self._has_changed = True
 
     def handle(self, event: e.PrimaryEvent) -> None:
         """See EpochLoop."""
@@ -477,8 +485,11 @@ class PrimaryService:
         while result is not None:
             instructions = self._machine.handle(result, now := self._clock())
             self._trace.record(result, instructions, self._machine.state)
+            kinds = {type(result), *map(type, instructions)}
+            if not kinds <= _ROUTINE or (instructions and self._reporter.snapshot.status.not_ready):
+                self._has_changed = True
             if self._disk_capture:
-                suspending = any(isinstance(step, e.Checkpoint | e.SuspendGuest) for step in instructions)
+                suspending = e.Checkpoint in kinds or e.SuspendGuest in kinds
                 self._disk_capture.set_backpressure(enabled=self._machine.backpressure, suspending=suspending)
             result = None
             for step in instructions:
@@ -490,9 +501,10 @@ class PrimaryService:
         requested = isinstance(event, e.SwitchoverRequested)
         if requested or (self._machine.state, self._machine.peer_lost) != (before, was_lost):
             self._reporter.publish(self._exit_status)  # any other change waits for the end of this iteration
+            self._has_changed = True
         if requested:
             self._switchover_requested = False
-        if self._machine.state is PrimaryState.PROTECTED and before is not PrimaryState.PROTECTED:
+        if self._machine.state is not before and self._machine.state is PrimaryState.PROTECTED:
             self._memory.known = None
 
     def _execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
@@ -611,8 +623,10 @@ class PrimaryService:
                 self._content.respond(message)
             case messages.ColoReport():
                 self._colo.on_report(message)
+                self._has_changed = True
             case messages.SyncGrant():
                 self._sync.on_grant(message)
+                self._has_changed = True
         return self._peer.to_event(received)
 
     def record_colo_event(self, event: ColoEvent) -> None:
@@ -650,41 +664,49 @@ class PrimaryService:
 
     # ------------------------------------------------------------ periodic work
 
-    def _observe(self) -> None:
-        machine = self._machine
-        ready_until_ns = 0 if self._reporter.snapshot.status.not_ready else self._reporter.snapshot.expires_ns
-        self._control.progress(machine.epoch, _PHASES[machine.state], self._progress, ready_until_ns)
+    def _run_periodic_work(self, now: int) -> None:
+        machine, reporter = self._machine, self._reporter
+        self._update_fitness()
         if self._exit_status is None:
-            self._colo.update()
             self._sync.update(self._options.sync_rate)
-        if machine.state in REPLICATING and (settings := self._peer.settings_to_send(self._clock())):
+        if machine.state in REPLICATING and (settings := self._peer.settings_to_send(now)):
             self._control.send(settings)
-        now = self._clock() / 1e9
-        self._reporter.observe_acks()
-        if now - self._maintained_at >= MAINTENANCE_INTERVAL and not machine.guest_stopped:
-            self._maintained_at = now
-            if event := self._checkpointer.poll_suspend():
-                self.handle(event)
-            if not machine.guest_stopped:  # that event may have led to the last checkpoint of a switchover
-                self._checkpointer.maintain()
-                self._scheduling.maintain()
-            if machine.state is PrimaryState.PROTECTED and (
-                found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
-            ):
-                self.handle(found)
-            if self._colo.mirroring and self._exit_status is None:
-                self._read_output()  # no periodic ack shows that output leaves
-        if now - self._stats_read_at >= stats_interval(self._options) and self._exit_status is None:
-            self._stats_read_at = now
-            self._stats.mappings(self._memory.mappings.stats())
-            self._stats.lag(machine.epoch, machine.acked_epoch)
-            self._stats.disks(self._checkpointer.to_copy)
-            self._read_output()
-            self._check_storage()
+        if now - self._maintained_ns >= MAINTENANCE_INTERVAL_NS:
+            self._maintained_ns = now
+            self._maintain()
+        if now - self._stats_read_ns >= stats_interval(self._options) * 1e9 and self._exit_status is None:
+            self._stats_read_ns = now
+            self._read_statistics()
+        if self._has_changed or now - reporter.snapshot.published_ns >= PUBLISH_INTERVAL_NS:
+            self._has_changed = False
+            reporter.publish(self._exit_status)
+        ready_until_ns = 0 if reporter.snapshot.status.not_ready else reporter.snapshot.expires_ns
+        self._control.progress(machine.epoch, _PHASES[machine.state], self._progress, ready_until_ns)
+
+    def _maintain(self) -> None:
+        machine = self._machine
+        if not machine.guest_stopped and (event := self._checkpointer.poll_suspend()):
+            self.handle(event)
+        if machine.guest_stopped:  # also if that event has led to the last checkpoint of a switchover
+            return
+        self._checkpointer.maintain()
+        self._scheduling.maintain()
+        if machine.state is PrimaryState.PROTECTED and (
+            found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
+        ):
+            self.handle(found)
+        if self._colo.mirroring and self._exit_status is None:
+            self._read_output()  # no periodic ack shows that output leaves
+
+    def _read_statistics(self) -> None:
+        self._stats.mappings(self._memory.mappings.stats())
+        self._stats.lag(self._machine.epoch, self._machine.acked_epoch)
+        self._stats.disks(self._checkpointer.to_copy)
+        self._read_output()
+        self._check_storage()
+        self._has_changed = True
 
     def _update_fitness(self) -> None:
-        if self._storage:
-            self._storage.observe()
         own, peer = self._fitness.read(), self._reporter.peer_fitness()
         if (own, peer) != (self._machine.fitness, self._machine.peer_fitness):
             self._fitness.report(own, self._domain.info.name, lambda problem: self._execute(e.Alarm(problem)))

@@ -245,8 +245,9 @@ class PrimaryStats:
 
     def scrubbed(self, found: ScrubStatus) -> None:
         """Record the result of Scrub.status()."""
-        self._disks = replace(self._disks, scrub=found)
-        self._metrics.scrubbed(found)
+        if found != self._disks.scrub:
+            self._disks = replace(self._disks, scrub=found)
+            self._metrics.scrubbed(found)
 
     def mappings(self, stats: MappingStats) -> None:
         self._mapped_bytes = stats.mapped_bytes

@@ -125,16 +125,22 @@ class EngineReporter:
         self._capture_problem: Problem | None = None  # of the last checkpoint
         self._late_acks = LateAcks(self._options.peer_timeout, clock())
         self.snapshot = self._next_snapshot(None)  # the last one; any thread may read it
+        self._publish_epochs()
 
     # ------------------------------------------------------------ from any thread
 
     def read(self) -> StatusSnapshot[PrimaryStatus]:
-        """Return the last snapshot with current measurements."""
-        return self.snapshot.read(self._clock(), self._metrics.alarms)
+        """Return the last snapshot with the last event's epochs, and current measurements."""
+        snapshot, epoch, acked, in_flight = self._published
+        committed = self._stats.committed_up_to(acked)
+        status = replace(
+            snapshot.status, epoch=epoch, acked_epoch=acked, committed_epoch=committed, in_flight=in_flight
+        )
+        return replace(snapshot, status=status).read(self._clock(), self._metrics.alarms)
 
     def add_measurements(self, status: PrimaryStatus, age_ns: int) -> PrimaryStatus:
         """See StatusSource."""
-        ack, colo = self._peer.heartbeat_ack, status.colo
+        ack, colo, scheduler = self._peer.heartbeat_ack, status.colo, self._machine.scheduler
         return replace(
             self._stats.add_to(status),
             unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
@@ -142,7 +148,9 @@ class EngineReporter:
             fitness=self._fitness.read(),
             peer_fitness=self.peer_fitness(),
             links=self._links(),
-            overhead_limit=self._machine.scheduler.share,
+            overhead_limit=scheduler.share,
+            interval_ns=scheduler.interval_ns,
+            early_epochs={str(trigger): count for trigger, count in scheduler.early.items()},
             sent_bytes=self._sender.sent_bytes,
             staged_bytes=self._sender.staged_bytes,
             secondary_volumes=dict(zip(self._domain.info.disks, ack.capacities if ack else (), strict=False)),
@@ -183,16 +191,24 @@ class EngineReporter:
         self._stall = stall
         self._metrics.storage_stalled(stall.seconds if stall else 0)
 
-    def observe_acks(self) -> None:
-        """Measure whether the secondary is slow, unless the guest saturates it. Call this in each iteration."""
+    def observe_epochs(self) -> None:
+        """Publish the epochs. Measure whether the secondary is slow, unless the guest saturates it. Call this after
+        each event.
+        """
+        self._publish_epochs()
         machine = self._machine
         is_awaited = machine.in_flight > 0 and machine.output.buffering and not self.snapshot.status.throttle
         self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
+
+    def _publish_epochs(self) -> None:
+        machine = self._machine
+        self._published = self.snapshot, machine.epoch, machine.acked_epoch, machine.in_flight  # one assignment
 
     def publish(self, exit_status: ExitStatus | None) -> None:
         """Replace the snapshot. Then report a change, so that `status` is never older than the log or the history."""
         before = self.snapshot.status
         self.snapshot = self._next_snapshot(self.snapshot)
+        self._publish_epochs()
         status = self.snapshot.status
         if status.state != before.state:
             self._report_change(before.state, status, exit_status.pause_ns if exit_status else None)
@@ -222,12 +238,6 @@ class EngineReporter:
             not_ready=self._readiness(since, colo),
             peer=options.secondary.host,
             term=self._stored.term,
-            epoch=machine.epoch,
-            acked_epoch=machine.acked_epoch,
-            committed_epoch=self._stats.committed_up_to(machine.acked_epoch),
-            in_flight=machine.in_flight,
-            interval_ns=machine.scheduler.interval_ns,
-            early_epochs={str(trigger): count for trigger, count in machine.scheduler.early.items()},
             output_buffering=machine.output.buffering,
             can_force=machine.awaits_peer or machine.state is PrimaryState.HANDED_OVER,
             switching=machine.switching,

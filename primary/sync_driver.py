@@ -63,7 +63,7 @@ class SyncDriver:
         self._grant = grant, self._clock()
 
     def update(self, rate: int | None, *, capturing: bool = False) -> None:
-        """Call this in each iteration of the loop, and with `capturing` before each part that is no checkpoint.
+        """Call this periodically, after each change, and with `capturing` before each part that is no checkpoint.
         `rate`: this host's --sync-rate, in bytes/s.
         """
         sync, now = self._sync, self._clock()

@@ -112,7 +112,8 @@ class FitnessMonitor:
 
     def read(self) -> Fitness:
         """Return the fitness as of now. Thread-safe and non-blocking."""
-        return Fitness(*(source() for source in self._sources))
+        storage, state_directory, client_network = self._sources
+        return Fitness(storage(), state_directory(), client_network())
 
     def report(self, fitness: Fitness, guest: str, alarm: Callable[[Problem], object]) -> None:
         """Raise one alarm for each resource that has newly failed, and log each recovery. Event loop only."""

@@ -14,22 +14,14 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from prometheus_client import (
-    CollectorRegistry,
-    Counter,
-    Gauge,
-    Histogram,
-    Info,
-    Metric,
-    ProcessCollector,
-    Summary,
-    generate_latest,
-)
+from prometheus_client import CollectorRegistry, Counter, Gauge, Info, Metric, ProcessCollector, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, StateSetMetricFamily
 
 from checkpointd import __version__
+from checkpointd.daemon.distributions import Histogram, PhaseSummary
 from checkpointd.daemon.states import RoleState, SecondaryState
 from checkpointd.daemon.status import (
     Bottleneck,
@@ -61,7 +53,7 @@ SECONDS = (
 NS = 1e9  # nanoseconds in a second
 NEVER = math.nan  # value of a timestamp gauge whose event has not occurred; omitted from scrapes
 
-MetricT = TypeVar("MetricT", Counter, Gauge, Histogram, Summary)
+MetricT = TypeVar("MetricT", Counter, Gauge)
 
 
 class LabelledRegistry(CollectorRegistry):
@@ -265,6 +257,7 @@ FAILOVER_SECONDS = (
 PAGES = tuple(4.0**power for power in range(11))  # buckets in pages: from one page to 4 GiB
 
 PHASES = ("suspend", "harvest", "stage", "context", "audit", "devices", "output", "resume")
+_phase_times_ns = attrgetter(*(f"{phase}_ns" for phase in PHASES))  # of a CaptureResult
 EPOCH_RESULTS = ("acked", "failed", "too-large", "abandoned")
 FAILOVER_REASONS = ("peer-timeout", "engine-lost")
 SECONDARY_VM_STATES = ("none", "creating", "rolling-back", "comparing", "diverged", "failed")
@@ -282,14 +275,11 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         super().__init__(states, clock)
         self.describe_process()
         self._identity = {"role": "primary", "domain": domain, "uuid": uuid}
-        self._phases = each(
-            Summary(
-                "checkpointd_epoch_phase_seconds",
-                "Duration of each phase of a pause. The domain is stopped in all phases except suspend.",
-                ["phase"],
-                registry=self.registry,
-            ),
-            PHASES,
+        self._phases = PhaseSummary(
+            "checkpointd_epoch_phase_seconds",
+            "Duration of each phase of a pause. The domain is stopped in all phases except suspend.",
+            phases=PHASES,
+            registry=self.registry,
         )
         self._pause = self._seconds("epoch_pause", "Time from a checkpoint's suspend request to the resume.")
         self._send_time = self._seconds("epoch_send", "Time to send an epoch.")
@@ -434,10 +424,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
 
     def paused(self, result: CaptureResult) -> None:
         """Count a finished pause, whether or not it succeeded."""
-        times = {phase: getattr(result, f"{phase}_ns") for phase in PHASES}
-        for phase, nanoseconds in times.items():
-            if nanoseconds:  # 0: it was not reached
-                self._phases[phase].observe(nanoseconds / NS)
+        self._phases.observe(_phase_times_ns(result))
         if result.pause_ns:
             self._pause.observe(result.pause_ns / NS)
             self._dirty.observe(result.dirty)

@@ -19,7 +19,7 @@ from checkpointd.util.problem import Problem
 Status = TypeVar("Status", bound=GuestStatus)
 
 NOT_EXPECTED: Final = INACTIVE_STATES | {PrimaryState.STOPPING}  # the guest is not expected to be protected
-OVERDUE_NS: Final = 1_000_000_000  # the driver of an older snapshot hangs; it publishes at least four times a second
+OVERDUE_NS: Final = 1_000_000_000  # the driver of an older snapshot hangs; it publishes several times a second
 HUNG_NS: Final = 3_000_000_000  # beyond --peer-timeout, which is longer on slow hosts; then a snapshot proves nothing
 HUNG: Final = Problem(
     "daemon-unresponsive",

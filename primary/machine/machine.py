@@ -214,7 +214,7 @@ class PrimaryMachine:
     @property
     def sync_may_wait(self) -> bool:
         """Whether a sync may be queued and limited, because no client waits for it."""
-        return self.state is PrimaryState.SYNCING and not self.output.buffering
+        return not self.output.buffering and self.state is PrimaryState.SYNCING
 
     def deadline(self) -> int | None:
         """Return the latest time for the next Tick. None: there is no deadline."""
@@ -251,7 +251,8 @@ class PrimaryMachine:
             self._emit(send)
         resyncing = self._next.has_resync and self._replica_epoch is not None
         self._yield.update(now, disconnected=self.state is PrimaryState.DISCONNECTED, resyncing=resyncing)
-        self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
+        if self._switchover.is_pending or self._yield.fault:
+            self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
         self._resume_if_due()
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
         if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
@@ -260,9 +261,14 @@ class PrimaryMachine:
         return self._out
 
     def _dispatch(self, event: e.PrimaryEvent) -> None:
-        match event:
+        match event:  # those of each epoch first, because the cases are tested in order
             case e.Tick():
                 self._on_tick(event)
+            case e.Staged():
+                self._on_staged(event)
+            case e.Acked(epoch, part):
+                if head := self._in_flight.acked(epoch, part):
+                    self._complete_part(head)
             case e.HelloAcked():
                 self._on_hello_ack(event)
             case e.NoReplicaReceived() if self.state is PrimaryState.CONNECTING:  # no epoch can be in flight
@@ -282,8 +288,6 @@ class PrimaryMachine:
                 if self._next.phase is CapturePhase.WAITING and self.state in (PrimaryState.SYNCING, *INTERRUPTED):
                     self._next.start_sync()
                 self._next.stall.progressed(self._now)
-            case e.Staged():
-                self._on_staged(event)
             case e.ArenaOverflow():
                 self._next.overflowed(event, self._now, buffering=self.output.buffering)
             case e.GuestSuspended():
@@ -316,9 +320,6 @@ class PrimaryMachine:
                 # An unacked part is still in its arena, and the secondary will report which frames are missing.
                 if self._in_flight.delivered(epoch, part, self._now, complete=False):
                     self._alarm_once(event, problems.send_failed(epoch, error))
-            case e.Acked(epoch, part):
-                if head := self._in_flight.acked(epoch, part):
-                    self._complete_part(head)
             case e.FramesMissing(epoch, part, ranges):
                 if send := self._in_flight.resend(epoch, part, ranges, self._now):
                     self._emit(send)
@@ -544,7 +545,7 @@ class PrimaryMachine:
         those parts may take a minute on a slow link. A disk resync also waits, because its start discards the write log
         records from which the parts are sent.
         """
-        ends_full_sync = self._next.phase is CapturePhase.CHECKPOINT and self.acked_epoch is None
+        ends_full_sync = self.acked_epoch is None and self._next.phase is CapturePhase.CHECKPOINT
         awaits_acks = self.in_flight and (self._next.starts_resync or ends_full_sync or self._last_epoch_due)
         if self.state not in REPLICATING or self._capture_stopped or awaits_acks:
             return None
@@ -571,7 +572,7 @@ class PrimaryMachine:
 
     def _capture_next(self) -> None:
         """Issue the capture of the next part if it is due."""
-        if self._last_epoch_due and (problem := self.suspend_problem):
+        if self._next.suspend.problem and self._last_epoch_due and (problem := self.suspend_problem):
             self._switchover.cancel(problem, self._now)
         arena, epoch, buffering = self._next_arena(), self._next, self.output.buffering
         if epoch.must_suspend(self._now, has_arena=arena is not None):

@@ -29,11 +29,15 @@ FACTS = {
     fact: {state: cell == "yes" for state, cell in zip(PrimaryState, row.split(), strict=True) if cell != "."}
     for fact, row in _TABLE.items()
 }
+_REQUIRED = {state: {fact: row[state] for fact, row in FACTS.items() if state in row} for state in PrimaryState}
 
 
 def violated_fact(state: PrimaryState, facts: Mapping[str, bool]) -> str | None:
     """Return the first of `facts` whose value is not allowed in `state`."""
-    return next((fact for fact, value in facts.items() if FACTS[fact].get(state, value) != value), None)
+    for fact, required in _REQUIRED[state].items():
+        if facts[fact] != required:
+            return fact
+    return None
 
 
 class OutputCommit:

@@ -85,7 +85,7 @@ class Switchover:
     @property
     def ends_capture(self) -> bool:
         """Whether no further part may be captured."""
-        return self._step not in (None, SwitchoverStep.PREPARING) and not self.awaits_checkpoint
+        return self._step is not None and self._step is not SwitchoverStep.PREPARING and not self.awaits_checkpoint
 
     def colo_changed(self, *, in_use: bool) -> None:
         """See ColoUseChanged."""
@@ -102,7 +102,8 @@ class Switchover:
 
     def advance(self, epoch: int | None, in_flight: int, now: int, *, keeps_replica: bool) -> None:
         """Start or cancel a yield, and complete any switchover that takes no last checkpoint. Call this after each
-        event. `epoch`: from which the secondary could continue the guest, once no part is `in_flight`.
+        event while one is pending, or this host has a fault. `epoch`: from which the secondary could continue the
+        guest, once no part is `in_flight`.
         """
         due = self._yields.fault if epoch and not self._yields.obstacle(now, has_replica=True) else None
         if not self.is_pending:

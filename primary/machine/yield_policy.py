@@ -29,8 +29,7 @@ class YieldPolicy:
 
     def __init__(self, policy: PrimaryPolicy, last: LastYield | None) -> None:
         """`last`: the yield that has brought the guest here since this host's boot."""
-        self.own: Fitness = NO_EVIDENCE
-        self.peer: Fitness = NO_EVIDENCE
+        self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
         self.end_deferred = False  # the last result of defer_end()
@@ -47,11 +46,11 @@ class YieldPolicy:
     def fault(self) -> Fault | None:
         """Why this host is unfit."""
         past = self.damage or self._resync_fault
-        return Fault(Resource.STORAGE, past) if past else self.own.fault
+        return Fault(Resource.STORAGE, past) if past else self._own_fault
 
     @property
     def storage_failed(self) -> bool:
-        return self.damage is not None or self._resync_fault is not None or self.own.storage.failed
+        return self.damage is not None or self._resync_fault is not None or self._own_storage_failed
 
     @property
     def replica_is_better(self) -> bool:
@@ -72,6 +71,8 @@ class YieldPolicy:
 
     def fitness_changed(self, own: Fitness, peer: Fitness) -> None:
         self.own, self.peer = own, peer
+        # Each event reads these several times.
+        self._own_fault, self._own_ok, self._own_storage_failed = own.fault, own.ok, own.storage.failed
 
     def storage_polled(self, *, waiting: bool) -> None:
         """Record whether requests to a volume of this host make no progress."""
@@ -88,11 +89,11 @@ class YieldPolicy:
         """
         if not resyncing or self.obstacle(now, has_replica=True) not in (None, problems.YIELD_UNCONFIRMED):
             self._resync_fault = None
-        elif self.own.storage.failed:
+        elif self._own_storage_failed:
             self._resync_fault = self.own.storage.problem
         if (fault := self.fault) is None:
             self._confirmed_ns.clear()
-            if self.own.ok:
+            if self._own_ok:
                 self._shared_until_ns, self._retry_ns, self._retry_after_ns = 0, 0, FIRST_RETRY_NS
             return
         failed = {fault.resource, *(name for name, each in self.own.by_resource().items() if each.failed)}

@@ -26,10 +26,10 @@ def block_epoch_loop(engine: Engine) -> tuple[threading.Event, threading.Event]:
     first when it blocks, and the second unblocks it. No further epoch starts.
     """
     blocked, unblock = threading.Event(), threading.Event()
-    service, observe = engine.service, engine.service._observe
+    service, end_iteration = engine.service, engine.service._end_iteration
 
     def held() -> None:
-        observe()
+        end_iteration()
         if service._events.empty() and service._stats.committed == engine.epoch - 1:
             blocked.set()
             assert unblock.wait(LIMIT)
@@ -37,7 +37,7 @@ def block_epoch_loop(engine: Engine) -> tuple[threading.Event, threading.Event]:
     # On a slow machine, the next epoch would always start before the previous one is committed. And any late event
     # would start one after the block, which would wait for a dead guest until the suspend timeout.
     engine.machine._next_arena = lambda: None  # type: ignore[method-assign]
-    engine.service._observe = held  # type: ignore[method-assign]  # the tap
+    engine.service._end_iteration = held  # type: ignore[method-assign]  # the tap
     return blocked, unblock
 
 

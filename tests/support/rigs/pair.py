@@ -606,7 +606,7 @@ class Engine:
         """Wait until the replica includes the guest's current state."""
         wanted = self.epoch + 1  # the current epoch's dirty log may have been read already
         until(
-            lambda: (self.service._reporter.snapshot.status.committed_epoch or 0) >= wanted or self.thread.over,
+            lambda: (self.service.status().committed_epoch or 0) >= wanted or self.thread.over,
             f"the commit of epoch {wanted}; {self.service.status()}",
         )
         assert not self.thread.over, f"the engine ended: {self.thread.ending or self.thread.error!r}"

@@ -30,6 +30,7 @@ def handled_by_busy_loop(durations_ns: list[int], source: str) -> list[type]:
     now, handled = [0], list[type]()
     service = Mock(_clock=Clock(lambda: now[0]), _events=EventQueue(), _ticked_ns=0, _progress=0, _tick_queued_ns=None)
     service._sender.deadline = NEVER
+    service._storage, service._has_changed = None, False
     service._options.heartbeat = TICK_NS
     service._machine.deadline.return_value = service._colo.deadline = None
     service._count_backlog.return_value = NEVER
