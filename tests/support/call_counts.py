@@ -23,8 +23,11 @@ class CallCounter:
         self._log: list[tuple[str, CodeType, CodeType]] = []
         self._names = threading.local()
 
+    def clear(self) -> None:
+        self._log = []
+
     def take(self) -> dict[str, Calls]:
-        """Return the calls since the last take(), by the name of their thread."""
+        """Return the calls since the last take() or clear(), by the name of their thread."""
         log, self._log = self._log, []
         found: dict[str, Calls] = {}
         for thread, function, caller in log:

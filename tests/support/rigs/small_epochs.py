@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -9,9 +10,11 @@ from unittest.mock import patch
 from checkpointd.hypervisor.embedded.kv import KvClient
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.util.clock import Clock
-from tests.support.rigs.pair import LIMIT, MS, Pair
+from tests.support.processes import until
+from tests.support.rigs.pair import LIMIT, MS, Engine, Pair
 
 DISK = 8 << 20  # bytes
+WAITS = ("wait", "poll")  # the functions in which the two loops block
 HEARTBEAT_NS = 10_000 * MS  # the longest, because the control link waits in real time
 
 
@@ -24,25 +27,37 @@ def stopped(clock: Clock) -> Iterator[None]:
 
 
 @contextmanager
-def small_epochs(pair: Pair, *, disk: bool) -> Iterator[Callable[[], None]]:
-    """Protect a guest, and yield a function that runs one epoch: a client's request changes a few pages, and with
-    `disk` one block. The function returns once the client has the reply.
-    """
-    guest, secondary = pair.guest(disk=DISK if disk else 0), pair.secondary()
-    engine = pair.engine(guest, secondary, interval=None, heartbeat=HEARTBEAT_NS)
-    engine.wait("protected")
+def checkpoints_only_for_output(engine: Engine) -> Iterator[None]:
+    """Start a checkpoint as soon as output waits. No other one is scheduled, after that which already is."""
     scheduler = engine.machine.scheduler
     plan = scheduler._plan
 
     def plan_without_delay(now: int) -> None:
-        plan(now)
+        plan(now)  # for its cost
         scheduler.next_start = NEVER if scheduler._first_output == NEVER else now
 
+    with patch.object(scheduler, "_plan", plan_without_delay):
+        yield
+
+
+@contextmanager
+def small_epochs(pair: Pair, *, disk: bool) -> Iterator[Callable[[], None]]:
+    """Protect a guest, and yield a function that runs one epoch: a client's request changes a few pages, and with
+    `disk` one block. The function returns once the client has the reply, and both loops wait again.
+    """
+    guest, secondary = pair.guest(disk=DISK if disk else 0), pair.secondary()
+    engine = pair.engine(guest, secondary, interval=None, heartbeat=HEARTBEAT_NS)
+    engine.wait("protected")
     client = KvClient(guest.transport(), "client", retry=LIMIT, timeout=LIMIT)  # a retry would cause an epoch
     client.set("key", "0")
 
+    def loops_wait() -> bool:
+        frames = sys._current_frames()
+        return all(frames[each.thread._thread.ident or 0].f_code.co_name in WAITS for each in (engine, secondary))
+
     def run_epoch() -> None:
         client.request("save" if disk else "incr", "key")
+        until(loops_wait, "the end of the epoch")
 
-    with stopped(engine.clock), stopped(secondary.clock), patch.object(scheduler, "_plan", plan_without_delay):
+    with stopped(engine.clock), stopped(secondary.clock), checkpoints_only_for_output(engine):
         yield run_epoch
