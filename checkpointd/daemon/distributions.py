@@ -1,6 +1,6 @@
 """Prometheus histograms and summaries that leave all but two additions to the scrape.
 
-An epoch makes over a dozen observations. With the classes of prometheus_client, those were a tenth of its cost.
+An epoch makes over a dozen observations. With the classes of prometheus_client, each takes four calls and two locks.
 """
 
 from __future__ import annotations
@@ -8,7 +8,9 @@ from __future__ import annotations
 import threading
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import accumulate
+from time import monotonic
 
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.core import HistogramMetricFamily, SummaryMetricFamily
@@ -29,6 +31,15 @@ class Histogram:
         with self._lock:
             self._counts[bisect_left(self._bounds, value)] += 1
             self._sum += value
+
+    @contextmanager
+    def time(self) -> Iterator[None]:
+        """Observe the duration of a block in seconds, also if it raises."""
+        start = monotonic()
+        try:
+            yield
+        finally:
+            self.observe(monotonic() - start)
 
     def collect(self) -> Iterator[Metric]:
         with self._lock:

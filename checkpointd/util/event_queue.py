@@ -80,5 +80,5 @@ class EventQueue(Generic[T]):
         self._wake.close()
 
     def _build_poll_set(self) -> None:
-        self._poll_set = (_PollFd * len(self._callbacks))(*((fd, select.POLLIN) for fd in self._callbacks))
+        self._poll_set = (_PollFd * len(self._callbacks))(*(_PollFd(fd, select.POLLIN) for fd in self._callbacks))
         self._entries = list(self._poll_set)  # views of the array, which are slow to create
