@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import logging
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -30,7 +31,6 @@ from checkpointd.util.errors import (
     SplitBrainError,
     StateError,
 )
-from checkpointd.wire.frames import Kind
 from checkpointd.wire.messages import SyncedDisks
 
 if TYPE_CHECKING:
@@ -44,17 +44,18 @@ _DELAYED_SUSPENDS = {-errno.EINPROGRESS: SuspendState.PENDING, -errno.ECANCELED:
 def _staged(
     arena: int, outcome: CaptureResult, writes: int, *, closed: int | None = None, first_pass: bool = False
 ) -> e.Staged:
-    empty = outcome.zeros + outcome.gone
     return e.Staged(
         arena,
-        outcome.pages + empty,
+        outcome.written,
         outcome.remaining,
         closed,
         outcome.pause_ns,
-        empty,
+        outcome.zeros + outcome.gone,
         writes,
         first_pass=first_pass,
         suspend_ns=outcome.suspend_ns,
+        dirty=outcome.dirty,
+        uncached=outcome.uncached,
     )
 
 
@@ -127,7 +128,13 @@ class Checkpointer:
         self.pauses += 1
         self.pausing = True
         outcome = self._memory.take(
-            step.arena, disks + tables, stay=step.keep_suspended, timeout_ns=step.timeout_ns, output_waiting=waiting
+            step.arena,
+            disks + tables,
+            stay=step.keep_suspended,
+            keep_log=step.keep_log,
+            hot=step.hot,
+            timeout_ns=step.timeout_ns,
+            output_waiting=waiting,
         )
         if step.throttled:
             outcome = replace(outcome, suspend_ns=outcome.suspend_ns + self._suspend_ns)
@@ -139,6 +146,8 @@ class Checkpointer:
             if starts_buffering and closed is None and not isinstance(failure, e.GuestEnded):
                 output.unplug()  # no epoch was captured, so no replica can exist
             return failure
+        if not step.keep_log:
+            self._metrics.dirty_log_cleaned()
         writes = self._take_writes(step.arena, outcome.closed[0] if disks else None, step.epoch)
         if isinstance(writes, e.PrimaryEvent):
             if step.keep_suspended:
@@ -201,7 +210,8 @@ class Checkpointer:
         if isinstance(writes, e.PrimaryEvent):
             return writes
         self._stats.precopied(outcome)
-        self.sync.precopied(outcome.pages, outcome.zeros + outcome.known, self._clock())
+        skipped = outcome.zeros + outcome.known + outcome.unchanged
+        self.sync.precopied(outcome.pages + outcome.deltas, skipped, self._clock())
         first_pass = self.sync.in_first_pass or outcome.dirty == self._domain.info.nr_pfns
         return _staged(step.arena, outcome, writes, first_pass=first_pass)
 
@@ -238,12 +248,12 @@ class Checkpointer:
         if self._disks is None:
             return 0
         if failure := self.volume_failure():  # after the pause, so an error that is in the captured memory is found
-            self._memory.dirty.requeue(arena)
+            self._memory.requeue(arena)
             return failure
         try:
             writes = self._disks.take(arena, self._memory.key, closed, epoch)
         except NativeError as error:
-            self._memory.dirty.requeue(arena)
+            self._memory.requeue(arena)
             self._metrics.failed()
             if failure := self.volume_failure():  # it has just ended the logging of writes
                 return failure
@@ -267,11 +277,10 @@ class Checkpointer:
         """Bytes that the disk resync has left."""
         return self._disks.to_copy if self._disks else 0
 
-    def part(self, arena: int) -> list[Frame]:
+    def part(self, arena: int) -> Sequence[Frame]:
         """Return the memory and the disk writes of the part in `arena`."""
         memory = self._memory.part(arena)
-        pages = [Frame(Kind.PAGES, record, b"") for record in memory.records]
-        return [*pages, *memory.frames, *(self._disks.frames(arena) if self._disks else ())]
+        return [*memory, *self._disks.frames(arena)] if self._disks else memory
 
     def retain(self, arena: int) -> None:
         """Free the arena of an acked pre-copy part. Its dirty bits are kept until the epoch is acked."""
@@ -287,7 +296,7 @@ class Checkpointer:
 
     def requeue_all(self) -> None:
         """Free all arenas, because their parts will never be acked. The sender must have stopped reading them."""
-        self._memory.dirty.requeue_all()
+        self._memory.requeue_all()
         if self._disks:
             self._disks.discard()
 

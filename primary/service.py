@@ -207,6 +207,7 @@ class PrimaryService:
             mapping_budget=domain.mapping_limit(options.mapping_budget),
             audit_pages=options.audit_pages,
             suspend_timeout_ns=options.suspend_timeout,
+            cache_bytes=self._machine.policy.cache_pages * PAGE_SIZE,
             unlogged=domain.unlogged,
             clock=clock,
         )

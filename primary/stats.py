@@ -180,7 +180,7 @@ class PrimaryStats:
     def paused(self, outcome: CaptureResult) -> None:
         """Record a finished pause, successful or not."""
         self._metrics.paused(outcome)
-        self._dirty = outcome.dirty
+        self._dirty = outcome.dirty if outcome.status else outcome.written
         if outcome.pause_ns:
             self._pauses.append(outcome.pause_ns)
             self._overhead.paused(outcome.pause_ns, self._clock())
@@ -190,7 +190,7 @@ class PrimaryStats:
 
     def precopied(self, outcome: CaptureResult) -> None:
         self._metrics.precopy_iteration(outcome)
-        done = outcome.pages + outcome.zeros + outcome.known
+        done = outcome.written - outcome.gone + outcome.known
         self.copied = min(self.copied + done, self._ram_pages)
 
     def acked(self, epoch: int) -> None:

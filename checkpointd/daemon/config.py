@@ -292,15 +292,15 @@ class PrimaryOptions(CommonOptions):
     compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
-        "compress disk writes, and delta-encode and compress pages; auto: pages only when that saves time",
+        "compress disk writes and pages with Zstandard; auto: pages only when that saves time",
         reloadable=True,
     )
     delta_cache: int | None = setting(
         size("1MiB", "1TiB"),
         "",
-        "cache of previously sent pages for delta encoding; allocated on demand, by default up to 64MiB to 256MiB",
+        "cache of previously sent pages, for deltas and hot pages; allocated on demand, by default up to 64MiB to "
+        "256MiB",
         advanced=True,
-        reloadable=True,
     )
     output_buffer: int = setting(
         size("1MiB", "64GiB"),

@@ -263,7 +263,7 @@ FAILOVER_REASONS = ("peer-timeout", "engine-lost")
 SECONDARY_VM_STATES = ("none", "creating", "rolling-back", "comparing", "diverged", "failed")
 FENCE_RESULTS = ("fenced", "failed")
 MAPPING_EVENTS = ("hits", "misses", "evicted", "invalidated")
-PAGE_KINDS = ("data", "zero", "unpopulated", "unchanged")
+PAGE_KINDS = ("data", "delta", "zero", "unpopulated", "unchanged")
 
 
 class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
@@ -288,6 +288,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._dirty = Histogram(
             "checkpointd_epoch_dirty_pages", "Dirty pages per epoch.", buckets=PAGES, registry=self.registry
         )
+        self._cleans = self._counter("dirty_log_cleans", "Checkpoints that write-protected all pages again.")
         self._dirty_total = self._counter("dirty_pages", "Dirty pages captured.")
         self._pages = each(
             self._counter(
@@ -427,10 +428,13 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._phases.observe(_phase_times_ns(result))
         if result.pause_ns:
             self._pause.observe(result.pause_ns / NS)
-            self._dirty.observe(result.dirty)
+            self._dirty.observe(result.dirty if result.status else result.written)
         if result.status > 0:  # the dirty set does not fit an arena
             self._epochs["too-large"].inc()
         self._staged(result)
+
+    def dirty_log_cleaned(self) -> None:
+        self._cleans.inc()
 
     def precopy_iteration(self, result: CaptureResult) -> None:
         self._iterations.inc()
@@ -438,11 +442,12 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
 
     def _staged(self, result: CaptureResult) -> None:
         # Not `result.dirty`, which includes the pages that are left for the next capture.
-        self._dirty_total.inc(result.pages + result.zeros + result.gone + result.known)
+        self._dirty_total.inc(result.written + result.known)
         self._pages["data"].inc(result.pages)
+        self._pages["delta"].inc(result.deltas)
         self._pages["zero"].inc(result.zeros)
         self._pages["unpopulated"].inc(result.gone)
-        self._pages["unchanged"].inc(result.known)
+        self._pages["unchanged"].inc(result.known + result.unchanged)
 
     def failed(self) -> None:
         """Count a pause or pre-copy iteration that failed. Its pages stay dirty."""
@@ -567,7 +572,7 @@ class ReplicaMetrics(GuestMetrics[ReplicaStatus]):
         self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), ("committed", "discarded"))
         self._audited = self._counter("audit_pages", "Pages compared after a commit.")
         self._mismatches = self._counter(
-            "audit_mismatches", "Audited pages that differed: writes missed by the dirty log."
+            "audit_mismatches", "Audited pages that differed: missed writes, or a corrupt replica."
         )
         self._internal_error_at = self._gauge(
             "internal_error_timestamp_seconds", "Time of the last internal error for this guest; 0 before the first."

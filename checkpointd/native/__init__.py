@@ -27,7 +27,7 @@ from checkpointd.native.checkpoint import (
     suspend,
 )
 from checkpointd.native.checksums import PageChecksums
-from checkpointd.native.delta import DeltaResult, PageCache, base_pfns, body_size, decode_delta
+from checkpointd.native.delta import base_pfns, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (
     audit,
@@ -44,6 +44,7 @@ from checkpointd.native.image import (
 )
 from checkpointd.native.library import address_of, check_up_to_date, simd_name
 from checkpointd.native.mappings import Mappings, MappingStats
+from checkpointd.native.page_cache import PageCache
 from checkpointd.native.patching import BasePages, DeltaBaseError, check_deltas, patch, split_deltas
 from checkpointd.native.selftest import self_test
 
@@ -56,7 +57,6 @@ __all__ = [
     "CaptureResult",
     "CopyThreads",
     "DeltaBaseError",
-    "DeltaResult",
     "DigestKey",
     "LateSuspendState",
     "MappingStats",
@@ -66,7 +66,6 @@ __all__ = [
     "address_of",
     "audit",
     "base_pfns",
-    "body_size",
     "check_deltas",
     "check_record",
     "check_up_to_date",

@@ -24,7 +24,7 @@ class Arena:
     """
 
     def __init__(self, pages: int, nr_pfns: int, context_bytes: int = 1 << 20, audit_pages: int = 64) -> None:
-        """Allocate space for `pages` pages with data, and for as many zero and unpopulated pfns.
+        """Allocate space for `pages` pages or deltas, and for as many zero and unpopulated pfns.
 
         `context_bytes`: space for the tail records. `audit_pages`: clean pages to audit in each pause. Raises
         ValueError, CheckpointdError (out of memory).
@@ -72,11 +72,17 @@ class Arena:
 
     @property
     def records(self) -> list[memoryview]:
-        """The staged pages with data, as complete PAGE_DATA records (head, pfn words, pages) of 1 to 256 pages each."""
+        """The pages staged whole, as complete PAGE_DATA records (head, pfn words, pages) of 1 to 256 pages each."""
         arena = self.handle
         length = ffi.new("uint64_t *")
         count = -(-arena.pages // lib.CK_SLOT_PAGES)
         return [self._part(lib.ck_arena_record(arena, i, length), length[0]) for i in range(count)]
+
+    @property
+    def deltas(self) -> list[memoryview]:
+        """The pages staged as deltas, as payloads of DELTAS frames."""
+        arena, length = self.handle, ffi.new("uint64_t *")
+        return [self._part(lib.ck_arena_deltas(arena, i, length), length[0]) for i in range(arena.delta_slots)]
 
     @property
     def zero_pfns(self) -> memoryview:

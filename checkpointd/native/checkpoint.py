@@ -24,10 +24,11 @@ if TYPE_CHECKING:
     from checkpointd.native.bitmap import Bitmap
     from checkpointd.native.digest import DigestKey
     from checkpointd.native.mappings import Mappings
+    from checkpointd.native.page_cache import PageCache
 
 
 MAX_COPY_THREADS = 3  # for the default; memory bandwidth limits the gain from more threads
-TOO_MANY = lib.CK_TOO_MANY  # CaptureResult.status: the dirty set does not fit the arena
+TOO_MANY = lib.CK_TOO_MANY  # CaptureResult.status: the changed pages do not fit the arena
 # Maximum pages scanned by one pre-copy iteration. Pages that the secondary already has use no arena space, so the arena
 # alone does not bound an iteration. Scanning 1 GiB takes 0.2 s, during which the primary serves no requests.
 SCAN_LIMIT = 1 << 18
@@ -71,9 +72,13 @@ class CaptureResult:
     output_ns: int
     resume_ns: int
     stopped_ns: int  # from suspended to running, so all phases after the first; 0 for a pre-copy iteration
-    pages: int  # pages staged with data
+    pages: int  # pages staged whole
+    deltas: int  # pages staged as deltas
     zeros: int  # pages staged as all zero
     gone: int  # pfns staged as unpopulated
+    uncached: int  # those of `pages` and `zeros` that the cache did not have
+    unchanged: int  # dirty pages omitted because they equal the cache
+    written: int  # the staged pages, and the unchanged ones beyond `hot`: the guest has written at least these
     known: int  # pages skipped because the secondary already has them
     dirty: int  # bits in `pending` after the harvest
     remaining: int  # bits in `pending` at the end
@@ -154,6 +159,9 @@ def pause(
     arena: Arena,
     *,
     key: DigestKey,
+    cache: PageCache | None = None,
+    keep_log: bool = False,
+    hot: int = 0,
     audit: Bitmap | None = None,
     audit_cursor: int = 0,
     suspend_timeout_ns: int,
@@ -168,6 +176,10 @@ def pause(
     Dirty pages are added to `pending`, and move to `carried` when staged. `carried` must be empty. The caller clears it
     when the epoch is acknowledged, or merges it back into `pending` if the epoch is aborted.
 
+    Pages that equal their copy in `cache` are omitted, and those with few changes become deltas. The caller clears the
+    cache if the epoch is aborted. With `keep_log` the dirty log is not cleaned. `hot`: the pages that the last pause
+    has left in it. They count toward the arena's limit only if they have changed.
+
     `audit` selects the pages to audit; None: all that were ever staged through `mappings`. Clean pages are audited
     round-robin from pfn `audit_cursor`. `outputs` are addresses of `struct ck_output` (csrc/output.h), closed in this
     order. With `keep_suspended` a successful pause leaves the guest suspended until the domain is closed.
@@ -176,7 +188,9 @@ def pause(
     in the result.
     """
     request = _request(table, mappings, pending, carried, arena, audit_cursor, detect_zero)
-    request.key = key.key
+    request.key, request.keep_log, request.hot = key.key, keep_log, hot
+    if cache is not None:
+        request.cache = cache.handle
     if audit is not None:
         request.audit = handle_of(audit, mappings.nr_pfns)
     request.suspend_timeout_ns = suspend_timeout_ns
@@ -202,6 +216,7 @@ def precopy(
     cursor: int,
     detect_zero: bool = True,
     key: DigestKey | None = None,
+    cache: PageCache | None = None,
     known: WriteableBuffer | None = None,
     scan_limit: int = SCAN_LIMIT,
 ) -> CaptureResult:
@@ -209,7 +224,7 @@ def precopy(
     pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
 
     The iteration ends early when the arena is full, when `scan_limit` pages were scanned, or when the guest's p2m has
-    changed. The remainder stays in `pending`. `carried` is used as in pause().
+    changed. The remainder stays in `pending`. `carried` and `cache` are used as in pause().
 
     `known` holds the secondary's digest of each page: 16 bytes per pfn, zero if there is none. A page whose digest
     (under `key`) matches is not staged, but still moves to `carried`; the dirty log covers later changes. The entry of
@@ -220,10 +235,13 @@ def precopy(
     """
     request = _request(table, mappings, pending, carried, arena, cursor, detect_zero)
     request.scan_limit = scan_limit
-    if known is not None:
-        if key is None:
-            raise ValueError("known digests require their key")
+    if key is not None:
         request.key = key.key
+    elif cache is not None or known is not None:
+        raise ValueError("deltas and known digests require their key")
+    if cache is not None:
+        request.cache = cache.handle
+    if known is not None:
         digests = ffi.from_buffer("uint8_t[]", known, require_writable=True)
         if len(digests) != mappings.nr_pfns * DIGEST_SIZE:
             raise ValueError(f"{len(digests)} bytes of digests for {mappings.nr_pfns} pfns")

@@ -27,7 +27,7 @@ def self_test() -> None:
             "the zero test": _zero_test_is_right(index),
             "the bit count": _count_is_right(index),
             "the copy of a page": _copy_is_right(index),
-            "the delta of a page": _changes_are_right(index),
+            "the comparison of pages": _comparison_is_right(index),
         }
         if wrong := [what for what, right in answers.items() if not right]:
             raise NativeError(
@@ -86,33 +86,19 @@ def _copy_is_right(index: int) -> bool:
     return True
 
 
-def _changes_are_right(index: int) -> bool:
-    """Return whether an implementation computes the delta between two pages, and updates the first page. Covers each
-    position in a line, many changes, and a completely changed page.
+def _comparison_is_right(index: int) -> bool:
+    """Return whether an implementation finds the words in which two pages differ. Covers each line, each byte of a
+    line, each word of a span, many changes, and a completely changed page.
     """
-    simd = lib.ck_simd_at(index)
-    raw = hashlib.shake_128(b"was").digest(PAGE_SIZE)
-    out = ffi.new("uint8_t[]", lib.CK_CHANGES_BUFFER)
-    for words in ([], [511], *([word] for word in range(65)), list(range(0, 512, 3))):
-        was, now = ffi.new("uint8_t[]", raw), ffi.new("uint8_t[]", raw)
-        for word in words:
-            now[8 * word + word % 8] ^= 1
-        found = simd.changes(was, now, out)
-        if ffi.buffer(out)[:found] != _changes_by_definition(raw, bytes(ffi.buffer(now))):
+    simd, was = lib.ck_simd_at(index), hashlib.shake_128(b"was").digest(PAGE_SIZE)
+    changes = ffi.new("struct ck_changes *")
+    for offsets in ([], *([65 * line] for line in range(64)), range(0, PAGE_SIZE, 25)):
+        now = bytearray(was)
+        for at in offsets:
+            now[at] ^= 1
+        count = simd.compare(was, bytes(now), changes)
+        lines = [line for line in range(64) if changes.lines >> line & 1]
+        found = [8 * line + word for line in lines for word in range(8) if changes.words[line] >> word & 1]
+        if count != len(offsets) or found != [at // 8 for at in offsets]:
             return False
-        if bytes(ffi.buffer(was)) != bytes(ffi.buffer(now)):
-            return False
-    ffi.memmove(now, raw[::-1], PAGE_SIZE)  # all of it
-    return not simd.changes(was, now, out)
-
-
-def _changes_by_definition(was: bytes, now: bytes) -> bytes:
-    lines, found = 0, b""
-    for line in range(64):
-        at = [64 * line + 8 * word for word in range(8)]
-        mask = [was[i : i + 8] != now[i : i + 8] for i in at]
-        if any(mask):
-            lines |= 1 << line
-            found += bytes([sum(1 << bit for bit in range(8) if mask[bit])])
-            found += b"".join(now[i : i + 8] for i, changed in zip(at, mask, strict=True) if changed)
-    return lines.to_bytes(8, "little") + found
+    return bool(simd.compare(was, was[::-1], changes) > lib.CK_CHANGED_WORDS_MAX)

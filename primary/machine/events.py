@@ -87,16 +87,18 @@ class Staged(PrimaryEvent):
     """A part is in its arena. Result of CaptureDisks, Precopy or Checkpoint."""
 
     arena: int
-    pages: int  # entries of all kinds
+    pages: int  # that the guest has written; a hot page counts only if it has changed
     left: int = 0  # pages that are still dirty after a pre-copy iteration
     closed: int | None = None  # the output epoch that the checkpoint has closed, if any
     pause_ns: int = 0  # how long the guest was suspended
-    empty: int = 0  # entries without data: for zero and unpopulated pages
+    empty: int = 0  # those of `pages` that are zero or unpopulated
     writes: int = 0  # bytes of disk writes and of resync data
     to_copy: int = 0  # bytes that the disk resync has left
     sync_waits: bool = False  # the sync is queued or at its rate limit, so the part may have only the guest's writes
     first_pass: bool = False  # all pages were marked as dirty, and not all have been read since
     suspend_ns: int = 0  # the part of `pause_ns` until the guest had suspended
+    dirty: int = 0  # pages that were in the dirty log or pending, including hot ones
+    uncached: int = 0  # those of `pages` that the delta cache did not have
 
 
 @dataclass(frozen=True, slots=True)
@@ -426,6 +428,8 @@ class Checkpoint:
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
     last: bool = False  # of a switchover
     throttled: bool = False  # SuspendGuest has already suspended the guest
+    keep_log: bool = False  # do not clean the dirty log, so that its pages stay writable
+    hot: int = 0  # pages that the last checkpoint has left in it
 
     @property
     def keep_suspended(self) -> bool:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 from checkpointd.daemon.status import ThrottleCause, ThrottleStatus
 from checkpointd.daemon.units import SECOND
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.primary.machine.hot_set import HotSet
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.primary.machine.window import Window
 
@@ -57,6 +58,7 @@ class FlowControl:
 
     def __init__(self, policy: PrimaryPolicy, now: int) -> None:
         self.window = Window(policy)
+        self.hot = HotSet(policy.cache_pages, policy.arena_pages)
         self.progress_ns = now  # when replication last advanced
         self._policy = policy
         # The backlog, in bytes:
@@ -194,7 +196,11 @@ class FlowControl:
     # ------------------------------------------------------------ the backlog
 
     def counted(self, pages: int, writes: int, now: int) -> None:
-        """Record the backlog: the dirty pages, and the bytes of disk writes."""
+        """Record the backlog: the dirty pages, and the bytes of disk writes. Hot pages do not count: they are dirty
+        whether or not the guest has written to them again.
+        """
+        if pages != self._policy.nr_pfns or self._policy.checkpoint_bytes == math.inf:  # see _is_log_lost
+            pages = max(pages - self.hot.pages, 0)
         if self._thawed is None:
             self._thawed = min(pages * PAGE_SIZE, self._max_thawed)
             self._memory = max(self._memory, self._thawed)  # they predict no further writes
@@ -221,6 +227,7 @@ class FlowControl:
 
     def precopied(self, part: Staged, now: int) -> bool:
         """Record a pre-copy part. Return True if the rest is small enough for the checkpoint."""
+        self.hot.reset()
         self._memory, self._writes, self._counted_ns = part.left * PAGE_SIZE, 0, now
         if self._memory <= self.window.nbytes:
             self._ceiling = None
@@ -234,7 +241,10 @@ class FlowControl:
         return False
 
     def checkpointed(self, part: Staged, now: int) -> None:
-        self.counted(part.pages, part.writes, now)
+        self.counted(part.dirty if self.hot.pages else part.pages, part.writes, now)
+        self.hot.checkpointed(part.dirty, part.pages, part.uncached)
+        if (part.pages - part.empty) * PAGE_SIZE + part.writes > self.window.nbytes:
+            self.hot.reset()  # hot pages would hide the next backlog
         self._memory = self._writes = 0
         self._ceiling, self._log_full = None, False
         if self._suspended_ns is not None:
@@ -247,6 +257,7 @@ class FlowControl:
 
     def overflowed(self, pages: int, now: int) -> None:
         """Record a checkpoint that has found too many pages, and has resumed the guest."""
+        self.hot.reset()
         self.counted(pages, self._writes, now)
         if self.is_suspended:
             self.resumed(now)
@@ -255,6 +266,7 @@ class FlowControl:
     def interrupt(self) -> None:
         """Let the guest run freely until the next part of memory is captured."""
         self._ceiling, self._log_full = math.inf, False
+        self.hot.reset()
 
     def catch_up(self) -> None:
         """End an interruption while output is buffered. Clients wait anyway, so the guest stays suspended for all of
@@ -298,7 +310,8 @@ class FlowControl:
     def _start_run(self, now: int) -> None:
         self._run_started = self._counted_ns = now
         self._run_until = now + min_run_ns(min(self._suspend_times))
-        self._thawed = None if self._max_thawed > (1 - THAW_MARGIN) * self.window.nbytes else 0
+        may_fill_window = not self.hot.pages and self._max_thawed > (1 - THAW_MARGIN) * self.window.nbytes
+        self._thawed = None if may_fill_window else 0
 
     @property
     def _max_thawed(self) -> int:

@@ -589,7 +589,8 @@ class PrimaryMachine:
             close, last = self._in_flight.unreleased < self.policy.output_depth, self._last_epoch_due
             clients_wait = buffering or (close and self.policy.buffers_output)
             timeout_ns = self.policy.buffered_suspend_timeout_ns if clients_wait else None
-            self._emit(e.Checkpoint(arena, epoch.number, epoch.part, close, buffering, timeout_ns, last, throttled))
+            position, hot = (arena, epoch.number, epoch.part), self.flow.hot
+            self._emit(e.Checkpoint(*position, close, buffering, timeout_ns, last, throttled, hot.keep_log, hot.pages))
         else:
             self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync))
 

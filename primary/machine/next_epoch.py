@@ -202,6 +202,8 @@ class NextEpoch:
             self.phase = CapturePhase.PRECOPY
 
     def start_checkpoint(self, now: int) -> None:
+        if self.flow.is_full:  # the next backlog has to be counted exactly
+            self.flow.hot.keep_log = False
         self.scheduler.early[Trigger.WINDOW_FULL] += self.flow.is_full
         self.scheduler.start(now)
 

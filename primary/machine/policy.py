@@ -15,6 +15,7 @@ from checkpointd.daemon.config import (
 )
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
+from checkpointd.primary.memory.sizing import delta_cache_bytes
 
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
 # The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.
@@ -48,6 +49,7 @@ class PrimaryPolicy:
     stall_timeout_ns: int
     max_output_delay_ns: int  # 0: unlimited
     nr_pfns: int | None = None  # the size of the dirty log, with the holes of the memory map
+    cache_pages: int = 0  # capacity of the delta cache
     max_throttle: float = 1.0  # the share of the time for which flow control may suspend the guest
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
@@ -123,6 +125,7 @@ def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) ->
         stall_timeout_ns=options.stall_timeout,
         max_output_delay_ns=options.max_output_delay,
         nr_pfns=domain.info.nr_pfns,
+        cache_pages=delta_cache_bytes(options.delta_cache, arena_pages * PAGE_SIZE) // PAGE_SIZE,
         max_throttle=options.max_throttle,
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,

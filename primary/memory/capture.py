@@ -1,6 +1,9 @@
 """Copies a guest's dirty pages into arenas with one native call, and turns them into frames.
 
 Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause allocates nothing.
+
+The delta cache has pages as the replica will have them after all staged parts. So each part is either applied, in
+order, or passed to requeue() or requeue_all(), which clear the cache.
 """
 
 from __future__ import annotations
@@ -33,6 +36,8 @@ TAIL_BYTES = 3 << 20
 # Between two audit samples. Each costs a hypercall and a frame, so most epochs should have none.
 AUDIT_PERIOD_NS = 1_000_000_000
 AUDIT_BATCH = 10  # samples that one checkpoint may take; those of COLO are 10 s apart by default
+CACHE_AUDIT_SHARE = 0.1  # of the delta cache, in each sample; for an idle guest this costs as much as the clean pages
+MAX_CACHE_AUDIT = 1 << 15  # pages per checkpoint: the largest hot set by default. Their entries take 3/4 of a frame
 
 
 def part_bytes(arena_pages: int, ring_bytes: int = 0) -> int:
@@ -47,28 +52,11 @@ class Frame:
 
     kind: Kind
     payload: memoryview
-    digest: bytes  # b"" unless frames are sealed
-
-
-@dataclass(frozen=True, slots=True)
-class StagedPart:
-    """The content of one part. Its first frames are the records of `pages`.
-
-    The sender may remove unchanged pages from that arena, so it also computes their digests. Those of the other frames
-    are computed right after the guest resumes, so that the secondary detects an arena that was reused too early.
-    """
-
-    pages: native.Arena | None = None
-    frames: Sequence[Frame] = ()
-
-    @property
-    def records(self) -> list[memoryview]:
-        """See Arena.records."""
-        return self.pages.records if self.pages else []
+    digest: bytes  # b"": computed at the first transmission
 
 
 class MemoryCapture:
-    """Owns one guest's arenas, dirty set and mapping cache, and captures its memory. Epoch loop thread only."""
+    """Owns one guest's arenas, dirty set and caches, and captures its memory. Epoch loop thread only."""
 
     def __init__(
         self,
@@ -81,11 +69,14 @@ class MemoryCapture:
         mapping_budget: int,
         audit_pages: int,
         suspend_timeout_ns: int,
+        cache_bytes: int = 0,
         sealed: bool = True,
         unlogged: Container[int] = (),
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`audit_pages`: per second. `sealed`: compute frame digests. `unlogged`: see Domain.unlogged."""
+        """`audit_pages`: per second. `cache_bytes`: of the delta cache; 0: all pages are staged whole. `sealed`:
+        compute frame digests. `unlogged`: see Domain.unlogged.
+        """
         self._clock = clock
         self._table = table
         self._nr_pfns = nr_pfns
@@ -95,11 +86,12 @@ class MemoryCapture:
         self.mappings = native.Mappings(table, nr_pfns, mapping_budget)
         self._copy_threads = native.CopyThreads(native.default_copy_threads())
         self.arenas = [native.Arena(arena_pages, nr_pfns, audit_pages=MAX_AUDIT_PAGES) for _ in range(arenas)]
+        self._cache = native.PageCache(cache_bytes) if cache_bytes else None
         self.dirty = DirtySet(nr_pfns, arenas)
         # Digests of the secondary's pages, which the pre-copy of a full sync skips. The first checkpoint clears them,
         # because the secondary then receives newer versions.
         self.known: WriteableBuffer | None = None
-        self._parts = [StagedPart()] * arenas
+        self._parts: list[Sequence[Frame]] = [()] * arenas
         self._codec = ZstdCodec()
         self._precopy_cursor = 0
         self._audit = AuditQueue(nr_pfns, unlogged)
@@ -115,15 +107,17 @@ class MemoryCapture:
         outputs: Sequence[int] = (),
         *,
         stay: bool = False,
+        keep_log: bool = False,
+        hot: int = 0,
         timeout_ns: int | None = None,
         output_waiting: bool = False,
     ) -> CaptureResult:
         """Suspend the guest, copy all dirty pages into arena `index`, and resume the guest unless `stay` is set.
-        `outputs` are closed while it is suspended (see native.pause()). `timeout_ns` can shorten the suspend timeout.
+        `outputs`, `keep_log`, `hot`: see native.pause(). `timeout_ns` can shorten the suspend timeout.
         `output_waiting` postpones the audit.
         """
         arena = self.arenas[index]
-        self._parts[index] = StagedPart()
+        self._parts[index] = ()
         samples = self._audit_pacer.take(self._clock(), output_waiting=output_waiting)
         arena.limit_audit(samples * self.audit_rate)
         outcome = native.pause(
@@ -133,6 +127,9 @@ class MemoryCapture:
             self.dirty.carried[index],
             arena,
             key=self.key,
+            cache=self._cache,
+            keep_log=keep_log,
+            hot=hot,
             audit_cursor=self._audit_cursor,
             suspend_timeout_ns=self._timeout_ns(timeout_ns),
             outputs=outputs,
@@ -144,7 +141,7 @@ class MemoryCapture:
             self.known = None
             self._audit_cursor = outcome.cursor
             self._audit.changed(self.dirty.carried[index])
-            due = self._audit.epoch(bytes(arena.audit), self.key, self._clock()) if samples else b""
+            due = self._audit_entries(arena, samples) if samples else b""
             # A device model's state is mostly zeros, and is sent in full with every epoch.
             devices = self._codec.compress(arena.devices) if arena.devices else b""
             tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]
@@ -165,7 +162,7 @@ class MemoryCapture:
 
     def precopy(self, index: int, max_pages: int | None = None) -> CaptureResult:
         """Copy as many dirty pages into arena `index` as fit, or about `max_pages`. The guest may be running."""
-        self._parts[index] = StagedPart()
+        self._parts[index] = ()
         outcome = native.precopy(
             self._table,
             self.mappings,
@@ -173,6 +170,7 @@ class MemoryCapture:
             self.dirty.carried[index],
             self.arenas[index],
             key=self.key,
+            cache=self._cache,
             cursor=self._precopy_cursor,
             known=self.known,
             scan_limit=min(max_pages or SCAN_LIMIT, SCAN_LIMIT),
@@ -184,12 +182,22 @@ class MemoryCapture:
         return outcome
 
     def count_dirty(self) -> int:
-        """Return the number of pages that a checkpoint would capture now."""
+        """Return the number of pages that a checkpoint would examine now, including hot ones."""
         return native.count_dirty(self._table, self.dirty.pending)
+
+    def requeue(self, index: int) -> None:
+        """Undo the newest part, in arena `index`, because it will not be sent."""
+        self.dirty.requeue(index)
+        self._clear_cache()
+
+    def requeue_all(self) -> None:
+        """Undo all parts whose epoch is not acked."""
+        self.dirty.requeue_all()
+        self._clear_cache()
 
     def clear_frames(self, index: int) -> None:
         """Leave arena `index` empty, for a part that contains only disk writes."""
-        self._parts[index] = StagedPart()
+        self._parts[index] = ()
 
     def maintain(self) -> None:
         """Resume a guest that has suspended after the timeout. Then unmap ballooned-out pages: while they are mapped,
@@ -201,7 +209,7 @@ class MemoryCapture:
             self._suspend_pending = native.resume_late(self._table) is native.LateSuspendState.PENDING
         self.mappings.refresh()
 
-    def part(self, index: int) -> StagedPart:
+    def part(self, index: int) -> Sequence[Frame]:
         """Return the content of arena `index`."""
         return self._parts[index]
 
@@ -210,18 +218,33 @@ class MemoryCapture:
         self._copy_threads.close()
         for arena in self.arenas:
             arena.close()
+        if self._cache:
+            self._cache.close()
         self.mappings.close()
+
+    def _clear_cache(self) -> None:
+        if self._cache:
+            self._cache.clear()
+
+    def _audit_entries(self, arena: native.Arena, samples: int) -> bytes:
+        """Hot pages are never clean, so their cached copies are audited. No backend writes to those, so their digests
+        need no delay.
+        """
+        hot = self._cache.audit(self.key, samples * CACHE_AUDIT_SHARE, MAX_CACHE_AUDIT) if self._cache else b""
+        return self._audit.epoch(bytes(arena.audit), self.key, self._clock()) + hot
 
     def _timeout_ns(self, limit_ns: int | None) -> int:
         return min(self.suspend_timeout_ns, limit_ns or self.suspend_timeout_ns)
 
     def _seal(self, index: int, tail: list[tuple[Kind, memoryview]]) -> None:
         arena = self.arenas[index]
-        contents = [(Kind.ZERO, part) for part in _slices(arena.zero_pfns)]
+        contents = [(Kind.DELTAS, part) for part in arena.deltas]
+        contents += [(Kind.ZERO, part) for part in _slices(arena.zero_pfns)]
         contents += [(Kind.UNPOPULATED, part) for part in _slices(arena.gone_pfns)]
         contents += tail
         frames = [Frame(kind, view, self.key.digest(view) if self._with_digests else b"") for kind, view in contents]
-        self._parts[index] = StagedPart(arena, frames)
+        # Records are the bulk of a large part, so each is digested while the previous one is on the wire.
+        self._parts[index] = [Frame(Kind.PAGES, record, b"") for record in arena.records] + frames
 
 
 def _slices(view: memoryview) -> list[memoryview]:

@@ -27,7 +27,7 @@ DELTA_DECODE_COST = 1.0  # the secondary's time for deltas, relative to the prim
 
 @dataclass(frozen=True, slots=True)
 class StageSample:
-    """One stage of compression, applied to the guest's dirty pages."""
+    """One stage of the data path, applied to the guest's dirty pages."""
 
     ratio: float = 1.0  # output bytes per input byte
     ns_per_byte: float = 0.0  # of input
@@ -43,9 +43,8 @@ class GuestSample:
     cpu_share: float  # of its busiest vCPU
     suspend_ns: int
     pause_ns: int  # from the suspend request to the resume, without copying
-    copy_ns_per_byte: float
-    delta: StageSample
-    codec: StageSample  # on the output of `delta`
+    capture: StageSample  # into whole pages and deltas
+    codec: StageSample  # on the output of `capture`
 
     def dirty_bytes(self, run_ns: float) -> float:
         """Interpolate `dirty`. Beyond its end, the last slope continues."""
@@ -119,14 +118,12 @@ def _scheduled_run_ns(epoch: _Epoch, policy: IntervalPolicy, cpu_share: float) -
 def _epoch(guest: GuestSample, link: LinkSample, compression: str, run_ns: float) -> _Epoch:
     """Return the epoch of this run time. Disk writes count as incompressible, and no two steps overlap."""
     memory, writes = guest.dirty_bytes(run_ns), guest.disk_bytes_per_s * run_ns / SECOND
-    wire_ns_per_byte, copy_ns = SECOND / link.bytes_per_s, memory * guest.copy_ns_per_byte
-    compressed, encode_ns, decode_ns = memory, 0.0, 0.0
-    for stage, decode_cost in ((guest.delta, DELTA_DECODE_COST), (guest.codec, CODEC_DECODE_COST)):
-        saves_time = stage.ns_per_byte * (1 + decode_cost) < (1 - stage.ratio) * wire_ns_per_byte
-        if compression == "always" or (compression == "auto" and saves_time):
-            encode_ns += compressed * stage.ns_per_byte
-            decode_ns += compressed * stage.ns_per_byte * decode_cost
-            compressed *= stage.ratio
+    wire_ns_per_byte, copy_ns = SECOND / link.bytes_per_s, memory * guest.capture.ns_per_byte
+    compressed, codec, encode_ns = memory * guest.capture.ratio, guest.codec, 0.0
+    saves_time = codec.ns_per_byte * (1 + CODEC_DECODE_COST) < (1 - codec.ratio) * wire_ns_per_byte
+    if compression == "always" or (compression == "auto" and saves_time):
+        compressed, encode_ns = compressed * codec.ratio, compressed * codec.ns_per_byte
+    decode_ns = encode_ns * CODEC_DECODE_COST
     sent = EPOCH_BYTES + compressed + writes
     fixed_ns = EPOCH_PROBES * link.probe_cpu_ns
     primary_ns, secondary_ns = fixed_ns + encode_ns, fixed_ns + decode_ns + SECONDARY_COPIES * copy_ns

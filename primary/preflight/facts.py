@@ -29,7 +29,7 @@ class PrimaryConfig:
 
     checkpoint_buffer: int | None  # None: the default
     mapping_budget: int | None  # None: the default
-    delta_cache: int | None  # None: the default; 0: compression is off
+    delta_cache: int | None  # None: the default
     secondary: str  # its address; "": the cluster has not chosen one
     has_peer_fence: bool = False
     peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail

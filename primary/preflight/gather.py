@@ -75,7 +75,7 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
         config=PrimaryConfig(
             checkpoint_buffer=options.checkpoint_buffer,
             mapping_budget=options.mapping_budget,
-            delta_cache=options.delta_cache if options.compression != "off" else 0,
+            delta_cache=options.delta_cache,
             secondary=str(options.secondary),
             has_peer_fence=fences,
             peer_fence_problem=_check_peer_fence(options) if fences else None,

@@ -22,7 +22,6 @@ from checkpointd.primary.preflight.cost_model import GuestSample, StageSample
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.compression import ZstdCodec
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX
 
 SAMPLE_NS: Final = 3 * SECOND  # about 20 rounds
 MIN_ROUNDS: Final = 4
@@ -52,8 +51,7 @@ class _Round:
     pause: CaptureResult
     run_ns: Sequence[int]  # at each of RUN_SHARES
     dirty_bytes: Sequence[int]  # at those times
-    copy: _Work
-    delta: Sequence[_Work]
+    capture: _Work
     codec: Sequence[_Work]
 
 
@@ -81,8 +79,7 @@ def sample_guest(domain: Domain, options: PrimaryOptions, cache_bytes: int, writ
         cpu_share=min(cpu_ns / run_ns, 1.0),
         suspend_ns=min(each.pause.suspend_ns for each in rounds),  # as in flow control
         pause_ns=median_low(each.pause.pause_ns for each in rounds),
-        copy_ns_per_byte=_total([each.copy for each in warm]).ns_per_byte,
-        delta=_total([work for each in warm for work in each.delta]),
+        capture=_total([each.capture for each in warm]),
         codec=_total([work for each in warm for work in each.codec]),
     )
 
@@ -110,7 +107,7 @@ class _Sampler:
         self._dirtied = native.Bitmap(nr_pfns)  # in any round
         self._working_set = native.Bitmap(nr_pfns)  # in several rounds
         self._codec = ZstdCodec()
-        self._body = bytearray(native.body_size(BULK_PAYLOAD_MAX))
+        self._key = native.DigestKey(bytes(32))  # nothing is verified
 
     def take_round(self) -> _Round:
         """Raises HypervisorError if the guest cannot be suspended, has ended, or is being saved or migrated."""
@@ -120,16 +117,15 @@ class _Sampler:
             time.sleep(MONOTONIC.seconds_until(resumed + round(share * max(self._run_ns, pause.pause_ns))))
             sizes.append(native.count_dirty(self._domain.table, self._pending) * PAGE_SIZE)
             times.append(MONOTONIC() - resumed)
-        self._precopy()  # maps the pages, as a full sync would have
-        copy = self._precopy()
+        self._precopy(None)  # maps the pages, as a full sync would have
+        copy = self._precopy(self._cache)
         self._working_set.update(self._pending & self._dirtied)
         self._dirtied.update(self._pending)
-        if (
-            self._working_set.count() > self._cache.capacity
-        ):  # a primary copies all of it, which evicts the cached pages
-            self._cache.clear()
-        nbytes = (copy.pages + copy.zeros) * PAGE_SIZE
-        return _Round(pause, times, sizes, _Work(nbytes, nbytes, copy.stage_ns), *self._compress(copy))
+        if self._working_set.count() > self._cache.capacity:
+            self._cache.clear()  # a primary copies all of it, which evicts the cached pages
+        codec = self._compress()
+        capture = _Work((copy.written - copy.gone) * PAGE_SIZE, sum(each.nbytes for each in codec), copy.stage_ns)
+        return _Round(pause, times, sizes, capture, codec)
 
     def _pause(self) -> CaptureResult:
         result = native.pause(
@@ -138,16 +134,25 @@ class _Sampler:
             self._pending,
             self._carried,
             self._pause_arena,
-            key=native.DigestKey(bytes(32)),  # nothing is audited
+            key=self._key,
             suspend_timeout_ns=self._suspend_timeout_ns,
         )
         self._pending.clear()
         self._carried.clear()
         return self._checked(result)
 
-    def _precopy(self) -> CaptureResult:
+    def _precopy(self, cache: native.PageCache | None) -> CaptureResult:
         """Copy the lowest dirty pages, and leave them dirty."""
-        result = native.precopy(self._domain.table, self._mappings, self._pending, self._carried, self._arena, cursor=0)
+        result = native.precopy(
+            self._domain.table,
+            self._mappings,
+            self._pending,
+            self._carried,
+            self._arena,
+            cursor=0,
+            key=self._key,
+            cache=cache,
+        )
         self._pending.update(self._carried)
         self._carried.clear()
         return self._checked(result)
@@ -159,15 +164,11 @@ class _Sampler:
             raise HypervisorError(str(result.problem))
         return result
 
-    def _compress(self, copy: CaptureResult) -> tuple[list[_Work], list[_Work]]:
-        """Apply both stages of compression to the arena. Zero pages count as a saving of the first."""
-        delta, codec = [_Work(copy.zeros * PAGE_SIZE, 0, 0)], []
+    def _compress(self) -> list[_Work]:
+        """Apply the codec to each frame in the arena."""
+        works = []
         # Copies, because the traceback of a signal would keep a view alive, and the arena could not be closed.
-        for record in list(map(bytes, self._arena.records)):
+        for payload in list(map(bytes, self._arena.records + self._arena.deltas)):
             started = MONOTONIC()
-            result = self._cache.encode(record, self._body)
-            encoded = MONOTONIC()
-            body = memoryview(self._body)[: result.body] if result.body else record
-            delta.append(_Work(len(record), len(body), encoded - started))
-            codec.append(_Work(len(body), len(self._codec.compress(body)), MONOTONIC() - encoded))
-        return delta, codec
+            works.append(_Work(len(payload), len(self._codec.compress(payload)), MONOTONIC() - started))
+        return works

@@ -291,15 +291,12 @@ def test_mapping_budget_smaller_than_the_guest_keeps_the_replica_exact(pair: Pai
 
 @pytest.mark.usefixtures("audit_each_epoch")
 def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: Pair) -> None:
-    """The cache has two sets for 512 written pages. An evicted page is sent without delta encoding."""
+    """The cache holds half of the 512 written pages. An evicted page is sent without delta encoding."""
     guest, secondary, engine = pair.protected(
         "dirty:512@4", memory=8 * MIB, compression="always", delta_cache=MIB, audit_pages=64
     )
     engine.acked_beyond(2048 // 64 + 1)
-    sender = engine.service._sender
-    assert sender._compressor is not None
-    assert sender._compressor._cache.capacity < 512
-    assert sender.sent_bytes < sender.staged_bytes  # the ratio depends on the guest's steps per epoch
+    assert engine.machine.policy.cache_pages < 512
     assert secondary.replica(guest).equal
     assert not secondary.alarm(guest)
 

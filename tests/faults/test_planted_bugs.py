@@ -5,6 +5,7 @@ the same scenario must pass without it.
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
 import pytest
@@ -14,10 +15,10 @@ from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvChecker, KvReply
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
-from checkpointd.primary.machine import PrimaryMachine
-from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged
+from checkpointd.primary.machine import PrimaryMachine, hot_set
+from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged, StageFailed
 from checkpointd.primary.machine.inflight import InFlightParts
-from checkpointd.primary.memory.capture import Frame
+from checkpointd.primary.memory.capture import CACHE_AUDIT_SHARE, Frame
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.secondary.receive.content import CONTEXT, DELTAS, DEVICES, PAGES, Part
 from checkpointd.util import failpoints
@@ -25,10 +26,9 @@ from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
 from tests.support.fakes import parts
-from tests.support.oracles.resources import value_of
 from tests.support.processes import until
 from tests.support.rigs.backends import CLEAN
-from tests.support.rigs.pair import LIMIT, MS, Guest, Pair, Secondary, Table
+from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary, Table
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
@@ -103,31 +103,73 @@ def _dirty_pages(guest: Guest) -> list[int]:
 
 @pytest.mark.slow
 @planted_or_not
-def test_delta_cache_out_of_sync_with_the_replica_is_detected(pair: Pair, planted: bool) -> None:
-    """The digest of the staged data detects it before the ack. A full sync follows."""
-    guest, secondary, engine = pair.protected("dirty:64@50", compression="always")
-    reducer = engine.service._sender._compressor
-    assert reducer is not None
-    reduce, session = reducer.compress, engine.service._peer.session
+@pytest.mark.usefixtures("audit_each_epoch")
+@pytest.mark.parametrize("workload", ["kv", "dirty:64@200"], ids=["page-stays", "page-changes-again"])
+def test_stale_cache_after_a_failed_epoch_is_detected(
+    pair: Pair, planted: bool, workload: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An epoch fails after its pause, and its changes remain in the cache. The base sum or the audit detects that."""
+    guest, secondary, engine = pair.protected(workload, audit_pages=0, interval=10 * MS)
+    memory, checkpointer, session = engine.service._memory, engine.service._checkpointer, engine.service._peer.session
 
-    def twice(frame: Frame) -> bytes | None:
-        """Update the cache with a frame that is never sent."""
-        if engine.service._peer.session is session:
-            reduce(frame)
-        return reduce(frame)
+    def fail_once(arena: int, *_: object) -> PrimaryEvent:
+        del checkpointer._take_writes
+        with monkeypatch.context() as patch:
+            if planted:
+                patch.setattr(memory, "_clear_cache", lambda: None)
+            memory.requeue(arena)
+        return StageFailed("injected")
 
-    engine.committed()
-    if planted:
-        reducer.compress = twice  # type: ignore[method-assign]  # the plant
+    with engine.at_rest():
+        guest.consume("writer 1 set key value") if workload == "kv" else guest.wait_step()
+        checkpointer._take_writes = fail_once  # type: ignore[method-assign,assignment]  # the fault
+    assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
+
+
+@pytest.mark.slow
+@planted_or_not
+@pytest.mark.usefixtures("audit_each_epoch")
+@pytest.mark.parametrize("bug", ["not-compared", "delta-lost"])
+def test_missed_write_to_a_hot_page_is_detected(pair: Pair, planted: bool, bug: str) -> None:
+    """The write causes no fault, so only the comparison finds it. Either that is skipped, or its result is lost."""
+    plants: list[LostDirtyBits] = []
+    guest, secondary, engine = pair.protected(
+        tap=lambda table: plants.append(LostDirtyBits(table)), audit_pages=64, interval=10 * MS
+    )
+    memory, session = engine.service._memory, engine.service._peer.session
+
+    def without_deltas(index: int) -> list[Frame]:
+        del memory.part
+        return [frame for frame in memory.part(index) if frame.kind is not Kind.DELTAS]
+
+    for number in count(1):
+        with engine.at_rest():
+            hot = memory.count_dirty()
+            guest.consume(f"writer {number} set key {number}")
+            if memory.count_dirty() == hot:  # it has written only to hot pages
+                memory.dirty.pending.clear()  # of the bits that the count has merged
+                plants[0].on = planted and bug == "not-compared"
+                if planted and bug == "delta-lost":
+                    memory.part = without_deltas  # type: ignore[method-assign]  # the plant
+                break
+        engine.committed()
+    assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
+
+
+def _alarm_before_recovery(
+    guest: Guest, secondary: Secondary, engine: Engine, session: object, *, expected: bool
+) -> str:
+    """Wait for a full sync if an alarm is `expected`, or else for a pass of the audit. The replica is then exact."""
+    if expected:
         until(lambda: engine.service._peer.session is not session, "a new session")
-        engine.wait("protected")
-    engine.committed()
-    guest.wait_step()  # an epoch without pages has no delta
+        until(lambda: "invalidated" in secondary.states, "the state change, which is published after the request")
+    else:
+        engine.acked_beyond(max(guest.info.nr_pfns // 32, round(1 / CACHE_AUDIT_SHARE)) + 1)
+    found = secondary.alarm(guest)
+    engine.wait("protected")
     engine.committed()
     assert secondary.replica(guest).equal
-    assert engine.settle().state == "protected"
-    refused = value_of(secondary.metrics, "delta_parts_rejected_total", uuid=guest.info.uuid)
-    assert_detected("refused" if refused else "", planted)
+    return found
 
 
 # -------------------------------------------------------------------- arenas
@@ -233,6 +275,7 @@ def test_dirty_pages_dropped_with_a_lost_session_are_detected(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A session ends with an epoch in flight, and the next one trusts the old log. The oracle finds stale pages."""
+    monkeypatch.setattr(hot_set, "MAX_CACHE_FILL", 0)  # a kept log would still have the bits
     guest, secondary, engine = pair.protected(audit_pages=0)
     if planted:
         monkeypatch.setattr(DirtySet, "mark_all", lambda _: None)
@@ -293,17 +336,7 @@ def test_missed_dirty_bit_is_detected(pair: Pair, planted: bool) -> None:
     with engine.no_epochs():
         plant.on = planted
         guest.consume("writer 1 set key value")
-    if planted:
-        until(lambda: engine.service._peer.session is not session, "a new session")
-        assert plant.missed
-        until(lambda: "invalidated" in secondary.states, "the state change, which is published after the request")
-    else:
-        engine.acked_beyond(guest.info.nr_pfns // 32 + 1)  # a full pass of the audit
-    found = secondary.alarm(guest)
-    engine.wait("protected")
-    engine.committed()
-    assert secondary.replica(guest).equal
-    assert_detected(found, planted)
+    assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
 
 
 # -------------------------------------------------------------------- output and failover

@@ -216,12 +216,11 @@ class SnapshotWriter:
         raise CaptureFailedError(text)
 
     def _write(self) -> None:
-        part = self._memory.part(0)
-        for record in part.records:
-            self._stream.pages(record)
-            native.mark(self._sent, words_of(record))
-        for frame in part.frames:
+        for frame in self._memory.part(0):
             match frame.kind:
+                case Kind.PAGES:
+                    self._stream.pages(frame.payload)
+                    native.mark(self._sent, words_of(frame.payload))
                 case Kind.ZERO:
                     self._stream.zero(frame.payload)
                     native.mark(self._sent, frame.payload)

@@ -22,7 +22,7 @@ static uint8_t *slot_data(const struct ck_arena *arena, uint64_t slot)
 
 uint64_t ck_arena_size(uint64_t pages, uint64_t context_bytes, uint32_t audit_pages)
 {
-    return nr_slots(pages) * CK_SLOT_SIZE + 2 * page_align(pages * sizeof(uint64_t))
+    return (nr_slots(pages) + 1) * CK_SLOT_SIZE + 2 * page_align(pages * sizeof(uint64_t))
            + page_align(context_bytes) + CK_DEVICES_SIZE + page_align(audit_pages * sizeof(struct ck_audit));
 }
 
@@ -37,7 +37,7 @@ void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_
     arena->context_capacity = context_bytes;
     arena->audit_capacity = audit_pages;
     arena->slots = at;
-    at += nr_slots(pages) * CK_SLOT_SIZE;
+    at += (nr_slots(pages) + 1) * CK_SLOT_SIZE;
     arena->zero = (uint64_t *)at;
     at += words;
     arena->gone = (uint64_t *)at;
@@ -51,7 +51,7 @@ void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_
 
 void ck_arena_clear(struct ck_arena *arena)
 {
-    arena->pages = arena->zeros = arena->nr_gone = 0;
+    arena->pages = arena->deltas = arena->delta_slots = arena->zeros = arena->nr_gone = 0;
     arena->context_length = arena->devices_length = 0;
     arena->audited = 0;
 }
@@ -95,38 +95,12 @@ void ck_arena_seal(struct ck_arena *arena)
     ck_simd->copied();
 }
 
-/* Move the words of a partial last slot back to word_at(). */
-static void unseal(struct ck_arena *arena)
+const uint8_t *ck_arena_get(const struct ck_arena *arena, uint64_t i, uint64_t *word)
 {
-    uint64_t words = arena->pages % CK_SLOT_PAGES * sizeof(uint64_t);
+    uint64_t slot = i / CK_SLOT_PAGES;
 
-    if (words) {
-        uint8_t *data = slot_data(arena, arena->pages / CK_SLOT_PAGES);
-
-        memmove(data - WORDS_SIZE, data - words, words);
-    }
-}
-
-uint64_t ck_arena_remove(struct ck_arena *arena, bool (*matches)(void *context, uint64_t word, const uint8_t *page),
-                         void *context)
-{
-    uint64_t before = arena->pages, end = before;
-
-    unseal(arena);
-    for (uint64_t i = 0; i < end; i++) {
-        if (!matches(context, ck_word_at(word_at(arena, i), 0), page_at(arena, i)))
-            continue;
-        do
-            end--;
-        while (end > i && matches(context, ck_word_at(word_at(arena, end), 0), page_at(arena, end)));
-        if (end > i) { /* not by ck_arena_put(), which bypasses the CPU cache: this page is read next */
-            memcpy(word_at(arena, i), word_at(arena, end), sizeof(uint64_t));
-            memcpy(page_at(arena, i), page_at(arena, end), CK_PAGE_SIZE);
-        }
-    }
-    arena->pages = end;
-    ck_arena_seal(arena);
-    return before - end;
+    *word = ck_word_at(slot_data(arena, slot) - slot_count(arena, slot) * sizeof *word, i % CK_SLOT_PAGES);
+    return page_at(arena, i);
 }
 
 const uint8_t *ck_arena_record(const struct ck_arena *arena, uint64_t i, uint64_t *length)
@@ -136,4 +110,32 @@ const uint8_t *ck_arena_record(const struct ck_arena *arena, uint64_t i, uint64_
 
     *length = head + count * CK_PAGE_SIZE;
     return slot_data(arena, i) - head;
+}
+
+static uint8_t *delta_data(const struct ck_arena *arena, uint64_t i)
+{
+    return slot_data(arena, nr_slots(arena->capacity) - i);
+}
+
+static uint64_t *delta_length(const struct ck_arena *arena, uint64_t i)
+{
+    return (uint64_t *)(delta_data(arena, i) - CK_PAGE_SIZE);
+}
+
+uint8_t *ck_arena_add_delta(struct ck_arena *arena, uint32_t nbytes)
+{
+    uint64_t *length;
+
+    if (!arena->delta_slots || *delta_length(arena, arena->delta_slots - 1) + nbytes > CK_SLOT_PAGES * CK_PAGE_SIZE)
+        *delta_length(arena, arena->delta_slots++) = 0;
+    length = delta_length(arena, arena->delta_slots - 1);
+    *length += nbytes;
+    arena->deltas++;
+    return delta_data(arena, arena->delta_slots - 1) + *length - nbytes;
+}
+
+const uint8_t *ck_arena_deltas(const struct ck_arena *arena, uint64_t i, uint64_t *length)
+{
+    *length = *delta_length(arena, i);
+    return delta_data(arena, i);
 }

@@ -10,6 +10,9 @@
  *   |....head|page|page|page|...|     u32 1, u32 length, u32 count, u32 0, u64 words[count], pages
  *
  * The length is a multiple of 8, so no padding is needed. All used slots but the last are full.
+ *
+ * Deltas (delta.h) fill the slots from the other end. The data pages of such a slot are one DELTAS frame, and its
+ * header page starts with that frame's length. A delta is smaller than a page, so one spare slot keeps the ends apart.
  */
 #ifndef CHECKPOINTD_ARENA_H
 #define CHECKPOINTD_ARENA_H
@@ -44,13 +47,13 @@ struct ck_arena {
     uint8_t *context;
     uint8_t *devices; /* CK_DEVICES_SIZE bytes */
     struct ck_audit *audit;
-    uint64_t capacity; /* maximum number of pages, and of entries in each of `zero` and `gone` */
+    uint64_t capacity; /* maximum number of pages and deltas together, and of entries in each of `zero` and `gone` */
     uint64_t context_capacity;
     uint32_t audit_capacity;
 
     /* Current contents. */
     uint32_t audited;
-    uint64_t pages, zeros, nr_gone, context_length, devices_length;
+    uint64_t pages, deltas, delta_slots, zeros, nr_gone, context_length, devices_length;
 };
 
 /* Bytes of memory that an arena with these limits needs. */
@@ -64,15 +67,19 @@ void ck_arena_clear(struct ck_arena *arena);
 /* Store a page and its PAGE_DATA word at index i, which must be below the capacity. Thread safe for distinct i. */
 void ck_arena_put(struct ck_arena *arena, uint64_t i, uint64_t word, const uint8_t *page);
 
+/* Return the page at index i, and its word. The arena must be sealed. */
+const uint8_t *ck_arena_get(const struct ck_arena *arena, uint64_t i, uint64_t *word);
+
+/* Allocate `nbytes`, at most half a page, for one more delta. */
+uint8_t *ck_arena_add_delta(struct ck_arena *arena, uint32_t nbytes);
+
 /* Write the record headers. Call after the last ck_arena_put(), with `pages` set. */
 void ck_arena_seal(struct ck_arena *arena);
 
-/* Remove the pages that `matches` selects from a sealed arena, and seal it again. It is called once for each page. The
- * last pages fill the gaps, so that few are moved. Returns the number of removed pages. */
-uint64_t ck_arena_remove(struct ck_arena *arena, bool (*matches)(void *context, uint64_t word, const uint8_t *page),
-                         void *context);
-
 /* Return the address and length of record i, for i < ceil(pages / 256). The arena must be sealed. */
 const uint8_t *ck_arena_record(const struct ck_arena *arena, uint64_t i, uint64_t *length);
+
+/* The same for DELTAS frame i, for i < delta_slots. */
+const uint8_t *ck_arena_deltas(const struct ck_arena *arena, uint64_t i, uint64_t *length);
 
 #endif

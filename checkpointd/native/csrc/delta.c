@@ -5,88 +5,43 @@
 #include <stddef.h>
 #include <string.h>
 
-#include "hypervisor.h"
+#include "arena.h"
 
 #define WORD sizeof(uint64_t)
 
-static bool is_unchanged(void *cache, uint64_t word, const uint8_t *page)
+struct __attribute__((packed)) head {
+    uint64_t pfn;
+    uint32_t base_sum;
+    uint64_t lines;
+};
+
+uint32_t ck_delta_size(const struct ck_changes *changes, uint32_t nr_words)
 {
-    return ck_page_cache_matches(cache, word & CK_PFN_MASK, page);
+    return (uint32_t)(sizeof(struct head) + nr_words * WORD) + (uint32_t)__builtin_popcountll(changes->lines);
 }
 
-uint64_t ck_delta_drop_unchanged(struct ck_page_cache *cache, struct ck_arena *arena)
+void ck_delta_encode(const struct ck_digest_key *key, uint64_t pfn, const struct ck_changes *changes,
+                     const uint8_t *page, uint8_t *cached, uint8_t *out)
 {
-    return ck_arena_remove(arena, is_unchanged, cache);
-}
+    const volatile uint64_t *now = (const volatile uint64_t *)page;
+    uint64_t *was = (uint64_t *)cached, sum = 0;
+    uint8_t *to = out + sizeof(struct head);
+    struct head head = {.pfn = pfn, .lines = changes->lines};
 
-/* Sample entire cache sets, so that a sampled set is under the same pressure as without sampling. Fibonacci hashing
- * separates neighbours for any `every`, and always includes set 0. */
-static bool is_sampled(const struct ck_page_cache *cache, uint64_t pfn, uint32_t every)
-{
-    return (pfn % cache->nr_sets * UINT64_C(0x9e3779b97f4a7c15) >> 32) % every == 0;
-}
+    for (uint64_t lines = changes->lines; lines; lines &= lines - 1) {
+        unsigned line = (unsigned)__builtin_ctzll(lines);
 
-/* Encode one page. Returns its encoded size; *changes is set for a delta. */
-static uint64_t encode_page(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page, uint8_t *out, bool *changes)
-{
-    uint8_t *base = ck_page_cache_find(cache, pfn), scratch[CK_CHANGES_BUFFER];
-    uint64_t length;
+        *to++ = changes->words[line];
+        for (unsigned words = changes->words[line]; words; words &= words - 1, to += WORD) {
+            unsigned i = line * (unsigned)(CK_LINE / WORD) + (unsigned)__builtin_ctz(words);
 
-    *changes = false;
-    if (base) {
-        length = ck_simd->changes(base, page, out ? out : scratch);
-        if (length) {
-            *changes = true;
-            return length;
-        }
-    } else {
-        base = ck_page_cache_add(cache, pfn);
-    }
-    ck_simd->copy_page(base, page);
-    if (out)
-        memcpy(out, page, CK_PAGE_SIZE);
-    return CK_PAGE_SIZE;
-}
-
-uint64_t ck_delta_encode(struct ck_page_cache *cache, const uint8_t *record, uint32_t every, uint8_t *out,
-                         struct ck_delta_result *result)
-{
-    const uint8_t *words = record + CK_RECORD_HEAD, *page;
-    uint8_t *bits = NULL, *to = NULL;
-    uint32_t count;
-    uint64_t head;
-
-    memcpy(&count, record + 8, sizeof count);
-    head = CK_RECORD_HEAD + count * WORD;
-    page = record + head;
-    *result = (struct ck_delta_result){0};
-    if (out) {
-        memcpy(out, record, head);
-        bits = out + head;
-        to = bits + (count + 7) / 8;
-        memset(bits, 0, (count + 7) / 8);
-    }
-    for (uint32_t i = 0; i < count; i++) {
-        uint64_t word = ck_word_at(words, i), pfn = word & CK_PFN_MASK, nbytes;
-        bool changes;
-
-        if (!ck_word_has_data(word) || !is_sampled(cache, pfn, every)) {
-            ck_page_cache_invalidate(cache, pfn);
-            page += ck_word_has_data(word) ? CK_PAGE_SIZE : 0;
-            continue;
-        }
-        nbytes = encode_page(cache, pfn, page, to, &changes);
-        page += CK_PAGE_SIZE;
-        result->seen++;
-        result->changes += changes;
-        result->nbytes += nbytes;
-        if (out) {
-            bits[i / 8] |= (uint8_t)(changes << (i % 8));
-            to += nbytes;
+            sum += ck_word_sum(key, i, was[i]);
+            was[i] = now[i];
+            memcpy(to, &was[i], WORD);
         }
     }
-    ck_simd->copied();
-    return out ? (uint64_t)(to - out) : 0;
+    head.base_sum = (uint32_t)(sum ^ sum >> 32);
+    memcpy(out, &head, sizeof head);
 }
 
 /* The unread part of the body. take() returns NULL if it is too short. */

@@ -1,44 +1,26 @@
 /*
- * Delta encoding (docs/reference/wire-protocol.md, section 6). The primary encodes a PAGE_DATA record as a shorter body. The
- * secondary decodes the body against the pages of its replica.
+ * Encodes the changes of a page as an entry of a DELTAS frame (docs/reference/wire-protocol.md, section 6), which
+ * patch.h applies:
  *
- *   record header and pfn words | one bit per pfn, set for a delta | for each pfn with data, the page or its delta
- *
- *   delta: u64, bit l set if line l (64 bytes) changed | for each such line: u8, bit w set if word w (8 bytes)
- *          changed, followed by those words
+ *   u64 pfn | u32 sum over the replaced words | u64, bit l set if line l changed |
+ *   for each such line: u8, bit w set if its word w changed, followed by the new values of those words
  */
 #ifndef CHECKPOINTD_DELTA_H
 #define CHECKPOINTD_DELTA_H
 
 #include <stdint.h>
 
-#include "arena.h"
-#include "bitmap.h"
-#include "page_cache.h"
+#include "digest.h"
 #include "simd.h"
 #include "scatter.h"
 
-/* The maximum body size for a record of `length` bytes: all pages in full, and one bit per word. */
-static inline uint64_t ck_body_size(uint64_t length) { return length + length / 64 + 1; }
+/* Return the size in bytes of the entry for `changes`, which comprise `nr_words` words. */
+uint32_t ck_delta_size(const struct ck_changes *changes, uint32_t nr_words);
 
-/* Remove the pages for which ck_page_cache_matches() from a sealed arena, and return their number. */
-uint64_t ck_delta_drop_unchanged(struct ck_page_cache *cache, struct ck_arena *arena);
-
-struct ck_delta_result {
-    uint64_t seen;    /* pages with data that were examined */
-    uint64_t changes; /* those of them encoded as deltas */
-    uint64_t nbytes;  /* encoded size of the examined pages */
-};
-
-/*
- * Encode a record from ck_arena_seal() into `out` (ck_body_size() bytes), update the cache with its pages, and return
- * the length of the body. With `out` NULL, only the cache and `result` are updated, and 0 is returned.
- *
- * `every`, a power of two, samples one cache set in `every` and invalidates the other pfns. This estimates the saving
- * at a fraction of the cost. `out` must be NULL unless `every` is 1.
- */
-uint64_t ck_delta_encode(struct ck_page_cache *cache, const uint8_t *record, uint32_t every, uint8_t *out,
-                         struct ck_delta_result *result);
+/* Write that entry to `out`, and apply it to `cached`. Each word of `page` is read once, so the entry and `cached`
+ * agree even if the guest or a backend is writing to the page. */
+void ck_delta_encode(const struct ck_digest_key *key, uint64_t pfn, const struct ck_changes *changes,
+                     const uint8_t *page, uint8_t *cached, uint8_t *out);
 
 /* The secondary's pages: pfn p is at byte p * 4096 of `precopy` if it is in `precopied`, else of the image if it is in
  * `populated`. */

@@ -5,7 +5,7 @@
 #include <string.h>
 
 #include "hypervisor.h"
-#include "scatter.h"
+#include "simd.h"
 
 #define AGE_NEW 2u
 #define AGE_MAX 3u
@@ -25,7 +25,8 @@ void ck_page_cache_init(struct ck_page_cache *cache, void *memory, uint64_t nr_s
     cache->pages = memory;
     cache->tags = (uint64_t *)(cache->pages + slots * CK_PAGE_SIZE);
     cache->ages = (uint8_t *)(cache->tags + slots);
-    cache->verified = (bool *)(cache->ages + slots);
+    cache->needs_audit = (bool *)(cache->ages + slots);
+    cache->audit_cursor = 0;
 }
 
 static uint64_t first_of(const struct ck_page_cache *cache, uint64_t pfn)
@@ -43,21 +44,6 @@ static uint64_t slot_of(const struct ck_page_cache *cache, uint64_t pfn)
     return NONE;
 }
 
-bool ck_page_cache_matches(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page)
-{
-    uint64_t slot = slot_of(cache, pfn);
-
-    if (slot == NONE || !cache->verified[slot] || memcmp(cache->pages + slot * CK_PAGE_SIZE, page, CK_PAGE_SIZE) != 0)
-        return false;
-    cache->ages[slot] = 0;
-    return true;
-}
-
-void ck_page_cache_expire(struct ck_page_cache *cache)
-{
-    memset(cache->verified, 0, cache->nr_sets * CK_PAGE_CACHE_WAYS * sizeof *cache->verified);
-}
-
 uint8_t *ck_page_cache_find(struct ck_page_cache *cache, uint64_t pfn)
 {
     uint64_t slot = slot_of(cache, pfn);
@@ -65,7 +51,7 @@ uint8_t *ck_page_cache_find(struct ck_page_cache *cache, uint64_t pfn)
     if (slot == NONE)
         return NULL;
     cache->ages[slot] = 0;
-    cache->verified[slot] = true;
+    cache->needs_audit[slot] = true;
     return cache->pages + slot * CK_PAGE_SIZE;
 }
 
@@ -81,7 +67,7 @@ static uint64_t oldest(struct ck_page_cache *cache, uint64_t first)
     }
 }
 
-uint8_t *ck_page_cache_add(struct ck_page_cache *cache, uint64_t pfn)
+static uint64_t allocate(struct ck_page_cache *cache, uint64_t pfn)
 {
     uint64_t first = first_of(cache, pfn), slot;
 
@@ -92,8 +78,35 @@ uint8_t *ck_page_cache_add(struct ck_page_cache *cache, uint64_t pfn)
         slot = oldest(cache, first);
     cache->tags[slot] = pfn + 1;
     cache->ages[slot] = AGE_NEW;
-    cache->verified[slot] = true;
-    return cache->pages + slot * CK_PAGE_SIZE;
+    return slot;
+}
+
+void ck_page_cache_store(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page)
+{
+    uint64_t slot = slot_of(cache, pfn);
+
+    if (slot == NONE)
+        slot = allocate(cache, pfn);
+    cache->needs_audit[slot] = false;
+    ck_simd->copy_page(cache->pages + slot * CK_PAGE_SIZE, page);
+}
+
+uint32_t ck_page_cache_audit(struct ck_page_cache *cache, const struct ck_digest_key *key, uint64_t nr_slots,
+                             struct ck_audit *out, uint32_t capacity)
+{
+    uint32_t count = 0;
+
+    for (; nr_slots > 0 && count < capacity; nr_slots--) {
+        uint64_t slot = cache->audit_cursor;
+
+        cache->audit_cursor = (slot + 1) % (cache->nr_sets * CK_PAGE_CACHE_WAYS);
+        if (!cache->tags[slot] || !cache->needs_audit[slot])
+            continue;
+        cache->needs_audit[slot] = false;
+        out[count].pfn = cache->tags[slot] - 1;
+        ck_digest(key, cache->pages + slot * CK_PAGE_SIZE, CK_PAGE_SIZE, out[count++].digest);
+    }
+    return count;
 }
 
 void ck_page_cache_invalidate(struct ck_page_cache *cache, uint64_t pfn)
@@ -102,12 +115,6 @@ void ck_page_cache_invalidate(struct ck_page_cache *cache, uint64_t pfn)
 
     if (slot != NONE)
         cache->tags[slot] = 0;
-}
-
-void ck_page_cache_invalidate_words(struct ck_page_cache *cache, const uint8_t *words, uint64_t count)
-{
-    for (uint64_t i = 0; i < count; i++)
-        ck_page_cache_invalidate(cache, ck_word_at(words, i) & CK_PFN_MASK);
 }
 
 void ck_page_cache_clear(struct ck_page_cache *cache)

@@ -1,6 +1,6 @@
 /*
- * A cache of recently sent pages, as the secondary holds them, for delta encoding. It has a fixed size and is 8-way set
- * associative. The set is chosen by pfn, so neighbouring pages spread over all sets.
+ * The delta cache: recently staged pages, as the replica has them once all staged parts are applied. It has a fixed
+ * size and is 8-way set associative. The set is chosen by pfn, so neighbouring pages spread over all sets.
  *
  * Replacement is SRRIP (Jaleel et al., "High performance cache replacement using re-reference interval prediction",
  * ISCA 2010). Each page has an age from 0 to 3: 2 on insertion, 0 after a hit. The first page of age 3 is evicted; if
@@ -12,6 +12,8 @@
 #include <stdbool.h>
 #include <stdint.h>
 
+#include "arena.h"
+
 #define CK_PAGE_CACHE_WAYS 8u
 
 struct ck_page_cache {
@@ -19,7 +21,8 @@ struct ck_page_cache {
     uint8_t *pages; /* page aligned */
     uint64_t *tags; /* pfn + 1; 0: empty */
     uint8_t *ages;
-    bool *verified; /* sent since ck_page_cache_expire(), so a digest has shown that the replica has this content */
+    bool *needs_audit;     /* the page was omitted or sent as a delta since it was last sent whole or audited */
+    uint64_t audit_cursor; /* a slot */
 };
 
 /* Bytes of memory that a cache of `nr_sets` sets needs. */
@@ -28,21 +31,19 @@ uint64_t ck_page_cache_size(uint64_t nr_sets);
 /* Initialise a cache in zeroed, page aligned memory of ck_page_cache_size() bytes, without touching it. */
 void ck_page_cache_init(struct ck_page_cache *cache, void *memory, uint64_t nr_sets);
 
-/* Return whether `page` equals a verified entry, and so need not be sent. That counts as a hit. */
-bool ck_page_cache_matches(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page);
-
-/* Mark all entries as not verified. They remain the base of deltas. */
-void ck_page_cache_expire(struct ck_page_cache *cache);
-
-/* Return the entry of a page that is being sent, and count a hit; NULL on a miss. */
+/* Return the copy of a page that is being staged, and count a hit; NULL on a miss. Thread safe for distinct pfns. */
 uint8_t *ck_page_cache_find(struct ck_page_cache *cache, uint64_t pfn);
 
-/* Allocate an entry for a page that is being sent, and is not cached. The caller fills it. */
-uint8_t *ck_page_cache_add(struct ck_page_cache *cache, uint64_t pfn);
+/* Store a page that is sent whole. This may evict another. End a series of calls with ck_simd->copied(). */
+void ck_page_cache_store(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page);
 
-/* Invalidate one page, the pages of a list of pfn words, or all pages. */
+/* Digest the pages that need an audit in the next `nr_slots` slots, round-robin, until `out` has `capacity` entries.
+ * Returns their number. */
+uint32_t ck_page_cache_audit(struct ck_page_cache *cache, const struct ck_digest_key *key, uint64_t nr_slots,
+                             struct ck_audit *out, uint32_t capacity);
+
+/* Invalidate one page, or all pages. */
 void ck_page_cache_invalidate(struct ck_page_cache *cache, uint64_t pfn);
-void ck_page_cache_invalidate_words(struct ck_page_cache *cache, const uint8_t *words, uint64_t count);
 void ck_page_cache_clear(struct ck_page_cache *cache);
 
 #endif

@@ -25,8 +25,11 @@ static void roll_back(const struct ck_capture_request *q, struct ck_capture_resu
 {
     ck_bitmap_or(q->pending, q->carried);
     ck_bitmap_clear(q->carried);
+    if (q->arena->deltas) /* they have been applied to the cache */
+        ck_page_cache_clear(q->cache);
     ck_arena_clear(q->arena);
-    out->pages = out->zeros = out->gone = out->known = out->audited = 0;
+    out->pages = out->deltas = out->zeros = out->gone = out->uncached = out->unchanged = out->written = 0;
+    out->known = out->audited = 0;
     out->cursor = q->cursor;
 }
 
@@ -65,6 +68,33 @@ static void seal(const struct ck_capture_request *q, struct ck_capture_result *o
     out->pages = q->arena->pages;
     out->zeros = q->arena->zeros;
     out->gone = q->arena->nr_gone;
+    out->deltas = q->arena->deltas;
+    out->written = out->pages + out->deltas + out->zeros + out->gone;
+    if (out->unchanged > q->hot)
+        out->written += out->unchanged - q->hot;
+}
+
+/* Update the cache with the pages that were not staged as deltas. This is not part of the pause, because the cache's
+ * memory is allocated on demand. Zero pages are worth their space only if they stay in the log. */
+static void update_cache(const struct ck_capture_request *q)
+{
+    static const uint8_t zeros[CK_PAGE_SIZE];
+    const struct ck_arena *arena = q->arena;
+
+    if (!q->cache)
+        return;
+    for (uint64_t i = 0; i < arena->zeros; i++) {
+        if (q->keep_log)
+            ck_page_cache_store(q->cache, arena->zero[i] & CK_PFN_MASK, zeros);
+        else
+            ck_page_cache_invalidate(q->cache, arena->zero[i] & CK_PFN_MASK);
+    }
+    for (uint64_t i = 0, word; i < arena->pages; i++) {
+        const uint8_t *page = ck_arena_get(arena, i, &word);
+
+        ck_page_cache_store(q->cache, word & CK_PFN_MASK, page);
+    }
+    ck_simd->copied();
 }
 
 static bool write_context(const struct ck_capture_request *q, struct ck_capture_result *out)
@@ -166,12 +196,12 @@ static void close_outputs(const struct ck_capture_request *q, struct ck_capture_
 static void checkpoint(const struct ck_capture_request *q, struct ck_capture_result *out, int64_t mark)
 {
     uint64_t end;
-    bool ok = harvest(q, out, CK_HARVEST_FINAL | CK_HARVEST_CLEAN);
+    bool ok = harvest(q, out, CK_HARVEST_FINAL | (q->keep_log ? CK_HARVEST_PEEK : CK_HARVEST_CLEAN));
 
     out->harvest_ns = lap(&mark);
     if (!ok)
         return;
-    if (out->dirty > q->arena->capacity) {
+    if (out->dirty > q->arena->capacity + q->hot) {
         out->status = CK_TOO_MANY;
         return;
     }
@@ -179,6 +209,10 @@ static void checkpoint(const struct ck_capture_request *q, struct ck_capture_res
         ck_copy_threads_wake(q->copy_threads);
     ok = ck_stage_range(q, out, 0, q->mappings->nr_pfns, false, &end);
     ck_copy_threads_sleep(q->copy_threads);
+    if (ok && ck_bitmap_any(q->pending)) { /* hot pages have filled the arena */
+        out->status = CK_TOO_MANY;
+        ok = false;
+    }
     if (ok)
         seal(q, out);
     out->stage_ns = lap(&mark);
@@ -243,7 +277,9 @@ void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
     ck_mappings_drop_stale(q->mappings);
     if (out->status)
         roll_back(q, out);
-    else if (out->resume_status)
+    else
+        update_cache(q);
+    if (!out->status && out->resume_status)
         out->step = CK_STEP_RESUME;
     out->remaining = ck_bitmap_count(q->pending);
 }
@@ -266,6 +302,7 @@ void ck_precopy(const struct ck_capture_request *q, struct ck_capture_result *ou
     else
         roll_back(q, out);
     out->stage_ns = lap(&mark);
+    update_cache(q);
     ck_mappings_take_changed(q->mappings, q->pending); /* changes during this iteration */
     out->remaining = ck_bitmap_count(q->pending);
 }

@@ -5,6 +5,10 @@
  * until its page is staged; then `carried`, the bitmap of that arena, until the caller clears it after the ack. On any
  * failure, `carried` is merged back into `pending` and the arena is cleared. If the hypervisor's log is lost (harvest
  * or p2m_changes fails with an error other than -EAGAIN), every bit of `pending` is set.
+ *
+ * With a delta cache, a dirty page that equals its cached copy is omitted, and one with few changes becomes a delta. So
+ * a pause need not clean the log. A failed call leaves the cache valid. If the part of a successful call is not applied
+ * to the replica, the caller must clear the cache.
  */
 #ifndef CHECKPOINTD_PAUSE_H
 #define CHECKPOINTD_PAUSE_H
@@ -17,8 +21,9 @@
 #include "copy_threads.h"
 #include "mappings.h"
 #include "output.h"
+#include "page_cache.h"
 
-#define CK_TOO_MANY 1 /* status: the dirty set does not fit the arena */
+#define CK_TOO_MANY 1 /* status: the changed pages do not fit the arena */
 
 /* The step at which a call failed. */
 enum ck_step {
@@ -43,7 +48,8 @@ struct ck_capture_request {
     struct ck_bitmap *pending;
     struct ck_bitmap *carried; /* empty */
     struct ck_arena *arena;    /* overwritten */
-    const struct ck_digest_key *key; /* of the audit, and of `known` */
+    struct ck_page_cache *cache;     /* NULL: all pages are staged whole */
+    const struct ck_digest_key *key; /* of the audit, of deltas, and of `known` */
     const struct ck_bitmap *audit; /* pause: what to audit; NULL: all that was ever staged */
     uint8_t *known;        /* pre-copy: digests of the secondary's pages, CK_DIGEST_SIZE bytes per pfn, zero if unknown;
                             * zeroed for each page that is staged. NULL: none is known */
@@ -53,6 +59,8 @@ struct ck_capture_request {
     const struct ck_output *const *outputs; /* pause: closed in this order (output.h) */
     uint32_t nr_outputs;   /* CK_OUTPUTS_MAX at most */
     int64_t suspend_timeout_ns;
+    uint64_t hot;          /* pause: pages that the last one has left in the log, and that may be unchanged */
+    bool keep_log;         /* pause: do not clean the dirty log, so that its pages stay writable */
     bool keep_suspended;   /* pause: leave the guest suspended on success */
     bool detect_zero;
 };
@@ -65,7 +73,10 @@ struct ck_capture_result {
     /* CLOCK_MONOTONIC nanoseconds; stopped_ns: from the return of suspend() to that of resume(). */
     int64_t suspend_ns, harvest_ns, stage_ns, context_ns, audit_ns, devices_ns, output_ns, resume_ns, stopped_ns;
 
-    uint64_t pages, zeros, gone; /* staged: with data, all zero, unpopulated */
+    uint64_t pages, deltas, zeros, gone; /* staged: whole, as deltas, all zero, unpopulated */
+    uint64_t uncached;  /* those of `pages` and `zeros` that the cache did not have */
+    uint64_t unchanged; /* omitted because they equal the cache; their bits are in `carried` */
+    uint64_t written;   /* the staged pages, and the unchanged ones beyond `hot` */
     uint64_t known;     /* skipped because the secondary has them; their bits are in `carried` */
     uint64_t dirty;     /* bits in `pending` after the harvest */
     uint64_t remaining; /* bits in `pending` at the end */

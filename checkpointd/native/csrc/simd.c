@@ -72,41 +72,43 @@ static unsigned scalar_line(const uint8_t *was, const uint8_t *now)
     return mask;
 }
 
-/* `line` computes the mask of one line. Inlined into each implementation. */
-static inline __attribute__((always_inline)) uint32_t changes_by(
-    unsigned (*line)(const uint8_t *was, const uint8_t *now), uint8_t *was, const uint8_t *now,
-    uint8_t *out)
+/* Bytes that are first tested for any difference. Most hot pages have none, and the others have few. */
+#define SPAN (4 * CK_LINE)
+
+/* `equal` tests one span, and `line` computes the mask of one line. Inlined into each implementation. */
+static inline __attribute__((always_inline)) uint32_t compare_by(
+    bool (*equal)(const uint8_t *was, const uint8_t *now), unsigned (*line)(const uint8_t *was, const uint8_t *now),
+    const uint8_t *was, const uint8_t *now, struct ck_changes *changes)
 {
-    uint64_t lines = 0;
-    uint8_t *to = out + sizeof lines;
+    uint32_t count = 0;
 
-    for (unsigned l = 0; l < CK_PAGE_SIZE / CK_LINE; l++) {
-        uint8_t *old = was + l * CK_LINE;
-        const uint8_t *new = now + l * CK_LINE;
-        unsigned mask = line(old, new);
-
-        if (!mask)
+    changes->lines = 0;
+    for (unsigned span = 0; span < CK_PAGE_SIZE && count <= CK_CHANGED_WORDS_MAX; span += SPAN) {
+        if (equal(was + span, now + span))
             continue;
-        if (to - out > (ptrdiff_t)CK_CHANGES_MAX)
-            return 0;
-        lines |= UINT64_C(1) << l;
-        *to++ = (uint8_t)mask;
-        for (unsigned bits = mask; bits; bits &= bits - 1, to += 8)
-            memcpy(to, new + 8 * (unsigned)__builtin_ctz(bits), 8);
-        memcpy(old, new, CK_LINE);
+        for (unsigned at = span; at < span + SPAN; at += CK_LINE) {
+            unsigned mask = line(was + at, now + at);
+
+            if (!mask)
+                continue;
+            changes->lines |= UINT64_C(1) << at / CK_LINE;
+            changes->words[at / CK_LINE] = (uint8_t)mask;
+            count += (uint32_t)__builtin_popcount(mask);
+        }
     }
-    memcpy(out, &lines, sizeof lines);
-    return to - out > (ptrdiff_t)CK_CHANGES_MAX ? 0 : (uint32_t)(to - out);
+    return count;
 }
 
-static uint32_t scalar_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
+static bool scalar_equal(const uint8_t *was, const uint8_t *now) { return memcmp(was, now, SPAN) == 0; }
+
+static uint32_t scalar_compare(const uint8_t *was, const uint8_t *now, struct ck_changes *changes)
 {
-    return changes_by(scalar_line, was, now, out);
+    return compare_by(scalar_equal, scalar_line, was, now, changes);
 }
 
 static const struct ck_simd scalar = {
     "scalar",         scalar_page_is_zero, scalar_nh,     scalar_count,
-    scalar_copy_page, scalar_copied,       scalar_changes,
+    scalar_copy_page, scalar_copied,       scalar_compare,
 };
 
 #ifdef __x86_64__
@@ -146,24 +148,35 @@ static void sse2_nh(const uint32_t key[CK_NH_KEY_WORDS], const uint8_t *block, u
     sums[1] = sse2_sum(second);
 }
 
-/* Most lines are unchanged, and SSE2 cannot compare words, so only the test for any change is vectorised. */
-static inline unsigned sse2_line(const uint8_t *was, const uint8_t *now)
-{
-    __m128i same = _mm_cmpeq_epi8(load128(was), load128(now));
+static __m128i sse2_same(const uint8_t *was, const uint8_t *now) { return _mm_cmpeq_epi32(load128(was), load128(now)); }
 
-    for (unsigned at = 16; at < CK_LINE; at += 16)
-        same = _mm_and_si128(same, _mm_cmpeq_epi8(load128(was + at), load128(now + at)));
-    return _mm_movemask_epi8(same) == 0xffff ? 0 : scalar_line(was, now);
+static inline bool sse2_equal(const uint8_t *was, const uint8_t *now)
+{
+    __m128i same = sse2_same(was, now);
+
+    for (unsigned at = 16; at < SPAN; at += 16)
+        same = _mm_and_si128(same, sse2_same(was + at, now + at));
+    return _mm_movemask_epi8(same) == 0xffff;
 }
 
-static uint32_t sse2_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
+/* SSE2 compares only half words. Their results are packed to a byte each, and then compared in pairs. */
+static inline unsigned sse2_line(const uint8_t *was, const uint8_t *now)
 {
-    return changes_by(sse2_line, was, now, out);
+    __m128i low = _mm_packs_epi32(sse2_same(was, now), sse2_same(was + 16, now + 16));
+    __m128i high = _mm_packs_epi32(sse2_same(was + 32, now + 32), sse2_same(was + 48, now + 48));
+    __m128i words = _mm_cmpeq_epi16(_mm_packs_epi16(low, high), _mm_set1_epi16(-1));
+
+    return ~(unsigned)_mm_movemask_epi8(_mm_packs_epi16(words, words)) & 0xff;
+}
+
+static uint32_t sse2_compare(const uint8_t *was, const uint8_t *now, struct ck_changes *changes)
+{
+    return compare_by(sse2_equal, sse2_line, was, now, changes);
 }
 
 static const struct ck_simd sse2 = {
     "sse2",           scalar_page_is_zero, sse2_nh,      scalar_count,
-    scalar_copy_page, scalar_copied,       sse2_changes,
+    scalar_copy_page, scalar_copied,       sse2_compare,
 };
 
 #define AVX2 __attribute__((target("avx2,popcnt")))
@@ -239,6 +252,15 @@ AVX2 static void avx2_copy_page(uint8_t *to, const uint8_t *from)
 /* Streaming stores are weakly ordered until this fence. */
 static void sse_copied(void) { _mm_sfence(); }
 
+AVX2 static inline bool avx2_equal(const uint8_t *was, const uint8_t *now)
+{
+    __m256i any = _mm256_setzero_si256();
+
+    for (unsigned at = 0; at < SPAN; at += 32)
+        any = _mm256_or_si256(any, _mm256_xor_si256(load256(was + at), load256(now + at)));
+    return _mm256_testz_si256(any, any);
+}
+
 AVX2 static inline unsigned avx2_same(const uint8_t *was, const uint8_t *now)
 {
     __m256i same = _mm256_cmpeq_epi64(load256(was), load256(now));
@@ -251,14 +273,14 @@ AVX2 static inline unsigned avx2_line(const uint8_t *was, const uint8_t *now)
     return (avx2_same(was, now) | avx2_same(was + 32, now + 32) << 4) ^ 0xff;
 }
 
-AVX2 static uint32_t avx2_changes(uint8_t *was, const uint8_t *now, uint8_t *out)
+AVX2 static uint32_t avx2_compare(const uint8_t *was, const uint8_t *now, struct ck_changes *changes)
 {
-    return changes_by(avx2_line, was, now, out);
+    return compare_by(avx2_equal, avx2_line, was, now, changes);
 }
 
 static const struct ck_simd avx2 = {
     "avx2",         avx2_page_is_zero, avx2_nh,      avx2_count,
-    avx2_copy_page, sse_copied,        avx2_changes,
+    avx2_copy_page, sse_copied,        avx2_compare,
 };
 
 static bool avx2_supported(void)

@@ -16,11 +16,15 @@
 #define CK_NH_BLOCK 4096u
 #define CK_NH_KEY_WORDS 1028u
 
-/* All in bytes. Pages are compared by cache line (CK_LINE). If a delta exceeds CK_CHANGES_MAX, half a page, the page is
- * sent in full, because it compresses better. The last line may overrun the limit, hence CK_CHANGES_BUFFER. */
-#define CK_LINE 64u
-#define CK_CHANGES_MAX 2048u
-#define CK_CHANGES_BUFFER (CK_CHANGES_MAX + 1 + CK_LINE)
+#define CK_LINE 64u /* bytes; pages are compared by cache line */
+/* A page with more changed 8-byte words is sent whole: its delta would take half a page, and compress worse. */
+#define CK_CHANGED_WORDS_MAX 240u
+
+/* Where two versions of a page differ. */
+struct ck_changes {
+    uint64_t lines;    /* bit l: line l differs */
+    uint8_t words[64]; /* by line, valid for those in `lines`; bit w: its word w differs */
+};
 
 struct ck_simd {
     const char *name;
@@ -39,9 +43,9 @@ struct ck_simd {
     void (*copy_page)(uint8_t *to, const uint8_t *from);
     void (*copied)(void);
 
-    /* Write the delta (delta.h) from `was` to `now` to `out` (CK_CHANGES_BUFFER bytes), update `was`, and return the
-     * delta's size. Returns 0 if it exceeds CK_CHANGES_MAX; `was` is then partly updated. Any alignment. */
-    uint32_t (*changes)(uint8_t *was, const uint8_t *now, uint8_t *out);
+    /* Compare two pages of any alignment, and return the number of words that differ. Beyond CK_CHANGED_WORDS_MAX it
+     * stops early, and `changes` is undefined. */
+    uint32_t (*compare)(const uint8_t *was, const uint8_t *now, struct ck_changes *changes);
 };
 
 /* Index 0 is the scalar reference; NULL beyond the last. Use ck_simd_supported() to check this CPU. */

@@ -3,6 +3,7 @@
 
 #include <string.h>
 
+#include "delta.h"
 #include "simd.h"
 
 #define GROUP CK_BATCH /* pages collected before they are copied */
@@ -54,17 +55,26 @@ static void invalidate_known(const struct ck_capture_request *q, uint64_t pfn)
         memset(remote, 0, sizeof none);
 }
 
+enum form { AS_DATA, AS_ZERO, AS_DELTA, UNCHANGED, KNOWN };
+
+struct entry {
+    uint64_t word;
+    const uint8_t *page;
+    enum form form;
+    uint8_t *cached; /* NULL: the delta cache does not have the page */
+    uint64_t index;  /* AS_DATA: in the arena */
+    /* AS_DELTA: */
+    struct ck_changes changes;
+    uint32_t nr_words;
+    uint8_t *delta;
+};
+
 /* Pages collected for copying. The pausing thread and the copy threads classify and copy them together. The arena's
  * content does not depend on the number of threads. */
 struct group {
     const struct ck_capture_request *request;
     uint32_t n;
-    struct {
-        uint64_t word;
-        const uint8_t *page;
-        uint64_t index; /* index in the arena */
-        enum { IS_DATA, IS_ZERO, IS_KNOWN } what;
-    } entries[GROUP];
+    struct entry entries[GROUP];
 };
 
 /* Prefetch the first lines of a page while the previous one is copied. Most of the gain is the address translation,
@@ -76,35 +86,46 @@ static void prefetch(const uint8_t *page)
         __builtin_prefetch(page + line * 64);
 }
 
+static enum form choose_form(const struct ck_capture_request *q, struct entry *entry)
+{
+    uint64_t pfn = entry->word & CK_PFN_MASK;
+
+    entry->cached = q->cache ? ck_page_cache_find(q->cache, pfn) : NULL;
+    if (entry->cached) {
+        entry->nr_words = ck_simd->compare(entry->cached, entry->page, &entry->changes);
+        if (entry->nr_words <= CK_CHANGED_WORDS_MAX)
+            return entry->nr_words ? AS_DELTA : UNCHANGED;
+    } else if (is_known(q, pfn, entry->page)) {
+        return KNOWN;
+    }
+    return q->detect_zero && ck_simd->page_is_zero(entry->page) ? AS_ZERO : AS_DATA;
+}
+
 static void classify(void *context, uint32_t first, uint32_t end)
 {
     struct group *group = context;
-    const struct ck_capture_request *q = group->request;
 
     for (uint32_t i = first; i < end; i++) {
-        const uint8_t *page = group->entries[i].page;
-
         if (i + 1 < end)
             prefetch(group->entries[i + 1].page);
-        if (is_known(q, group->entries[i].word & CK_PFN_MASK, page))
-            group->entries[i].what = IS_KNOWN;
-        else if (q->detect_zero && ck_simd->page_is_zero(page))
-            group->entries[i].what = IS_ZERO;
-        else
-            group->entries[i].what = IS_DATA;
+        group->entries[i].form = choose_form(group->request, &group->entries[i]);
     }
 }
 
 static void copy(void *context, uint32_t first, uint32_t end)
 {
     const struct group *group = context;
+    const struct ck_capture_request *q = group->request;
 
     for (uint32_t i = first; i < end; i++) {
-        if (i + 1 < end)
-            prefetch(group->entries[i + 1].page);
-        if (group->entries[i].what == IS_DATA)
-            ck_arena_put(group->request->arena, group->entries[i].index, group->entries[i].word,
-                         group->entries[i].page);
+        const struct entry *e = &group->entries[i];
+
+        if (i + 1 < end && e[1].form == AS_DATA)
+            prefetch(e[1].page);
+        if (e->form == AS_DATA)
+            ck_arena_put(q->arena, e->index, e->word, e->page);
+        else if (e->form == AS_DELTA)
+            ck_delta_encode(q->key, e->word & CK_PFN_MASK, &e->changes, e->page, e->cached, e->delta);
     }
     ck_simd->copied();
 }
@@ -117,14 +138,17 @@ static void flush(struct group *group, struct ck_capture_result *out)
 
     ck_copy_threads_run(q->copy_threads, classify, group, group->n, GRAIN);
     for (uint32_t i = 0; i < group->n; i++) {
-        uint64_t word = group->entries[i].word;
+        struct entry *e = &group->entries[i];
 
-        switch (group->entries[i].what) {
-        case IS_KNOWN: out->known++; continue;
-        case IS_ZERO: arena->zero[arena->zeros++] = word; break;
-        case IS_DATA: group->entries[i].index = arena->pages++; break;
+        switch (e->form) {
+        case KNOWN: out->known++; continue;
+        case UNCHANGED: out->unchanged++; continue;
+        case AS_ZERO: arena->zero[arena->zeros++] = e->word; break;
+        case AS_DATA: e->index = arena->pages++; break;
+        case AS_DELTA: e->delta = ck_arena_add_delta(arena, ck_delta_size(&e->changes, e->nr_words)); break;
         }
-        invalidate_known(q, word & CK_PFN_MASK);
+        out->uncached += !e->cached;
+        invalidate_known(q, e->word & CK_PFN_MASK);
     }
     ck_copy_threads_run(q->copy_threads, copy, group, group->n, GRAIN);
     group->n = 0;
@@ -141,6 +165,8 @@ static void stage_page(struct group *group, struct ck_capture_result *out, uint6
         if (ck_bit_test(&q->mappings->in_replica, pfn))
             q->arena->gone[q->arena->nr_gone++] = word;
         invalidate_known(q, pfn);
+        if (q->cache)
+            ck_page_cache_invalidate(q->cache, pfn);
         return;
     }
     ck_bit_set(&q->mappings->populated, pfn);
@@ -204,11 +230,12 @@ static bool stage_run(struct group *group, struct ck_capture_result *out, const 
 static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_result *out, const uint64_t *pfns,
                         uint32_t n, bool precopy, uint32_t *done)
 {
-    struct group group = {.request = q};
+    struct group group; /* no initialiser, which would clear its 120 KiB */
     uint64_t words[CK_BATCH];
     bool ok = true, same = true;
 
-    *done = 0;
+    group.request = q;
+    group.n = *done = 0;
 
     for (uint32_t i = 0; i < n; i++) {
         ck_bit_clear(q->pending, pfns[i]);
@@ -238,8 +265,9 @@ static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_re
 static uint32_t batch_capacity(const struct ck_capture_request *q)
 {
     const struct ck_arena *arena = q->arena;
-    uint64_t used = arena->pages > arena->zeros ? arena->pages : arena->zeros;
+    uint64_t used = arena->pages + arena->deltas;
 
+    used = used > arena->zeros ? used : arena->zeros;
     used = used > arena->nr_gone ? used : arena->nr_gone;
     return arena->capacity - used < CK_BATCH ? (uint32_t)(arena->capacity - used) : CK_BATCH;
 }

@@ -27,7 +27,6 @@ CHANGES: dict[str, Any] = {
     "max_throttle": 0.7,
     "audit_pages": 3,
     "compression": "always",
-    "delta_cache": 2 << 20,
     "sync_rate": 64 << 20,
 }
 

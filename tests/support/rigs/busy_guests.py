@@ -44,6 +44,7 @@ class Guest:
 
     def __post_init__(self) -> None:
         pages = {"arena_pages": min(self.arena, self.ram) // PAGE_SIZE, "ram_pages": self.ram // PAGE_SIZE}
+        pages["cache_pages"] = 2 * self.arena // PAGE_SIZE
         policy = replace(BASE, interval=self.interval, max_throttle=self.max_throttle, disks=True, **pages)  # type: ignore[arg-type]
         self.machine = PrimaryMachine(policy, PairOwnerArbiter(), 1, 0)
         self.log: list[e.Instruction] = []  # all instructions but the routine ones
@@ -57,6 +58,7 @@ class Guest:
         self.failures: list[e.PrimaryEvent] = []  # the results of the next attempts to suspend
         self._unread = 0  # bytes that the first pass has left
         self._dirty = self._writes = 0.0  # bytes
+        self.hot = 0  # pages that a checkpoint has left in the log; they are written first, and so hide the most
         self._arenas: dict[int, tuple[int, int]] = {}  # the bytes of memory and of writes in each
         self._result: tuple[int, e.PrimaryEvent] | None = None  # of the call in which the epoch loop is blocked
         self._works_from = self._ticked = self._next_request = 0
@@ -67,6 +69,11 @@ class Guest:
 
     @property
     def _pages(self) -> int:
+        """In the dirty log."""
+        return max(self._changed, self.hot)
+
+    @property
+    def _changed(self) -> int:
         return min(self._unread + math.ceil(self._dirty), self.ram) // PAGE_SIZE
 
     @property
@@ -124,6 +131,7 @@ class Guest:
             case e.CaptureDisks(arena):
                 self._result = now, self._stage(arena, 0)
             case e.Precopy(arena):
+                self.hot = 0
                 pages = min(self._pages, self.machine.policy.arena_pages, step.max_pages or NEVER)
                 self._result = now + _copy_ns(pages), self._stage(arena, pages)
             case e.Checkpoint() | e.SuspendGuest() if self.failures and not self.suspended:
@@ -153,7 +161,7 @@ class Guest:
             case e.ProbeGuest():
                 self._result = now, e.GuestProbed(alive=True, ended=False)
             case e.StoreHandover(epoch, fault):
-                assert fault or (self.suspended and not self._pages)
+                assert fault or (self.suspended and not self._changed)
                 self._result = now, e.HandoverStored(epoch)
             case e.SendSwitchoverRequest():
                 self.inbox.append((now, e.SwitchoverAnswered(None)))
@@ -172,20 +180,20 @@ class Guest:
             self.suspended, self._result = False, (end, e.ArenaOverflow(pages))
         else:
             end, pause_ns = end + _copy_ns(pages), self.suspend_ns + _copy_ns(pages)
-            part = replace(
-                self._stage(step.arena, pages), closed=self._open, pause_ns=pause_ns, suspend_ns=self.suspend_ns
-            )
+            part = self._stage(step.arena, self._changed)
+            part = replace(part, closed=self._open, pause_ns=pause_ns, suspend_ns=self.suspend_ns, dirty=pages)
+            self.hot = pages if step.keep_log else 0
             self.suspended, self._result = step.keep_suspended, (end, part)
             self._open += 1
         self._works_from = end + round(THAW * self.suspend_ns)
 
     def _stage(self, arena: int, pages: int) -> e.Staged:
         assert arena not in self._arenas
-        left, writes = (self._pages - pages) * PAGE_SIZE, int(self._writes)
+        left, writes = (self._changed - pages) * PAGE_SIZE, int(self._writes)
         self._unread = max(self._unread - pages * PAGE_SIZE, 0)
         self._dirty, self._writes, self._log_signalled = left - self._unread, 0, False
         self._arenas[arena] = pages * PAGE_SIZE, writes
-        return e.Staged(arena, pages, self._pages, writes=writes, first_pass=self._unread > 0)
+        return e.Staged(arena, pages, self._changed, writes=writes, first_pass=self._unread > 0)
 
     def _send_request(self, now: int) -> None:
         if self._request is None and now >= self._next_request:

@@ -1,324 +1,184 @@
-"""Delta encoding, against a model that stores full pages, and with malformed input."""
+"""Capture with a delta cache: hot pages, deltas, and the cache's agreement with a model of the replica."""
 
 from __future__ import annotations
 
-import ctypes
-import mmap
 import random
-import struct
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from typing import Any
 
 import pytest
-from hypothesis import given, settings
-from hypothesis import strategies as st
 
-from checkpointd.native import (
-    Bitmap,
-    DeltaResult,
-    PageCache,
-    address_of,
-    body_size,
-    check_record,
-    decode_delta,
-    library,
-)
-from checkpointd.native.library import reserve
+from checkpointd.native import TOO_MANY, CaptureResult, CopyThreads, PageCache, library
 from checkpointd.util.errors import CheckpointdError
-from tests.support.fakes.arenas import arena_of, pages_of
-from tests.support.fakes.hypervisor import PAGE, page_data
+from checkpointd.wire.frames import AUDIT_ENTRY
+from checkpointd.wire.stream.records import PFN_MASK
+from tests.support.deltas import apply
+from tests.support.fakes.hypervisor import CALLS, KEY, NR_PFNS, PAGE, ZERO, Guest, staged, text, words_of
 
-WAYS = library.lib.CK_PAGE_CACHE_WAYS
-NR_PFNS = 100
-HEAD = 16
-
-
-def cache_size(sets: int) -> int:
-    """Return the size in bytes of a page cache with this many sets."""
-    return sets * library.lib.ck_page_cache_size(1)
+MAX_WORDS = library.lib.CK_CHANGED_WORDS_MAX
 
 
-@pytest.fixture
-def cache() -> Iterator[PageCache]:
-    cache = PageCache(cache_size(16))
-    yield cache
-    cache.close()
+class Replicated:
+    """A guest, its cache, and the replica that results from the staged parts."""
+
+    def __init__(self, guest: Guest, sets: int = 256) -> None:
+        self.guest = guest
+        self.cache = PageCache(library.lib.ck_page_cache_size(sets))
+        self.replica: dict[int, bytes] = {}
+        self._hot = 0
+
+    def fill(self, pfns: Iterable[int]) -> None:
+        for pfn in pfns:
+            self.guest.write(pfn, text(pfn))
+
+    def change(self, pfn: int, words: Iterable[int]) -> None:
+        page = bytearray(self.guest.read(pfn) or b"")
+        for word in words:
+            page[8 * word + pfn % 8] ^= 0x80
+        self.guest.write(pfn, bytes(page))
+
+    def pause(self, *, keep_log: bool = True, **options: Any) -> CaptureResult:
+        result = self._apply(self.guest.pause(cache=self.cache, keep_log=keep_log, hot=self._hot, **options))
+        self._hot = result.dirty if keep_log and not result.status else 0
+        assert result.status or all(self.guest.read(pfn) == page for pfn, page in self.replica.items())
+        return result
+
+    def precopy(self) -> CaptureResult:
+        self._hot = 0
+        return self._apply(self.guest.precopy(cache=self.cache, key=KEY))
+
+    def audit(self, share: float = 1, max_pages: int = NR_PFNS) -> list[int]:
+        entries = list(AUDIT_ENTRY.iter_unpack(self.cache.audit(KEY, share, max_pages)))
+        assert all(digest == KEY.digest(self.replica[pfn]) for pfn, digest in entries)
+        return [pfn for pfn, _ in entries]
+
+    def _apply(self, result: CaptureResult) -> CaptureResult:
+        arena = self.guest.arena
+        for frame in arena.deltas:
+            apply(self.replica, bytes(frame), KEY)
+        self.replica |= staged(arena) | dict.fromkeys(words_of(arena.zero_pfns), ZERO)
+        for word in words_of(arena.gone_pfns):
+            self.replica.pop(word & PFN_MASK, None)
+        self.guest.carried.clear()
+        return result
 
 
-def encode(cache: PageCache, sent: bytes) -> tuple[bytes, DeltaResult]:
-    out = bytearray(body_size(len(sent)))
-    result = cache.encode(sent, out)
-    return bytes(out[: result.body]), result
+def forms(result: CaptureResult) -> tuple[int, int, int, int]:
+    return result.pages, result.zeros, result.deltas, result.unchanged
 
 
-class Base:
-    """The secondary's pages: an image and an optional pre-copy buffer."""
-
-    def __init__(self, pages: dict[int, bytes], over: dict[int, bytes] | None = None) -> None:
-        self.image, self.populated = self._lay(pages)
-        self.precopy = None if over is None else self._lay(over)
-
-    @staticmethod
-    def _lay(pages: dict[int, bytes]) -> tuple[bytearray, Bitmap]:
-        memory, bits = bytearray(NR_PFNS * PAGE), Bitmap(NR_PFNS)
-        for pfn, page in pages.items():
-            memory[pfn * PAGE : (pfn + 1) * PAGE] = page
-            bits.add(pfn)
-        return memory, bits
-
-    def decode_delta(self, body: bytes, length: int) -> bytes | str:
-        out = bytearray(length)
-        over = None if self.precopy is None else (address_of(self.precopy[0]), self.precopy[1])
-        fault = decode_delta(body, out, NR_PFNS, (address_of(self.image), self.populated), over)
-        return bytes(out) if fault is None else fault
+def test_hot_pages_are_compared_until_the_log_is_cleaned(guest: Guest) -> None:
+    pair = Replicated(guest)
+    pair.fill(range(5))
+    assert pair.pause().uncached == 5
+    pair.change(0, [511])
+    pair.change(1, range(MAX_WORDS))
+    pair.change(2, range(MAX_WORDS + 1))
+    guest.write(3, ZERO)
+    result = pair.pause()
+    assert (forms(result), result.written, result.uncached) == ((1, 1, 2, 1), 4, 0)
+    assert forms(pair.pause(keep_log=False)) == (0, 0, 0, 5)
+    pair.fill([4])
+    result = pair.pause()
+    assert (forms(result), result.written) == ((0, 0, 0, 1), 1)
 
 
-def noise(seed: int) -> bytes:
-    return random.Random(seed).randbytes(PAGE)
+@pytest.mark.parametrize("changed", [9, 11])
+def test_only_changed_hot_pages_count_toward_the_arena(make_guest: Callable[..., Guest], changed: int) -> None:
+    pair = Replicated(make_guest(capacity=10))
+    for first in range(0, 40, 8):
+        pair.fill(range(first, first + 8))
+        assert pair.pause().status == 0
+    for pfn in range(changed):
+        pair.change(pfn, [pfn])
+    assert pair.pause().status == (TOO_MANY if changed > 10 else 0)
+    while pair.precopy().remaining:
+        pass
+    assert pair.pause().status == 0
 
 
-def with_words(page: bytes, words: dict[int, int]) -> bytes:
-    changed = bytearray(page)
-    for at, value in words.items():
-        struct.pack_into("<Q", changed, 8 * at, value)
-    return bytes(changed)
+@pytest.mark.parametrize("whole", [0, 257, 767])
+def test_pages_and_largest_deltas_share_a_full_arena(make_guest: Callable[..., Guest], whole: int) -> None:
+    pair = Replicated(make_guest(capacity=768))
+    pair.fill(range(whole, 768))
+    pair.pause()
+    pair.fill(range(whole))
+    for pfn in range(whole, 768):
+        pair.change(pfn, range(0, 2 * MAX_WORDS, 2))
+    with closing(CopyThreads(2)) as threads:
+        assert forms(pair.pause(copy_threads=threads)) == (whole, 0, 768 - whole, 0)
 
 
-def test_resent_page_is_encoded_as_delta(cache: PageCache) -> None:
-    before = {pfn: noise(pfn) for pfn in (3, 4, 90)}
-    first, result = encode(cache, page_data(before))
-    assert (result.seen, result.changes, result.nbytes) == (3, 0, 3 * PAGE)
-    assert Base({}).decode_delta(first, len(page_data(before))) == page_data(before)
-
-    words = {60 * n: n for n in range(8)}  # on eight lines
-    after = {3: before[3], 4: with_words(before[4], words), 90: noise(1000)}
-    body, result = encode(cache, page_data(after))
-    assert (result.seen, result.changes) == (3, 2)
-    assert result.nbytes == 8 + (8 + 8 * (1 + 8)) + PAGE
-    assert len(body) == HEAD + 3 * 8 + 1 + result.nbytes
-    assert Base(before).decode_delta(body, len(page_data(after))) == page_data(after)
-
-
-def test_decode_prefers_precopy_buffer_to_image(cache: PageCache) -> None:
-    old, new = noise(1), with_words(noise(1), {5: 5})
-    newest = {7: with_words(new, {6: 6})}
-    encode(cache, page_data({7: new}))
-    body, _ = encode(cache, page_data(newest))
-    assert Base({7: old}, {7: new}).decode_delta(body, len(page_data(newest))) == page_data(newest)
-    wrong = Base({7: new}, {7: old}).decode_delta(body, len(page_data(newest)))
-    assert wrong != page_data(newest)  # the digest would detect this
+@pytest.mark.parametrize("call", ["suspend", "p2m", "harvest", "types", "context", "devices", "output"])
+def test_failed_pause_leaves_no_change_only_in_the_cache(guest: Guest, call: str) -> None:
+    pair = Replicated(guest)
+    pair.fill([1, 2])
+    pair.pause()
+    pair.change(1, [7])
+    pair.change(2, range(512))
+    guest.fail(call)
+    assert pair.pause().status
+    while pair.precopy().remaining:
+        pass
+    assert pair.pause().status == 0
 
 
-@given(data=st.data())
-@settings(deadline=None)
-def test_encode_decode_round_trips(data: st.DataObject) -> None:
-    """Several rounds, with invalidations between them, through a cache that may be too small."""
-    cache = PageCache(cache_size(data.draw(st.sampled_from([1, 2, 16]))))
-    held: dict[int, bytes] = {}
-    shared = data.draw(st.integers(0, 3))
-    for step in range(data.draw(st.integers(1, 6))):
-        pages = {}
-        for pfn in data.draw(st.sets(st.integers(0, NR_PFNS - 1), min_size=1, max_size=20)):
-            changes = data.draw(
-                st.one_of(st.dictionaries(st.integers(0, 511), st.integers(0, 2**64 - 1), max_size=12), st.just(None))
-            )
-            new = noise(pfn * shared + step) if changes is None else None
-            pages[pfn] = new or with_words(held.get(pfn, noise(pfn)), changes or {})
-        sent = page_data(pages)
-        body, result = encode(cache, sent)
-        assert result.seen == len(pages)
-        assert len(body) == HEAD + 8 * len(pages) + (len(pages) + 7) // 8 + result.nbytes
-        assert Base(held).decode_delta(body, len(sent)) == sent
-        held |= pages
-        gone = data.draw(st.sets(st.integers(0, NR_PFNS - 1), max_size=5))
-        cache.invalidate(struct.pack(f"<{len(gone)}Q", *gone))
-        for pfn in gone:
-            held.pop(pfn, None)
-    cache.close()
+@pytest.mark.parametrize("sets", [1, 3, 32], ids=["tiny-cache", "small-cache", "large-cache"])
+@pytest.mark.parametrize("seed", range(3))
+def test_replica_is_exact_with_a_moving_working_set(make_guest: Callable[..., Guest], sets: int, seed: int) -> None:
+    rng, guest = random.Random(seed), make_guest(nr_pfns=128, capacity=24)
+    pair, deltas = Replicated(guest, sets), 0
+    for epoch in range(100):
+        for pfn in rng.sample(range(epoch, epoch + 20), 8):
+            if guest.read(pfn) is None:
+                guest.lib.fake_swap(guest.handle, pfn)
+                pair.fill([pfn])  # as it may have been before
+            elif rng.random() < 0.05:
+                guest.lib.fake_hole(guest.handle, pfn)
+            elif rng.random() < 0.3:
+                guest.write(pfn, rng.choice([ZERO, text(pfn), rng.randbytes(PAGE)]))
+            else:
+                pair.change(pfn, rng.sample(range(512), rng.choice([0, 1, 20, MAX_WORDS])))
+        if rng.random() < 0.1:
+            guest.fail(rng.choice([call for call in CALLS if call != "resume"]))
+        while (result := pair.pause(keep_log=rng.random() < 0.9)).status:
+            pair.precopy()
+        deltas += result.deltas
+        pair.audit(0.5)
+    assert deltas
 
 
-@pytest.mark.parametrize("words", [0, 200, 224, 225, 226, 230, 512])
-def test_delta_above_limit_is_sent_as_full_page(cache: PageCache, words: int) -> None:
-    """A delta may take 2048 bytes: 8 for the line mask, 1 per changed line, and 8 per changed word."""
-    before = noise(1)
-    after = with_words(before, dict.fromkeys(range(words), 1))
-    encode(cache, page_data({1: before}))
-    body, result = encode(cache, page_data({1: after}))
-    nbytes = 8 + -(-words // 8) + 8 * words
-    assert result.changes == (nbytes <= 2048)
-    assert result.nbytes == (nbytes if nbytes <= 2048 else PAGE)
-    assert Base({1: before}).decode_delta(body, len(page_data({1: after}))) == page_data({1: after})
-    # The cache was updated in either case.
-    again = {1: with_words(after, {7: 7})}
-    body, result = encode(cache, page_data(again))
-    assert result.changes == 1
-    assert Base({1: after}).decode_delta(body, len(page_data(again))) == page_data(again)
+def test_audit_covers_each_page_that_was_not_sent_whole_once(guest: Guest) -> None:
+    pair = Replicated(guest, sets=8)
+    pair.fill(range(40))
+    pair.pause()
+    assert pair.audit() == []
+    pair.change(0, range(512))
+    pair.change(1, [0])
+    pair.pause()
+    first, second = pair.audit(max_pages=5), pair.audit(0.25)
+    assert (len(first), len(second)) == (5, 10)
+    assert sorted(first + second + pair.audit()) == list(range(1, 40))
 
 
-@pytest.mark.parametrize("count", [1, 255, 256, 257, 600])
-@pytest.mark.parametrize("share", [0, 0.1, 0.5, 0.99, 1])
-def test_drop_unchanged_keeps_exactly_the_changed_pages(count: int, share: float) -> None:
-    rng, cache = random.Random(count), PageCache(cache_size(128))
-    before = {pfn: noise(pfn) for pfn in range(count)}
-    cache.encode(page_data(before))
-    changed = {pfn: with_words(page, {511 - pfn % 512: 1}) for pfn, page in before.items() if rng.random() < share}
-    arena = arena_of(before | changed)
-    assert cache.drop_unchanged(arena) == count - len(changed)
-    assert [check_record(record, count) for record in arena.records] == [None] * -(-len(changed) // 256)
-    assert pages_of(arena.records) == changed
-    cache.close()
-
-
-def test_invalidated_page_is_sent_in_full(cache: PageCache) -> None:
-    pages = {pfn: noise(pfn) for pfn in range(10)}
-    encode(cache, page_data(pages))
-    cache.invalidate(struct.pack("<2Q", 3, 0xF << 60 | 4))  # the second word has type bits
-    assert encode(cache, page_data(pages))[1].changes == 8
-    cache.clear()
-    assert encode(cache, page_data(pages))[1].changes == 0
-
-
-def test_cache_keeps_hot_pages_during_scan() -> None:
-    cache = PageCache(cache_size(8))  # 64 pages
-    hot, page = range(32), noise(0)
-    for _ in range(2):
-        encode(cache, page_data(dict.fromkeys(hot, page)))
-    for start in range(1000, 3000, 32):
-        assert encode(cache, page_data(dict.fromkeys(range(start, start + 32), page)))[1].changes == 0
-        assert encode(cache, page_data(dict.fromkeys(hot, page)))[1].changes == 32
-    cache.close()
-
-
-def test_sampling_estimates_hit_rate() -> None:
-    cache = PageCache(cache_size(256))
-    pages = {pfn: noise(pfn) for pfn in range(1024)}
-    parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
-    for part in parts:
-        cache.encode(part, every=16)
-    results = [cache.encode(part, every=16) for part in parts]
-    seen = sum(result.seen for result in results)
-    assert 48 <= seen <= 80
-    assert sum(result.changes for result in results) == seen
-    # The pages outside the sample were invalidated.
-    assert sum(encode(cache, part)[1].changes for part in parts) == seen
-    cache.close()
-
-
-def test_sampling_with_working_set_larger_than_cache_reports_no_hits() -> None:
-    """A cyclic scan of four times the capacity has no hits, with or without sampling."""
-    pages = {pfn: noise(pfn % 7) for pfn in range(1024)}
-    parts = [page_data({pfn: pages[pfn] for pfn in range(at, at + 256)}) for at in range(0, 1024, 256)]
-    for every in (1, 8):
-        cache = PageCache(cache_size(32))
-        results = [cache.encode(part, every=every) for _ in range(4) for part in parts]
-        assert sum(result.seen for result in results) > 0
-        assert sum(result.changes for result in results) == 0
-        cache.close()
-
-
-def test_sampling_invalidates_unsampled_pages(cache: PageCache) -> None:
-    """Otherwise a page that was sent without encoding would later be compared with a stale cached version."""
-    before = {pfn: noise(pfn) for pfn in range(64)}
-    encode(cache, page_data(before))
-    between = {pfn: noise(500 + pfn) for pfn in range(64)}
-    cache.encode(page_data(between), every=16)
-    body, _ = encode(cache, page_data(before))
-    assert Base(between).decode_delta(body, len(page_data(before))) == page_data(before)
+def test_cache_keeps_hot_pages_during_scan(guest: Guest) -> None:
+    pair = Replicated(guest, sets=8)  # 64 pages
+    pair.fill(range(32))
+    pair.pause()
+    for first in range(100, 1000, 32):
+        pair.fill([*range(32), *range(first, first + 32)])
+        assert forms(pair.pause(keep_log=False)) == (32, 0, 0, 32)
 
 
 def test_page_cache_rejects_invalid_sizes_and_use_after_close() -> None:
     with pytest.raises(ValueError, match="must be 32848 at least"):
         PageCache(32847)
-    cache = PageCache(cache_size(3))
-    assert cache.capacity == 3 * WAYS
-    with pytest.raises(ValueError, match="for the body of a record"):
-        cache.encode(page_data({1: noise(1)}), bytearray(100))
-    with pytest.raises(ValueError, match="for the body of a record"):
-        cache.encode(page_data({1: noise(1)}), bytearray(9000), every=2)
+    with pytest.raises(CheckpointdError, match="Reduce --delta-cache"):
+        PageCache(1 << 48)  # larger than the address space
+    cache = PageCache(3 * 32848)
+    assert cache.capacity == 24
     cache.close()
     cache.close()
     with pytest.raises(ValueError, match="closed"):
         cache.clear()
-
-
-# ---------------------------------------------------------------- malformed input
-
-
-def test_decode_malformed_body_describes_defect(cache: PageCache) -> None:
-    before = {pfn: noise(pfn) for pfn in (3, 4)}
-    encode(cache, page_data(before))
-    after = {3: with_words(before[3], {1: 1}), 4: noise(5)}
-    body, _ = encode(cache, page_data(after))
-    length, held = len(page_data(after)), Base(before)
-    assert held.decode_delta(body, length) == page_data(after)
-    bits = HEAD + 16
-
-    def with_bytes(at: int, raw: bytes) -> bytes:
-        return body[:at] + raw + body[at + len(raw) :]
-
-    cases = {
-        "it is too short": body[:15],
-        "its count is zero, or more": with_bytes(8, b"\xff\xff\xff\xff"),
-        "its count": with_bytes(8, b"\0\0\0\0"),
-        "not of type PAGE_DATA": with_bytes(0, b"\2"),
-        "its reserved field": with_bytes(12, b"\1"),
-        "its length field": with_bytes(4, b"\1"),
-        "pfn word 0 names a pfn beyond": with_bytes(16, struct.pack("<Q", NR_PFNS)),
-        "pfn word 1 has a page type": with_bytes(24, struct.pack("<Q", 0x5 << 60 | 4)),
-        "as many pages as its page types": with_bytes(24, struct.pack("<Q", 0xF << 60 | 4)),
-        "a delta for a page that the replica does not have": with_bytes(16, struct.pack("<Q", 9)),
-        "it does not hold as many": body[:-1],
-        "its length": body + b"\0",
-    }
-    for expected, bad in cases.items():
-        found = held.decode_delta(bad, length)
-        assert isinstance(found, str), expected
-        assert expected in found
-    assert held.decode_delta(with_bytes(bits, b"\3"), length) != page_data(after)
-    assert isinstance(held.decode_delta(body, length - PAGE), str)
-
-
-@contextmanager
-def guarded(raw: bytes) -> Iterator[memoryview]:
-    """Place the bytes directly before a guard page."""
-    pages = -(-len(raw) // PAGE)
-    mprotect = ctypes.CDLL(None, use_errno=True).mprotect
-    mprotect.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int]
-    with mmap.mmap(-1, (pages + 1) * PAGE) as memory:
-        guard = address_of(memory) + pages * PAGE
-        memory[pages * PAGE - len(raw) : pages * PAGE] = raw
-        assert mprotect(guard, PAGE, 0) == 0
-        with memoryview(memory) as view, view[pages * PAGE - len(raw) : pages * PAGE] as end:
-            yield end
-        assert mprotect(guard, PAGE, mmap.PROT_READ) == 0
-
-
-@given(data=st.data())
-@settings(deadline=None)
-def test_decode_corrupt_body_stays_within_bounds(data: st.DataObject) -> None:
-    """Any corruption yields an error or a valid record, and nothing outside the output is written."""
-    rng = random.Random(data.draw(st.integers(0, 1 << 30)))
-    cache = PageCache(cache_size(16))
-    before = {pfn: rng.randbytes(PAGE) for pfn in range(0, 12, 3)}
-    encode(cache, page_data(before))
-    after = {pfn: with_words(page, {rng.randrange(512): 1}) for pfn, page in before.items()}
-    body = bytearray(encode(cache, page_data(after))[0])
-    cache.close()
-    for _ in range(data.draw(st.integers(1, 4))):
-        body[rng.randrange(len(body))] = rng.randrange(256)
-    cut = bytes(body[: len(body) - data.draw(st.integers(0, 3))])
-    length = len(page_data(after))
-    out = bytearray(length + 64)
-    held = Base(before)
-    with memoryview(out) as view, view[:length] as room, guarded(cut) as end:
-        fault = decode_delta(end, room, NR_PFNS, (address_of(held.image), held.populated))
-    assert out[length:] == bytes(64)
-    assert fault is not None or check_record(out[:length], NR_PFNS) is None
-
-
-def test_allocation_failure_names_option() -> None:
-    """The error must not point to the output file of a save, or to a bug."""
-    with pytest.raises(CheckpointdError, match="Reduce delta-cache"):
-        PageCache(1 << 48)  # larger than the address space
-    with pytest.raises(CheckpointdError, match="Reduce --checkpoint-buffer"):
-        reserve(1 << 48, "--checkpoint-buffer")

@@ -89,7 +89,7 @@ def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:
         Mock(output=calls.output), calls, DiskCapture(disks, 1, Mock(), Mock()), Mock(), Mock(), Mock()
     )
     assert checkpointer.checkpoint(e.Checkpoint(0, 1, 0, close_output=True)) == e.WriteLogOverflow()
-    assert calls.mock_calls[-2:] == [call.dirty.requeue(0), call.output.unplug()]
+    assert calls.mock_calls[-2:] == [call.requeue(0), call.output.unplug()]
 
 
 def test_failed_checkpoint_with_only_disks_closed_leaves_output_alone(disks: FakeDisks) -> None:

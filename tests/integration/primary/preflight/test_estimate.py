@@ -69,7 +69,7 @@ def test_sample_finds_deltas_only_if_the_working_set_fits_the_cache(
     with closing(EmbeddedHypervisor("primary", guest.run_dir).attach(4)) as domain:
         sample = guest_sample.sample_guest(domain, PrimaryOptions(), cache_pages * PAGE_SIZE, lambda: 0)
     assert 0 < sample.dirty[-1][1] <= 120 * PAGE_SIZE
-    assert (sample.delta.ratio < 0.9) == has_deltas
+    assert (sample.capture.ratio < 0.9) == has_deltas
 
 
 def test_written_bytes_counts_the_disk_writes_of_an_unprotected_guest(pair: Pair) -> None:

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.daemon.status import ThrottleCause
-from checkpointd.hypervisor.base import EndReason, SuspendState
+from checkpointd.hypervisor.base import PAGE_SIZE, EndReason, SuspendState
 from checkpointd.primary.machine import PrimaryState, flow_control, problems
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
@@ -328,3 +328,31 @@ def test_pages_that_the_guest_has_not_dirtied_do_not_keep_it_suspended() -> None
     for _ in range(18):
         flow.precopied(part, host.now)
     assert flow.resume_at <= host.now
+
+
+@each_schedule
+def test_pages_are_hot_only_while_the_guest_fits_its_window(interval: IntervalPolicy) -> None:
+    host, guest = protected(Guest(IDLE, interval=interval))
+    for load in (HEAVY, IDLE):
+        guest.load, hot = load, 0
+        host.run(1)
+        for _ in range(20):
+            host.run(0.1)
+            hot += guest.hot > 0
+        assert hot >= 19 if load is IDLE else hot == 0
+
+
+def test_hot_pages_beyond_the_window_throttle_only_once_they_change() -> None:
+    host, guest = protected(Guest(Load(4 * MIB, 1e9), interval=Fixed(100 * MS)))
+    flow = guest.machine.flow
+    flow.hot.reset()
+    flow.hot.keep_log, guest.hot = True, 3 * flow.window.nbytes // PAGE_SIZE
+    flow.hot.checkpointed(guest.hot, guest.hot, 0)
+    host.measure(1)
+    assert guest.hot * PAGE_SIZE > 2 * flow.window.nbytes
+    assert not guest.throttles
+    guest.load = Load(guest.hot * PAGE_SIZE, 1e9)
+    host.measure(0.25)
+    assert guest.throttles
+    host.run(1)
+    assert (guest.hot, guest.states, guest.log) == (0, ALWAYS_PROTECTED, [])

@@ -19,7 +19,7 @@ from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, Guest, tex
 PFNS = 200
 
 
-def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC) -> MemoryCapture:
+def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC, cache_bytes: int = 0) -> MemoryCapture:
     return MemoryCapture(
         guest.table,
         guest.nr_pfns,
@@ -29,6 +29,7 @@ def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC) -> 
         mapping_budget=EXTENT * PAGE,
         audit_pages=audit_pages,
         suspend_timeout_ns=SECOND,
+        cache_bytes=cache_bytes,
         clock=clock,
     )
 
@@ -43,7 +44,7 @@ def test_clean_pages_are_audited_unless_dirtied_later(make_guest: Callable[..., 
         for pfn in written:
             guest.write(pfn, text(pfn, now))
         assert memory.take(0).status == 0
-        audits = [frame.payload for frame in memory.part(0).frames if frame.kind is Kind.AUDIT]
+        audits = [frame.payload for frame in memory.part(0) if frame.kind is Kind.AUDIT]
         memory.dirty.complete_epoch(0)
         return {pfn for part in audits for pfn, _ in AUDIT_ENTRY.iter_unpack(part)}
 
@@ -93,8 +94,35 @@ def test_audit_continues_if_each_first_attempt_fails(guest: Guest, failure: str)
         assert memory.precopy(0).status == 0
         memory.dirty.retain(0)
         assert memory.take(0).status == 0
-        sent += sum(len(frame.payload) for frame in memory.part(0).frames if frame.kind is Kind.AUDIT)
+        sent += sum(len(frame.payload) for frame in memory.part(0) if frame.kind is Kind.AUDIT)
     assert sent // AUDIT_ENTRY.size == 2 * (now - WAIT_NS) // SECOND
+    memory.close()
+
+
+@pytest.mark.parametrize("per_second", [0.1, 1, 20])
+def test_each_hot_page_is_audited_within_12_seconds_and_a_checkpoint(guest: Guest, per_second: float) -> None:
+    now, period, audited_at = 0, round(SECOND / per_second), dict.fromkeys(range(60), 0)
+    memory = memory_capture(guest, audit_pages=0, clock=Clock(lambda: now), cache_bytes=128 * PAGE)
+    while now < 40 * SECOND:
+        for pfn in range(30 if now else 60):
+            guest.write(pfn, b"%d" % now)
+        assert memory.take(0, keep_log=True, output_waiting=True).status == 0
+        assert now - min(audited_at.values()) <= 12 * SECOND + period
+        for pfn, digest in AUDIT_ENTRY.iter_unpack(b"".join(f.payload for f in memory.part(0) if f.kind is Kind.AUDIT)):
+            assert digest == KEY.digest(guest.read(pfn) or b"")
+            audited_at[pfn] = now
+        memory.dirty.complete_epoch(0)
+        now += period
+    memory.close()
+
+
+@pytest.mark.parametrize("undo", [lambda memory: memory.requeue(0), MemoryCapture.requeue_all], ids=["one", "all"])
+def test_pages_of_an_aborted_part_are_sent_whole(guest: Guest, undo: Callable[[MemoryCapture], None]) -> None:
+    memory = memory_capture(guest, audit_pages=0, cache_bytes=128 * PAGE)
+    guest.write(1, text(1))
+    assert memory.take(0).pages == 1
+    undo(memory)
+    assert memory.take(0).pages == 1
     memory.close()
 
 

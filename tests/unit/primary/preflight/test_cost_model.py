@@ -24,8 +24,7 @@ IDLE = GuestSample(
     cpu_share=0,
     suspend_ns=MILLISECOND,
     pause_ns=2 * MILLISECOND,
-    copy_ns_per_byte=0.1,
-    delta=StageSample(),
+    capture=StageSample(1, 0.1),
     codec=StageSample(),
 )
 HEAVY = replace(IDLE, dirty=((0, 0), (SECOND, 440 * MIB)))
@@ -95,7 +94,7 @@ def test_predict_is_within_a_factor_of_two_of_the_state_machine(
         disk_bytes_per_s=load.disk_rate,
         suspend_ns=guest.suspend_ns,
         pause_ns=guest.suspend_ns,
-        copy_ns_per_byte=SECOND / COPY_RATE,
+        capture=StageSample(1, SECOND / COPY_RATE),
     )
     found = predict(sample, LinkSample(host.round_trip_ns, host.link, 0), policy, "off", guest.arena)
     ratios = [
@@ -116,7 +115,7 @@ def test_predict_small_working_set_needs_no_throttle_at_any_write_rate() -> None
 
 
 def test_predict_compression_applies_only_if_enabled_and_faster() -> None:
-    sparse, slow = replace(HEAVY, delta=StageSample(0.01, 0.3)), replace(HEAVY, codec=StageSample(0.9, 5))
+    sparse, slow = replace(HEAVY, codec=StageSample(0.01, 0.3)), replace(HEAVY, codec=StageSample(0.9, 5))
     assert not cost(sparse).throttled
     assert cost(sparse, compression="off") == cost(slow) == cost(HEAVY)
     assert cost(slow, compression="always").slowdown > cost(HEAVY).slowdown
