@@ -1,9 +1,10 @@
-"""The links between the hosts. Each direction can lose or delay messages, and never reorders them."""
+"""The links between the hosts. Each direction can lose or delay messages, and only acks overtake others."""
 
 from __future__ import annotations
 
 from typing import TypeAlias
 
+from checkpointd.wire.messages import Ack
 from tests.support.simulation.event_loop import LATENCY, SECOND, Event, EventLoop, Process
 
 Link: TypeAlias = tuple[str, str, str]  # channel, sender, receiver
@@ -32,6 +33,9 @@ class Network:
         """Call `deliver` in the receiver once the message arrives, if it does."""
         if link in self.cut or type(message).__name__ in self.dropped:
             return
-        due_ns = self._loop.now + int(self.delays.get(link, LATENCY) * SECOND)
+        delay = self.delays.get(link, LATENCY)
+        if isinstance(message, Ack):  # on the bulk connection. One that is dropped and repeated is overtaken instead
+            link, delay = ("bulk", *link[1:]), delay / 2
+        due_ns = self._loop.now + int(delay * SECOND)
         self._arrival_ns[link] = due_ns = max(due_ns, self._arrival_ns.get(link, 0))
         self._loop.at(due_ns, lambda: receiver.call(deliver))

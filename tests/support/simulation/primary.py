@@ -226,7 +226,8 @@ class Engine(Process):
     def _receive(self, session: int, message: m.Message) -> None:
         if session != self._hello.session:
             return
-        self.contact_ns, self.lost_ns = self.loop.now, None
+        if not isinstance(message, m.Ack):  # which arrives on the bulk connection
+            self.contact_ns, self.lost_ns = self.loop.now, None
         match message:
             case m.HeartbeatAck():
                 self._peer_fitness, self._standby_ready = message.fitness, message.ready

@@ -37,7 +37,7 @@ READS_SYSTEM_CLOCK = re.compile(r"\b(monotonic|perf_counter|clock_gettime|uptime
 MAY_READ_SYSTEM_CLOCK = {
     "primary.overhead_table",  # other processes read its times
     *("primary.main", "secondary.main"),
-    *("wire.bulk_client", "wire.one_shot_client", "wire.supervisor_client"),
+    *("wire.one_shot_client", "wire.supervisor_client"),
 }
 STARTS_PYTHON = re.compile(r"""sys\.executable|multiprocessing|ProcessPoolExecutor|(?<!\w)python3?['"]""")
 
