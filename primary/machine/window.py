@@ -1,7 +1,7 @@
 """Measures how fast parts are replicated, and derives the size of an epoch from that. Pure; times are nanoseconds.
 
-Sizes are bytes before compression. So the rate includes all that limits it: this host's CPU, the content of the pages,
-the guest's share of the link, and the secondary.
+Sizes are those of whole pages, before deltas and compression. So the rate includes all that limits it: this host's
+CPU, the content of the pages, the guest's share of the link, and the secondary.
 """
 
 from __future__ import annotations

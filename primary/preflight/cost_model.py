@@ -80,7 +80,7 @@ class _Epoch:
     sent_bytes: float
     pause_ns: float
     transfer_ns: float  # from the end of the pause to the ack
-    cpu_ns: float  # of the primary
+    cpu_ns: float  # of the primary, between two pauses
 
 
 def predict(guest: GuestSample, link: LinkSample, policy: IntervalPolicy, compression: str, arena_bytes: int) -> Cost:
@@ -133,5 +133,5 @@ def _epoch(guest: GuestSample, link: LinkSample, compression: str, run_ns: float
         sent_bytes=sent,
         pause_ns=guest.pause_ns + copy_ns,
         transfer_ns=primary_ns + link.round_trip_ns + sent * wire_ns_per_byte + secondary_ns,
-        cpu_ns=primary_ns + copy_ns,
+        cpu_ns=primary_ns,
     )

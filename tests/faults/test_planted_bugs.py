@@ -5,7 +5,6 @@ the same scenario must pass without it.
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import count
 from typing import Any
 
 import pytest
@@ -130,11 +129,15 @@ def test_stale_cache_after_a_failed_epoch_is_detected(
 @planted_or_not
 @pytest.mark.usefixtures("audit_each_epoch")
 @pytest.mark.parametrize("bug", ["not-compared", "delta-lost"])
-def test_missed_write_to_a_hot_page_is_detected(pair: Pair, planted: bool, bug: str) -> None:
+def test_missed_write_to_a_hot_page_is_detected(
+    pair: Pair, planted: bool, bug: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The write causes no fault, so only the comparison finds it. Either that is skipped, or its result is lost."""
+    monkeypatch.setattr(hot_set, "MAX_COMPARISONS", 1 << 60)
+    monkeypatch.setattr(hot_set.HotSet, "_is_above_mean", lambda *_: False)
     plants: list[LostDirtyBits] = []
     guest, secondary, engine = pair.protected(
-        tap=lambda table: plants.append(LostDirtyBits(table)), audit_pages=64, interval=10 * MS
+        "dirty:4@200", tap=lambda table: plants.append(LostDirtyBits(table)), audit_pages=64, interval=10 * MS
     )
     memory, session = engine.service._memory, engine.service._peer.session
 
@@ -142,17 +145,12 @@ def test_missed_write_to_a_hot_page_is_detected(pair: Pair, planted: bool, bug: 
         del memory.part
         return [frame for frame in memory.part(index) if frame.kind is not Kind.DELTAS]
 
-    for number in count(1):
-        with engine.at_rest():
-            hot = memory.count_dirty()
-            guest.consume(f"writer {number} set key {number}")
-            if memory.count_dirty() == hot:  # it has written only to hot pages
-                memory.dirty.pending.clear()  # of the bits that the count has merged
-                plants[0].on = planted and bug == "not-compared"
-                if planted and bug == "delta-lost":
-                    memory.part = without_deltas  # type: ignore[method-assign]  # the plant
-                break
-        engine.committed()
+    until(lambda: engine.machine.flow.hot.pages > 4, "the step counter and the working set hot")
+    with engine.at_rest():
+        guest.wait_step()
+        plants[0].on = planted and bug == "not-compared"
+        if planted and bug == "delta-lost":
+            memory.part = without_deltas  # type: ignore[method-assign]  # the plant
     assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
 
 
@@ -217,7 +215,7 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
     with engine.at_rest():
         engine._take = take_after_a_step
         held = engine.epoch
-        engine.gate.hold(lambda header: header.kind is Kind.PAGES and header.epoch == held)
+        engine.gate.hold(lambda header: header.epoch == held)
         if planted:
             taker.arenas[1] = taker.arenas[0]
     until(lambda: engine.epoch == held + 2, "a second epoch staged")
