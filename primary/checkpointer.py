@@ -116,7 +116,7 @@ class Checkpointer:
         failpoints.point("primary.before-pause")
         output = self._domain.output
         disks = [self._disks.table] if self._disks else []
-        tables = [output.table] if step.close_output and output.table is not None else []
+        tables = [table] if step.close_output and (table := output.table) is not None else []
         starts_buffering = bool(tables) and not step.buffering
         # Even if `step.buffering`: it may be an assumption (assume_replicated()) that the state file does not reflect.
         if tables:

@@ -443,11 +443,10 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
     def _staged(self, result: CaptureResult) -> None:
         # Not `result.dirty`, which includes the pages that are left for the next capture.
         self._dirty_total.inc(result.written + result.known)
-        self._pages["data"].inc(result.pages)
-        self._pages["delta"].inc(result.deltas)
-        self._pages["zero"].inc(result.zeros)
-        self._pages["unpopulated"].inc(result.gone)
-        self._pages["unchanged"].inc(result.known + result.unchanged)
+        counts = result.pages, result.deltas, result.zeros, result.gone, result.known + result.unchanged
+        for kind, pages in zip(PAGE_KINDS, counts, strict=True):
+            if pages:
+                self._pages[kind].inc(pages)
 
     def failed(self) -> None:
         """Count a pause or pre-copy iteration that failed. Its pages stay dirty."""

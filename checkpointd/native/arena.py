@@ -54,6 +54,7 @@ class Arena:
 
     def _open(self) -> None:
         self._base: CData | None = ffi.from_buffer("uint8_t[]", self._memory, require_writable=True)
+        self._address = int(ffi.cast("uintptr_t", self._base))
         self._view = memoryview(self._memory).toreadonly()
 
     @property
@@ -67,7 +68,7 @@ class Arena:
         self.handle.audit_capacity = min(pages, self._audit_pages)
 
     def _part(self, start: CData, length: int) -> memoryview:
-        offset = int(ffi.cast("uintptr_t", start)) - int(ffi.cast("uintptr_t", self._base))
+        offset = int(ffi.cast("uintptr_t", start)) - self._address if length else 0
         return self._view[offset : offset + length]
 
     @property

@@ -8,6 +8,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from checkpointd.native.bitmap import handle_of
@@ -54,7 +55,7 @@ class CopyThreads:
         ffi.release(self.handle)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # a frozen one takes ten times as long to create
 class CaptureResult:
     """The result of a pause or a pre-copy iteration. After a failure (`status` is not 0) the arena is empty and all
     dirty pages are in `pending`. Times are nanoseconds of CLOCK_MONOTONIC.
@@ -148,7 +149,7 @@ _STEPS = {
     lib.CK_STEP_OUTPUT: "output",
     lib.CK_STEP_RESUME: "resume",
 }
-_NUMBERS = tuple(name for name in CaptureResult.__slots__ if name not in ("step", "closed"))
+_numbers = attrgetter(*CaptureResult.__match_args__[2:-1])  # the fields between `step` and `closed`
 
 
 def pause(
@@ -314,5 +315,5 @@ def _result(result: CData) -> CaptureResult:
             "Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). Report this as "
             "a bug, with the archive from `checkpointd diagnose`."
         )
-    numbers = {name: int(getattr(result, name)) for name in _NUMBERS}
-    return CaptureResult(step=_STEPS[result.step], closed=tuple(result.closed[0 : result.nr_closed]), **numbers)
+    values = result.status, _STEPS[result.step], *_numbers(result), tuple(result.closed[0 : result.nr_closed])
+    return CaptureResult(*values)

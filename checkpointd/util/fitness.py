@@ -54,7 +54,7 @@ class Evidence:
         return self.condition is Condition.FAILED
 
 
-_RESOURCES: Final = tuple(Resource)  # the epoch loop reads a fitness for each event, and iterating an enum is slow
+_RESOURCES: Final = tuple(Resource)  # iterating an enum is slow
 _RANKS: Final = {condition: rank for rank, condition in enumerate(Condition)}
 OK: Final = Evidence(Condition.OK)
 UNKNOWN: Final = Evidence()
@@ -89,7 +89,7 @@ class Fitness:
     def fault(self) -> Fault | None:
         """The first resource that has failed."""
         if not (self.storage.problem or self.state_directory.problem or self.client_network.problem):
-            return None  # the usual case, which each event of the epoch loop tests several times
+            return None  # the usual case
         resources = self.by_resource().items()
         return next((Fault(name, each.problem) for name, each in resources if each.failed and each.problem), None)
 

@@ -239,7 +239,7 @@ class ControlLink:
 
     def _wait_ms(self) -> int | None:
         now = self._clock()
-        deadlines = (self._probe_at, *(each.reopen_at for each in self._connections))
+        deadlines = [each.reopen_at for each in self._connections] + [self._probe_at]
         waits = [max(0, deadline - now) for deadline in deadlines if deadline is not None]
         if (session_wait := self._session.wait_ns(now)) is not None:
             waits.append(session_wait)

@@ -23,6 +23,7 @@ from checkpointd.wire.sockets import (
     is_readable,
     monitored_dealer,
     next_event,
+    receive_message,
     send_message,
 )
 
@@ -122,7 +123,7 @@ class Connection:
         for _ in range(_RECEIVE_BATCH):
             if not is_readable(self._socket):
                 return
-            yield self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
+            yield receive_message(self._socket)
 
     def _reopen_in(self, milliseconds: int) -> None:
         self.reopen_at = self._clock() + milliseconds * 1_000_000

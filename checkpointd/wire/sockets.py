@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import zmq
 
@@ -266,7 +266,7 @@ def bound_port(socket: Socket) -> int:
 
 def is_readable(socket: Socket) -> bool:
     """Return whether a message is waiting. Twice as fast as poll(0), or as a receive that raises zmq.Again."""
-    return bool(cast("int", socket.get(zmq.EVENTS)) & _POLLIN)
+    return bool(int(socket.get(zmq.EVENTS)) & _POLLIN)
 
 
 def send_message(socket: Socket, parts: Sequence[BytesLike]) -> None:

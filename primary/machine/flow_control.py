@@ -96,7 +96,8 @@ class FlowControl:
     @property
     def is_full(self) -> bool:
         """Whether the backlog exceeds its limit. In pre-copy each part takes all disk writes, so they do not count."""
-        return self._log_full or self._room < 0
+        # No limit is below the window, and that test is much cheaper.
+        return self._log_full or (self._memory + self._writes > self.window.nbytes and self._room < 0)
 
     @property
     def is_oversized(self) -> bool:

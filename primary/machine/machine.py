@@ -255,7 +255,7 @@ class PrimaryMachine:
             self._switchover.advance(self._replica_epoch, self.in_flight, now, keeps_replica=self.keeps_replica)
         self._resume_if_due()
         # After an empty iteration, let the driver serve its queue: all are empty if the secondary has every page.
-        if not (self._next.phase is CapturePhase.PRECOPY and isinstance(event, e.Staged) and event.pages == 0):
+        if not (isinstance(event, e.Staged) and event.pages == 0 and self._next.phase is CapturePhase.PRECOPY):
             self._capture_next()
         self._check_invariants()
         return self._out

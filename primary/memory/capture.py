@@ -143,7 +143,7 @@ class MemoryCapture:
             self._audit.changed(self.dirty.carried[index])
             due = self._audit_entries(arena, samples) if samples else b""
             # A device model's state is mostly zeros, and is sent in full with every epoch.
-            devices = self._codec.compress(arena.devices) if arena.devices else b""
+            devices = self._codec.compress(state) if (state := arena.devices) else b""
             tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]
             self._seal(index, [(kind, content) for kind, content in tail if content])
         else:  # or a guest that overflows the arena at each first attempt would never be audited
@@ -239,8 +239,9 @@ class MemoryCapture:
     def _seal(self, index: int, tail: list[tuple[Kind, memoryview]]) -> None:
         arena = self.arenas[index]
         contents = [(Kind.DELTAS, part) for part in arena.deltas]
-        contents += [(Kind.ZERO, part) for part in _slices(arena.zero_pfns)]
-        contents += [(Kind.UNPOPULATED, part) for part in _slices(arena.gone_pfns)]
+        for kind, pfns in (Kind.ZERO, arena.zero_pfns), (Kind.UNPOPULATED, arena.gone_pfns):
+            if pfns:
+                contents += [(kind, part) for part in _slices(pfns)]
         contents += tail
         frames = [Frame(kind, view, self.key.digest(view) if self._with_digests else b"") for kind, view in contents]
         # Records are the bulk of a large part, so each is digested while the previous one is on the wire.
