@@ -1,0 +1,85 @@
+"""Bounds the messages, threads and Python calls of a small epoch and of an idle second (docs/design/testing.md).
+
+The bounds are about 15 % above the counts. Raise one only for work that cannot run less often.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import pytest
+
+from checkpointd.wire.sockets import send_message
+from tests.support.call_counts import Calls, counting_calls, top_callers
+from tests.support.processes import until
+from tests.support.rigs.pair import MS, pair_in
+from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, small_epochs
+
+# Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread.
+EPOCH = {"engine": 700, "secondary": 450}
+EPOCH_WITH_DISK = {"engine": 780, "secondary": 590}
+OTHERS = "all other threads"
+IDLE_SECOND = {"engine": 6000, "control-link": 2800, "secondary": 8200, OTHERS: 1000}
+
+HEARTBEATS = 20  # in a second, by default
+IDLE_MESSAGES = 2 * HEARTBEATS + 6  # with their replies, and the disk scrub
+# These wake in real time, whatever an epoch does. Their calls count toward the idle second, and their messages always.
+TIMERS = {"control-link", "overhead", "state-directory", "storage", "watchdog"}
+# A delayed thread carries its work into the next sample. So a busy machine spoils some samples, and a regression all.
+EPOCH_SAMPLES, IDLE_SAMPLES = 100, 15
+EPOCHS_IN_A_ROW = 3  # so that work in every second epoch counts, and no sample passes by leaving work to the next
+
+
+def messages(calls: Calls) -> int:
+    return sum(count for (function, _), count in calls.items() if function is send_message.__code__)
+
+
+def excess_calls(sample: Mapping[str, Calls], bounds: Mapping[str, int], per: float = 1) -> Iterator[str]:
+    for thread, calls in sample.items():
+        if (count := calls.total() / per) > (bound := bounds.get(thread, 0)):
+            yield f"{thread}: {count:.0f} calls exceed the bound of {bound}. Callers:\n{top_callers(calls, per)}"
+
+
+@pytest.mark.parametrize("disk", [False, True], ids=["memory", "disk"])
+def test_small_epoch_takes_one_thread_and_one_message_on_each_host(tmp_path: Path, disk: bool) -> None:
+    bounds, passed, failures = EPOCH_WITH_DISK if disk else EPOCH, 0, list[str]()
+    with counting_calls() as counter, pair_in(tmp_path) as pair, small_epochs(pair, disk=disk) as run_epoch:
+        for _ in range(EPOCH_SAMPLES):
+            run_epoch()
+            sample = counter.take()
+            problems = [*excess_calls({thread: sample[thread] for thread in sample.keys() - TIMERS}, bounds)]
+            sent = {thread: messages(calls) for thread, calls in sample.items() if messages(calls)}
+            if sent != {"engine": 1, "secondary": 1}:
+                problems.append(f"The messages by thread are {sent}.")
+            passed, failures = (0, problems) if problems else (passed + 1, failures)
+            if passed == EPOCHS_IN_A_ROW:
+                return
+    pytest.fail("\n".join(failures), pytrace=False)
+
+
+def test_idle_second_has_few_calls_and_messages(tmp_path: Path) -> None:
+    """The periodic work of a guest with a disk, without its checkpoints. A slow machine only does less of it."""
+    with counting_calls() as counter, pair_in(tmp_path) as pair:
+        _, _, engine = pair.protected(disk=DISK, interval=None, heartbeat=1000 * MS // HEARTBEATS)
+
+        def wait_for_heartbeats() -> None:
+            session = engine.service._control._session
+            wanted = session._replies + HEARTBEATS
+            until(lambda: session._replies >= wanted, "a second of heartbeats")
+
+        with checkpoints_only_for_output(engine):
+            for _ in range(IDLE_SAMPLES):
+                start = time.monotonic()
+                counter.clear()
+                wait_for_heartbeats()
+                sample, seconds = counter.take(), time.monotonic() - start
+                sample[OTHERS] = sum((sample.pop(name) for name in sample.keys() - IDLE_SECOND.keys()), Counter())
+                problems = [*excess_calls(sample, IDLE_SECOND, seconds)]
+                if (sent := sum(map(messages, sample.values())) / seconds) > IDLE_MESSAGES:
+                    problems.append(f"{sent:.0f} messages exceed the bound of {IDLE_MESSAGES}.")
+                if not problems:
+                    return
+    pytest.fail("\n".join(problems), pytrace=False)
