@@ -467,7 +467,7 @@ class GuestDisks:
             return False
         if not frames:
             return store.is_quick_for(0, 0)
-        records = chain.from_iterable(map(write_log.extents, map(memoryview, frames)))
+        records = chain.from_iterable(write_log.extents(memoryview(frame)) for frame in frames)
         count, size = len([*islice(records, INLINE_WRITES + 1)]), sum(map(len, frames))
         return count <= INLINE_WRITES and store.is_quick_for(count, size) and self._resize_reservation(store, size)
 

@@ -514,13 +514,13 @@ class GuestDriver:
         """Pass an event to the part that it is for. Return the event that follows from it at once, if any."""
         result: GuestEvent | None = None
         match event:
-            case _ if isinstance(event, ev.SecondaryEvent):
-                self._run_machine(event)
-                result = self._colo.follow()
             case AdmissionDone():
                 result = self._receiver.on_admission_done(event)
             case PartCommitted():
                 result = self._receiver.on_committed(event)
+            case _ if isinstance(event, ev.SecondaryEvent):
+                self._run_machine(event)
+                result = self._colo.follow()
             case PartRejected(problem):
                 self._raise_new_alarm(problem)
             case VmReadable():
@@ -615,20 +615,7 @@ class GuestDriver:
             self._receiver.reset()  # discards a partial epoch that arrived during the failover
 
     def _execute(self, step: ev.Instruction) -> None:
-        match step:
-            case ev.BeginSession():
-                self._start_session(step)
-            case ev.SendHelloAck():
-                self._send_hello_ack(step)
-            case ev.SendHeartbeatAck():
-                self._send_heartbeat_ack(step)
-            case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
-                conflict = Problem(step.code, text)
-                self._raise_new_alarm(conflict)
-                self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, conflict)
-                self._jobs.record.put_when_done(ConflictStored(step))
-            case ev.SendRefused(session, code, text):
-                self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
+        match step:  # the frequent ones first
             case ev.SendAck(epoch, part, final):
                 failpoints.point("secondary.before-ack")
                 self._receiver.acked(epoch, part, final=final)
@@ -636,12 +623,25 @@ class GuestDriver:
                 if final:
                     self._reporter.acked_ns = self._clock()
                 failpoints.point("secondary.after-ack")
-            case ev.SendOutputAck():
-                self._colo.send_output_ack(step)
-            case _ if isinstance(step, ev.PlainReply):
-                self._connections.reply(step)
             case ev.Commit(epoch):
                 self._receiver.commit(epoch)
+            case ev.SendHeartbeatAck():
+                self._send_heartbeat_ack(step)
+            case ev.SendOutputAck():
+                self._colo.send_output_ack(step)
+            case ev.BeginSession():
+                self._start_session(step)
+            case ev.SendHelloAck():
+                self._send_hello_ack(step)
+            case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
+                conflict = Problem(step.code, text)
+                self._raise_new_alarm(conflict)
+                self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, conflict)
+                self._jobs.record.put_when_done(ConflictStored(step))
+            case ev.SendRefused(session, code, text):
+                self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
+            case _ if isinstance(step, ev.PlainReply):
+                self._connections.reply(step)
             case ev.DropReplica(keep_pages, ended):
                 self._receiver.drop(keep_pages=keep_pages, ended=ended)
             case ev.FlushDisks(session):

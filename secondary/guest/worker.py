@@ -146,7 +146,8 @@ class ReplicaWorker:
             and self._replica is not None
             and self._replica.is_complete
             and not self._replica.can_block(part)
-            and not (part[RESYNC] or part[UNCHANGED])
+            and not part[RESYNC]
+            and not part[UNCHANGED]
             and self.disks.reserve_in_memory(part[WRITES])
         )
 

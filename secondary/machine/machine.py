@@ -144,22 +144,24 @@ class SecondaryMachine(MachineState):
         """Handle a new or deferred event."""
         if isinstance(event, ev.SessionEvent) and (event.session != self.session.number or self.muted):
             return
-        match event:
+        match event:  # the frequent ones first
+            case ev.PartComplete():
+                self._on_part_complete(event)
+            case ev.CommitDone():
+                self._on_commit_done(event)
             case ev.Tick():
                 self._on_tick(event)
+            case ev.MessageReceived(session):
+                self._on_message(session)
+            case ev.HeartbeatReceived():
+                self._on_heartbeat(event)
             case ev.HelloReceived():
                 self._on_hello(event)
             case ev.SessionOpened():
                 replies, self.session.delayed_replies = self.session.delayed_replies or {}, None
                 self._emit(*replies.values())
-            case ev.MessageReceived(session):
-                self._on_message(session)
-            case ev.HeartbeatReceived():
-                self._on_heartbeat(event)
             case ev.QueryReceived():
                 self._request_resync()
-            case ev.PartComplete():
-                self._on_part_complete(event)
             case ev.OutputMatched(_, base, output_epoch, count):
                 if self.may_ack_output and base == self.committed and not self.pending:
                     self.session.output_acked = True
@@ -169,8 +171,6 @@ class SecondaryMachine(MachineState):
                 self._on_vm_lost(problems.secondary_vm_lost(self.committed, text, boots=has_disks))
             case ev.EpochAborted():
                 self.deferred = [each for each in self.deferred if not isinstance(each, ev.PartComplete)]
-            case ev.CommitDone():
-                self._on_commit_done(event)
             case ev.CommitFailed(epoch, error) if self._awaits_commit(epoch, failed=True):
                 self._reject_replica(problems.commit_failed(epoch, error))
             case ev.ReplicaDamaged(problem):
@@ -229,7 +229,7 @@ class SecondaryMachine(MachineState):
     # ------------------------------------------------------------ primitives
 
     def _emit(self, *instructions: ev.Instruction) -> None:
-        self._out += [each for each in instructions if not (isinstance(each, ev.Reply) and self.muted)]
+        self._out += [each for each in instructions if not isinstance(each, ev.Reply)] if self.muted else instructions
 
     def _reply(self, reply: ev.SendHelloAck | ev.SendResyncRequest) -> None:
         """Send a reply, or delay it until SessionOpened."""

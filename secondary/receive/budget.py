@@ -42,7 +42,7 @@ class ReceiveBuffer(NamedTuple):
     @property
     def used(self) -> int:
         """The bytes that all guests have reserved."""
-        return sum(each.used for each in self)
+        return self.parts.used + self.precopy.used + self.writes.used
 
     def account(self) -> ReceiveBuffer:
         """Return the budgets for one guest."""
@@ -83,6 +83,7 @@ class Budget:
         # Only for this module:
         self.pool = _Pool()
         self.reservations: set[Reservation] = set()  # made through this object, and not released
+        self.reserved = 0  # bytes of those
         self.charged = 0  # bytes
 
     @property
@@ -184,11 +185,11 @@ class Reservation:
 
     def _others(self) -> int:
         """Return the bytes of the account's other reservations."""
-        return sum(other.size for other in self._budget.reservations if other is not self)
+        return self._budget.reserved - self.size
 
     def _charge(self, size: int) -> int:
         """Return the bytes that the account is charged if this reservation has `size` bytes."""
-        total = size + self._others()
+        total = self._budget.reserved + size - self.size
         return total if total > self._allowance else 0
 
     def _resize(self, size: int) -> bool:
@@ -198,6 +199,7 @@ class Reservation:
         if pool.charged + charge - budget.charged > budget.limit:
             return False
         pool.used += size - self.size
+        budget.reserved += size - self.size
         pool.charged += charge - budget.charged
         self.size, budget.charged = size, charge
         return True

@@ -71,8 +71,8 @@ class Replica(Image):
             or self._precopy
             or self._may_have_unused
             or part[UNPOPULATED]
-            or self._missing(self._reserved, part[ZERO])
-            or self._missing(self._mapped, map(words_of, part[PAGES]))
+            or (part[ZERO] and self._missing(self._reserved, part[ZERO]))
+            or (part[PAGES] and self._missing(self._mapped, map(words_of, part[PAGES])))
         )
 
     def admit(self, part: Part, key: native.DigestKey) -> None:

@@ -75,8 +75,10 @@ class PendingCalls:
 
     def oldest(self) -> Stall | None:
         """Return the oldest pending call. Never blocks."""
-        pending, now = self._pending.copy(), self._clock()
-        return longest(Stall(name, now - since) for since, name in pending.values())
+        if not (pending := self._pending.copy()):
+            return None
+        since, name = min(pending.values(), key=lambda call: call[0])
+        return Stall(name, self._clock() - since)
 
     def stall(self) -> Stall | None:
         """Return the oldest pending call if it has exceeded LIMIT. Never blocks."""

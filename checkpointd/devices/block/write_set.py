@@ -84,8 +84,10 @@ class WriteSet:
         return self._disks[disk]
 
     def _recount(self) -> None:
-        self.count = sum(map(len, self._disks.values()))
-        self.size = sum(extents.size for extents in self._disks.values())
+        count = size = 0
+        for extents in self._disks.values():
+            count, size = count + len(extents), size + extents.size
+        self.count, self.size = count, size
 
     # ------------------------------------------------------------ single extents
 
