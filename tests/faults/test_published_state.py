@@ -6,7 +6,7 @@ The observer runs on the driver's own thread, around each instruction, so no res
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -139,15 +139,6 @@ def test_driver_that_hangs_in_a_transition_is_not_ready(
     assert transition.before.not_ready is None
     assert all(FAULT.message in str(each.not_ready) and not each.gauge_ready for each in transition.during)
     assert transition.during[-1].alarms_total == transition.before.alarms_total + 1
-
-
-def test_ages_grow_while_the_secondary_publishes_nothing(pair: Pair) -> None:
-    guest, secondary, _ = pair.protected()
-    secondary.wait(guest, "standby")
-    snapshot = secondary.service._guests._snapshots[guest.info.uuid]
-    snapshot = replace(snapshot, status=replace(snapshot.status, epoch_age_ns=1, last_heartbeat_age_ns=2))
-    later = snapshot.read(snapshot.published_ns + 5 * MS, 0).status
-    assert (later.epoch_age_ns, later.last_heartbeat_age_ns) == (5 * MS + 1, 5 * MS + 2)
 
 
 def test_daemon_that_publishes_nothing_is_not_protected(pair: Pair) -> None:

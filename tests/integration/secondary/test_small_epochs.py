@@ -24,6 +24,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import RESYNC_ENTRY, Kind
 from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
+from tests.support.clock import ON_REQUEST_NS
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
@@ -240,6 +241,14 @@ def test_epochs_and_heartbeats_build_no_status_but_appear_in_it(guest: Guest) ->
         status = guest.secondary.domain()
     assert max(status["epoch_age_ns"], status["last_heartbeat_age_ns"]) <= guest.secondary.clock() - before_ns
     assert (status["acked_epoch"], status["uncommitted"], build_status.call_count) == (2, 0, 0)
+
+
+def test_ages_grow_while_the_secondary_publishes_nothing(guest: Guest) -> None:
+    guest.engine.close()
+    guest.secondary.settle()
+    guest.secondary.clock.jump(ON_REQUEST_NS)
+    status = guest.secondary.domain()
+    assert min(status["epoch_age_ns"], status["last_heartbeat_age_ns"]) >= ON_REQUEST_NS
 
 
 def test_problem_without_an_event_is_published_by_the_clock(guest: Guest) -> None:
