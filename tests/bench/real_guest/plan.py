@@ -21,6 +21,7 @@ GUESTS = {
     BUSY: replace(DATABASE, settings="memory = 320"),  # runs WORKLOADS; `xz -6` alone needs 94 MiB
 }
 METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms", "COLO"
+SUSPEND_ONLY, XL_REMUS = "suspend only", "xl remus"  # baselines at 100 ms; neither buffers output or replicates disks
 IDLE, INSIDE = "idle", "pgbench inside"
 TRANSACTION, STATEMENTS, HTTPS, SSH, DOWNLOAD = "one request", "by statement", "HTTPS", "SSH login", "download"
 # The numbers of clients, by load. Loads that open connections come last, because they make COLO fall back to Remus.
@@ -50,7 +51,10 @@ class Case(NamedTuple):
 
 # In the order of a run. An HVM guest differs only in the cost of a checkpoint, and has no COLO mode.
 CASES = [
-    *(Case(PVH, method, *load) for method in METHODS for load in LOADS),
+    *(Case(PVH, UNPROTECTED, *load) for load in LOADS),
+    *(Case(PVH, SUSPEND_ONLY, *load) for load in COST_LOADS),
+    *(Case(PVH, method, *load) for method in (DEFAULT, FIXED, COLO) for load in LOADS),
+    *(Case(PVH, XL_REMUS, *load) for load in COST_LOADS),  # last, because it cannot be stopped cleanly
     *(Case(guest, method, *load) for guest in (HVM, MINIMAL_HVM) for method in (DEFAULT, FIXED) for load in COST_LOADS),
     *(Case(BUSY, method, load, 1) for method in (UNPROTECTED, DEFAULT) for load in WORKLOADS),
 ]

@@ -20,10 +20,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.bench import clients
 from tests.bench.real_guest import meter, plan, waiting_client
-from tests.bench.real_guest.plan import BUSY, COLO, DEFAULT, FIXED, INSIDE, UNPROTECTED, Case
+from tests.bench.real_guest.plan import BUSY, COLO, DEFAULT, FIXED, INSIDE, SUSPEND_ONLY, UNPROTECTED, XL_REMUS, Case
 from tests.bench.real_guest.results import Trial, WorkloadTrial
 from tests.support.docs import report
-from tests.support.lab import daemons, database, machine, provision
+from tests.support.lab import bare_suspend, daemons, database, machine, provision
 from tests.support.lab.database import DRIVE, UUID
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.machine import Machine
@@ -39,7 +39,7 @@ HERE = Path(__file__).parent
 WINDOWS = {
     UNPROTECTED: (0.3, 1.0),
     DEFAULT: (1.5, 2.0),  # the scheduler takes that long to spend its burst, and to adapt to a saturated guest
-    FIXED: (0.3, 2.0),  # 20 epochs
+    **dict.fromkeys((FIXED, SUSPEND_ONLY, XL_REMUS), (0.3, 2.0)),  # 20 epochs
     COLO: (0.3, 3.0),  # one --max-interval
 }
 # Options of `checkpointd primary`, by method.
@@ -55,6 +55,9 @@ DISK_BYTES = 704 << 20  # half is free, for pgbench's tables and WAL, or for the
 WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
 METRICS_PORT = 11000
 FETCH_METRICS = f"busybox wget -q -O - http://127.0.0.1:{METRICS_PORT}/metrics"
+# In place of `xl migrate-receive`, which acknowledges nothing either.
+XL_SINK = "echo 'xl migration receiver ready, send binary domain data.'; exec cat >/dev/null"
+BARE_SUSPEND_PID = f"{daemons.LOGS}/bare-suspend.pid"  # where daemons.clear() finds it
 CRASH = re.compile(r".*(?:Kernel panic|Triple fault).*")  # on the guest's console, or in Xen's log
 CRASH_POLL = 1.0  # s; a trial takes sixty times as long
 
@@ -184,9 +187,29 @@ class Bench:
     primary: daemons.Daemon | None = None
 
     def protect(self, method: str) -> None:
-        """Change to a later one of METHODS, and wait until it is in effect."""
-        if method == UNPROTECTED:
-            return
+        """Change to a later method of plan.CASES, and wait until it is in effect."""
+        a, pid = self.rig.a, BARE_SUSPEND_PID
+        a.ssh(f"if [ -e {pid} ]; then kill $(cat {pid}); tail -s 0.1 --pid=$(cat {pid}) -f /dev/null; rm {pid}; fi")
+        if method == SUSPEND_ONLY:
+            self._start_baseline(f"{daemons.python_program(bare_suspend)} {self.guest.domid} 0.1 log", pid)
+        elif method == XL_REMUS:
+            if self.primary:
+                self.primary.end()
+                self.primary = None
+            ssh = f"ssh -o StrictHostKeyChecking=no {self.rig.b.address} {shlex.quote(XL_SINK)}"
+            command = f"xl remus -F -n -d -i 100 -s '' {self.guest.domid} {shlex.quote(ssh)}"
+            self._start_baseline(command, f"{daemons.LOGS}/xl-remus.pid")
+        elif method != UNPROTECTED:
+            self._configure_primary(method)
+
+    def _start_baseline(self, command: str, pid_file: str) -> None:
+        """Start a program in dom0, and wait until it suspends the guest repeatedly."""
+        log = f"{daemons.LOGS}/baseline.log"
+        self.rig.a.ssh(f"{command} </dev/null >{log} 2>&1 & echo $! >{pid_file}")
+        while self._measure_database(Case(plan.PVH, UNPROTECTED, plan.IDLE, 0)).suspends < 2:
+            self.rig.a.ssh(f"kill -0 $(cat {pid_file}) || ! cat {log}")
+
+    def _configure_primary(self, method: str) -> None:
         if self.primary:
             self.rig.a.ssh(shlex.join(["checkpointd", "reload", self.guest.guest.name, *UNSET, *OPTIONS[method]]))
         else:
