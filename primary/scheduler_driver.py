@@ -35,7 +35,7 @@ class SchedulerDriver:
         self._clock = clock
         self._triggers: dict[int, Trigger] = {}  # by descriptor
         self._overhead: OverheadThread | None = None  # None: the interval is fixed
-        self._engine_cpu_ns = 0  # the total at the last checkpoint
+        self._engine_cpu_ns = 0  # the total at the end of the last pause
         self._vcpus_ns: list[int] = []  # the same for each vCPU
 
     def start(self) -> None:
@@ -77,13 +77,16 @@ class SchedulerDriver:
         self._scheduler.output_waits(now - quiet_ns, now)
         return planned <= now < self._scheduler.next_start
 
-    def charge(self) -> None:
-        """Report the CPU times. Call this after each pause, before the state machine gets its result."""
+    def before_pause(self) -> None:
+        """Report the CPU times since the last pause."""
         if self._overhead is not None:
-            engine_ns, vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
-            used_ns = [new - old for new, old in zip(vcpus_ns, self._vcpus_ns, strict=False)]
-            self._scheduler.charge(engine_ns - self._engine_cpu_ns, used_ns)
-            self._engine_cpu_ns, self._vcpus_ns = engine_ns, vcpus_ns
+            used_ns = [new - old for new, old in zip(self._domain.vcpu_times_ns(), self._vcpus_ns, strict=False)]
+            self._scheduler.charge(time.process_time_ns() - self._engine_cpu_ns, used_ns)
+
+    def after_pause(self) -> None:
+        """Omit the CPU times of the suspend and the capture, because the scheduler counts the pause itself."""
+        if self._overhead is not None:
+            self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
 
     def maintain(self) -> None:
         """Do the periodic work. Call this about every 50 ms."""

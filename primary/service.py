@@ -511,8 +511,9 @@ class PrimaryService:
     def _execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:
             case e.Checkpoint():
+                self._scheduling.before_pause()
                 result = self._checkpointer.checkpoint(step)
-                self._scheduling.charge()
+                self._scheduling.after_pause()
                 self._reporter.on_checkpoint(step.epoch, result)
                 if isinstance(result, e.Staged):
                     self._colo.staged(step.epoch, result)

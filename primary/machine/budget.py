@@ -1,6 +1,7 @@
 """The cost budget of checkpoints, and its division among a host's guests. Pure; times are nanoseconds.
 
-The *cost* of a checkpoint is its pause plus the engine's CPU time. A *share* is cost per elapsed time: 1.0 is one CPU.
+The *cost* of a checkpoint is its pause plus the engine's CPU time until the next one. A *share* is cost per elapsed
+time: 1.0 is one CPU.
 """
 
 from __future__ import annotations

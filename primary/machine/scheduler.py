@@ -228,7 +228,7 @@ class Scheduler:
         self.next_start = self._interval_start + self.interval_ns
 
     def charge(self, engine_cpu_ns: int, vcpus_ns: Sequence[int]) -> None:
-        """Record the CPU time since the last call. The next taken() deducts it. The busiest vCPU counts for the guest,
+        """Record the CPU time between two pauses. The next taken() deducts it. The busiest vCPU counts for the guest,
         because a single thread cannot use the others to make up for a pause.
         """
         self._engine_cpu_ns += engine_cpu_ns

@@ -1,4 +1,4 @@
-"""The descriptors that request early checkpoints."""
+"""The descriptors that request early checkpoints, and the CPU times."""
 
 from __future__ import annotations
 
@@ -56,3 +56,18 @@ def test_descriptor_at_end_of_file_raises(tmp_path: Path) -> None:
         pytest.raises(OSError, match="end of file"),
     ):
         events.wait(0)
+
+
+def test_cpu_time_within_a_pause_is_not_charged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a guest that is idle for a fifth of the time counts as saturated."""
+    scheduler, used_ns = Mock(spent_ns=0), 0
+    domain = Mock(vcpu_times_ns=lambda: [2 * used_ns, 0])
+    monkeypatch.setattr("time.process_time_ns", lambda: used_ns)
+    with closing(SchedulerDriver(Mock(scheduler=scheduler), domain, tmp_path, Mock(), Clock(lambda: NOW))) as driver:
+        driver.start()
+        for run_ns in (3, 5):
+            used_ns += run_ns
+            driver.before_pause()
+            used_ns += 100
+            driver.after_pause()
+            scheduler.charge.assert_called_with(run_ns, [2 * run_ns, 0])
