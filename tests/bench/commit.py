@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 import time
 from collections.abc import Iterator, Sequence
@@ -9,12 +10,13 @@ from contextlib import closing
 
 from checkpointd import native
 from checkpointd.secondary.receive.budget import Budget, Reservation
-from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
+from checkpointd.secondary.receive.content import CONTEXT, DELTAS, PAGES, Part
 from checkpointd.secondary.replica import Replica
 from tests.bench.baselines import Evictor, PlainCopies, scattered
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
+from tests.support.deltas import HEAD, base_sum
 from tests.support.fakes.page_parts import local_replica
 from tests.support.host_info import HostInfo
 
@@ -41,6 +43,8 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
             for count in counts:
                 pfns = scattered(choose, nr_pfns, count)
                 yield from _measurements(domain, replica, evictor, pfns, rounds)
+                if not followed:
+                    yield _deltas(domain, replica, evictor, pfns, rounds)
 
 
 def _commit(domain: NullDomain, replica: Replica, pfns: Sequence[int], at_once: int) -> None:
@@ -64,6 +68,23 @@ def _take(domain: NullDomain, replica: Replica) -> float:
     for record in records:  # else the arena could not be closed
         record.release()
     return taken
+
+
+def _deltas(domain: NullDomain, replica: Replica, evictor: Evictor, pfns: list[int], rounds: int) -> Measurement:
+    """Each delta rewrites two lines with their own content, so that its base is valid in every round."""
+    payload = bytearray()
+    for pfn in pfns:
+        old = ctypes.string_at(replica.address + pfn * 4096, 128)
+        payload += b"\xff".join((HEAD.pack(pfn, base_sum(old, range(16), domain.key), 0b11), old[:64], old[64:]))
+    taken = []
+    for _ in range(rounds):
+        part = Part((replica.epoch or 0) + 1, 0, True, Reservation(Budget(0)), {DELTAS: [payload]})
+        evictor.evict()
+        started = time.monotonic_ns()
+        replica.admit(part, domain.key)
+        replica.commit(part, domain.key)
+        taken.append((time.monotonic_ns() - started) / 1e3 / len(pfns))
+    return Measurement(f"{len(pfns):,} deltas of 128 bytes", "us/page", Spread.of(taken))
 
 
 def _measurements(

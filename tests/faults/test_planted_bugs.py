@@ -4,6 +4,7 @@ the same scenario must pass without it.
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable
 from typing import Any
 
@@ -168,6 +169,60 @@ def _alarm_before_recovery(
     engine.committed()
     assert secondary.replica(guest).equal
     return found
+
+
+# -------------------------------------------------------------------- the replica's memory
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("audit_each_epoch")
+@pytest.mark.parametrize(
+    ("changes", "nbytes", "alarm"),
+    [
+        pytest.param(True, 0, "", id="sound"),
+        pytest.param(True, PAGE_SIZE, "Page {:#x} differs from the base of its delta", id="changed-word"),
+        pytest.param(True, 1, "differ from the primary's (pfn {:#x})", id="other-word-of-changing-page"),
+        pytest.param(False, 1, "differ from the primary's (pfn {:#x})", id="hot-unchanged-page"),
+    ],
+)
+def test_damage_to_a_hot_page_of_the_replica_is_detected(pair: Pair, changes: bool, nbytes: int, alarm: str) -> None:
+    """The last `nbytes` of a page are inverted. It is in every dirty log, so the audit of clean pages skips it."""
+    hot: list[int] = []
+
+    def harvest(original: Any, domain: Any, bitmap: Any, mode: int) -> int:
+        for pfn in hot:
+            bitmap.words[pfn // 64] |= 1 << pfn % 64
+            bitmap.blocks[0] |= 1 << pfn // 4096
+        return int(original(domain, bitmap, mode))
+
+    guest, secondary, engine = pair.protected(tap=lambda table: table.replace("harvest", harvest), interval=10 * MS)
+    take, session = engine._take, engine.service._peer.session
+
+    def take_after_a_step(*arguments: Any, **options: Any) -> Any:
+        guest.consume("reader 1 ping")  # changes the step counter in page 0
+        return take(*arguments, **options)
+
+    guest.consume("writer 1 set key a-constant-value")
+    engine.committed()
+    with replay(guest.logs, guest.step) as memory:
+        pfn = 0 if changes else next(at for at in range(memory.nr_pfns) if b"a-constant-value" in memory.page(at))
+    hot.append(pfn)
+    engine._take = take_after_a_step
+    engine.acked_beyond(4)
+    replica = secondary.driver(guest)._worker._replica
+    assert replica is not None
+    with engine.at_rest():
+        secondary.settle()
+        address = replica.address + (pfn + 1) * PAGE_SIZE - nbytes
+        ctypes.memmove(address, bytes(byte ^ 0xFF for byte in ctypes.string_at(address, nbytes)), nbytes)
+        deadline = engine.epoch + 15  # a pass over the cache takes ten samples
+    until(lambda: engine.service._peer.session is not session or engine.acked > deadline, "a pass of the audit")
+    found = secondary.alarm(guest)
+    assert_detected(found, bool(nbytes))
+    assert alarm.format(pfn) in found
+    engine.wait("protected")
+    engine.committed()
+    assert secondary.replica(guest).equal
 
 
 # -------------------------------------------------------------------- arenas

@@ -28,10 +28,12 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
+from checkpointd.wire.frames import Kind
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS
+from tests.support.deltas import entry
 from tests.support.processes import until
-from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, TAIL, SecondaryLab, page_of
+from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, TAIL, SecondaryLab, page_of
 from tests.support.status import problem_text
 
 
@@ -122,6 +124,21 @@ def test_frames_received_during_fence_are_released(lab: SecondaryLab, complete: 
     proceed.set()
     lab.secondary.wait_state(SecondaryState.ACTIVE)
     until(lambda: used.used == 0, "memory given back")
+
+
+def test_wrong_delta_base_while_peer_is_lost_causes_resync_when_it_returns(lab: SecondaryLab) -> None:
+    """The replica is kept meanwhile. The part must not stay complete, because it would never get a reply."""
+    lab.secondary.fence.result = FenceResult(False, "no reply")
+    engine = lab.engine().protect()
+    engine.control.close()
+    lab.secondary.expire_lost("fence-failed")
+    frames = engine.frames(2, {}, more=[(Kind.DELTAS, entry(1, b"?" * 4096, bytes(4096), KEY))])
+    engine.send(frames)
+    until(lambda: "base of its delta" in problem_text(lab.secondary.domain()["alarm"]), "the alarm")
+    back = lab.engine(resume=True)
+    back.wait(m.HelloAck)
+    back.send(frames)
+    assert "Page 0x1 differs" in back.wait(m.ResyncRequest).reason
 
 
 def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) -> None:
