@@ -88,7 +88,6 @@ class _Image:
     CK_FAULT_KIND: int
     CK_FAULT_PFN: int
     CK_FAULT_DATA: int
-    CK_FAULT_BASE: int
     CK_FAULT_MASK: int
     CK_FAULT_TRUNCATED: int
 
@@ -123,9 +122,6 @@ class _Delta:
     def ck_page_cache_init(self, cache: CData, memory: CData, nr_sets: int, /) -> None: ...
     def ck_page_cache_clear(self, cache: CData, /) -> None: ...
     def ck_page_cache_audit(self, cache: CData, key: CData, nr_slots: int, out: CData, capacity: int, /) -> int: ...
-    def ck_delta_decode(
-        self, base: CData, nr_pfns: int, body: CData, length: int, out: CData, out_length: int, at: CData, /
-    ) -> int: ...
 
 class _Output:
     CK_REDIRECT_MARK: int

@@ -27,7 +27,6 @@ from checkpointd.native.checkpoint import (
     suspend,
 )
 from checkpointd.native.checksums import PageChecksums
-from checkpointd.native.delta import base_pfns, decode_delta
 from checkpointd.native.digest import DIGEST_SIZE, DigestKey
 from checkpointd.native.image import (
     audit,
@@ -65,13 +64,11 @@ __all__ = [
     "PageChecksums",
     "address_of",
     "audit",
-    "base_pfns",
     "check_deltas",
     "check_record",
     "check_up_to_date",
     "check_words",
     "count_dirty",
-    "decode_delta",
     "default_copy_threads",
     "drop_pages",
     "mark",

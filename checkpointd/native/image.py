@@ -28,7 +28,6 @@ _FAULTS = {
     lib.CK_FAULT_KIND: "pfn word {at} has a page type that is not allowed here",
     lib.CK_FAULT_PFN: "pfn word {at} names a pfn beyond the guest",
     lib.CK_FAULT_DATA: "it does not hold as many pages as its page types call for",
-    lib.CK_FAULT_BASE: "pfn word {at} has a delta for a page that the replica does not have",
     lib.CK_FAULT_MASK: "entry {at} has an empty mask",
     lib.CK_FAULT_TRUNCATED: "entry {at} is truncated",
 }

@@ -12,7 +12,13 @@
 
 #include "digest.h"
 #include "simd.h"
-#include "scatter.h"
+
+/* The start of an entry. Each of its lines follows as a mask and the changed words. */
+struct __attribute__((packed)) ck_delta_head {
+    uint64_t pfn;
+    uint32_t base_sum;
+    uint64_t lines;
+};
 
 /* Return the size in bytes of the entry for `changes`, which comprise `nr_words` words. */
 uint32_t ck_delta_size(const struct ck_changes *changes, uint32_t nr_words);
@@ -21,21 +27,5 @@ uint32_t ck_delta_size(const struct ck_changes *changes, uint32_t nr_words);
  * agree even if the guest or a backend is writing to the page. */
 void ck_delta_encode(const struct ck_digest_key *key, uint64_t pfn, const struct ck_changes *changes,
                      const uint8_t *page, uint8_t *cached, uint8_t *out);
-
-/* The secondary's pages: pfn p is at byte p * 4096 of `precopy` if it is in `precopied`, else of the image if it is in
- * `populated`. */
-struct ck_delta_base {
-    const uint8_t *image;
-    const struct ck_bitmap *populated;
-    const uint8_t *precopy; /* NULL: there is none */
-    const struct ck_bitmap *precopied;
-};
-
-/*
- * Decode a body into a record of `out_length` bytes. For any input it reads at most `length` bytes and writes at most
- * `out_length`. `at` is the index of the offending pfn word. After CK_FAULT_NONE the record passes ck_record_check().
- */
-enum ck_fault ck_delta_decode(const struct ck_delta_base *base, uint64_t nr_pfns, const uint8_t *body, uint64_t length,
-                              uint8_t *out, uint64_t out_length, uint64_t *at);
 
 #endif

@@ -3,24 +3,18 @@
 
 #include <string.h>
 
+#include "delta.h"
 #include "hypervisor.h"
 
 #define WORD 8u       /* bytes */
 #define LINE_WORDS 8u /* the bits of a line's mask */
 
-/* The start of an entry. Each of its lines follows as a mask and the changed words. */
-struct __attribute__((packed)) head {
-    uint64_t pfn;
-    uint32_t base_sum;
-    uint64_t lines;
-};
-
 static const uint8_t zeros[CK_PAGE_SIZE] = {0};
 
 /* Read the head at `*next`, and advance past it. */
-static struct head read_head(const uint8_t **next)
+static struct ck_delta_head read_head(const uint8_t **next)
 {
-    struct head head;
+    struct ck_delta_head head;
 
     memcpy(&head, *next, sizeof head);
     *next += sizeof head;
@@ -57,7 +51,7 @@ enum ck_fault ck_deltas_check(const uint8_t *deltas, uint64_t length, uint64_t n
     const uint8_t *next = deltas, *end = deltas + length;
 
     for (*at = 0; next < end; ++*at) {
-        struct head head;
+        struct ck_delta_head head;
 
         if ((size_t)(end - next) < sizeof head)
             return CK_FAULT_TRUNCATED;
@@ -83,7 +77,7 @@ uint64_t ck_deltas_list(const uint8_t *deltas, uint64_t length, uint64_t *pfns, 
     uint64_t max = *count;
 
     for (*count = 0; *count < max && next < deltas + length; ++*count) {
-        struct head head = read_head(&next);
+        struct ck_delta_head head = read_head(&next);
 
         pfns[*count] = head.pfn;
         for (uint64_t lines = head.lines; lines; lines &= lines - 1)
@@ -96,7 +90,7 @@ int64_t ck_deltas_verify(const struct ck_layer *layers, unsigned nr_layers, cons
                          const uint8_t *deltas, uint64_t length)
 {
     for (const uint8_t *next = deltas; next < deltas + length;) {
-        struct head head = read_head(&next);
+        struct ck_delta_head head = read_head(&next);
         const struct ck_layer *layer = layer_of(layers, nr_layers, head.pfn);
         const uint8_t *page;
         uint64_t sum = 0;
@@ -117,7 +111,8 @@ int64_t ck_deltas_verify(const struct ck_layer *layers, unsigned nr_layers, cons
 }
 
 /* Apply the lines at `next`, and return their end. */
-static const uint8_t *patch_page(uint8_t *page, struct ck_checksums *checksums, struct head head, const uint8_t *next)
+static const uint8_t *patch_page(uint8_t *page, struct ck_checksums *checksums, struct ck_delta_head head,
+                                 const uint8_t *next)
 {
     uint64_t difference = 0;
 
@@ -138,7 +133,7 @@ static const uint8_t *patch_page(uint8_t *page, struct ck_checksums *checksums, 
 void ck_patch(uint8_t *image, struct ck_checksums *checksums, const uint8_t *deltas, uint64_t length)
 {
     for (const uint8_t *next = deltas; next < deltas + length;) {
-        struct head head = read_head(&next);
+        struct ck_delta_head head = read_head(&next);
 
         next = patch_page(image + head.pfn * CK_PAGE_SIZE, checksums, head, next);
     }
@@ -148,7 +143,7 @@ int64_t ck_patch_copies(const struct ck_layer *layers, unsigned nr_layers, const
                         uint8_t *pages)
 {
     for (const uint8_t *next = deltas; next < deltas + length; pages += CK_PAGE_SIZE) {
-        struct head head = read_head(&next);
+        struct ck_delta_head head = read_head(&next);
         const struct ck_layer *layer = layer_of(layers, nr_layers, head.pfn);
 
         if (!layer)

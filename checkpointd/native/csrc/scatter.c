@@ -28,7 +28,7 @@ static enum ck_fault check_word(uint64_t word, uint64_t nr_pfns)
     return (word & CK_PFN_MASK) < nr_pfns ? CK_FAULT_NONE : CK_FAULT_PFN;
 }
 
-enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t *words, uint64_t nr_pfns, uint64_t *at)
+enum ck_fault ck_record_check(const uint8_t *record, uint64_t length, uint64_t nr_pfns, uint64_t *at)
 {
     uint32_t fields[4]; /* type, length, count, reserved */
     uint64_t data = 0;
@@ -37,7 +37,7 @@ enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t 
     *at = 0;
     if (length < CK_RECORD_HEAD)
         return CK_FAULT_SHORT;
-    memcpy(fields, head, sizeof fields);
+    memcpy(fields, record, sizeof fields);
     if (fields[0] != CK_RECORD_PAGE_DATA)
         return CK_FAULT_TYPE;
     if (fields[1] != length - 8)
@@ -47,7 +47,7 @@ enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t 
     if (fields[2] == 0 || fields[2] > (length - CK_RECORD_HEAD) / sizeof(uint64_t))
         return CK_FAULT_COUNT;
     for (; *at < fields[2]; ++*at) {
-        uint64_t word = ck_word_at(words, *at);
+        uint64_t word = ck_word_at(record + CK_RECORD_HEAD, *at);
 
         if ((fault = check_word(word, nr_pfns)) != CK_FAULT_NONE)
             return fault;
@@ -56,14 +56,6 @@ enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t 
     if (length != CK_RECORD_HEAD + fields[2] * sizeof(uint64_t) + data * CK_PAGE_SIZE)
         return CK_FAULT_DATA;
     return CK_FAULT_NONE;
-}
-
-enum ck_fault ck_record_check(const uint8_t *record, uint64_t length, uint64_t nr_pfns, uint64_t *at)
-{
-    *at = 0;
-    if (length < CK_RECORD_HEAD)
-        return CK_FAULT_SHORT;
-    return ck_head_check(record, length, record + CK_RECORD_HEAD, nr_pfns, at);
 }
 
 enum ck_fault ck_words_check(const uint8_t *words, uint64_t count, int with_data, uint64_t nr_pfns, uint64_t *at)

@@ -30,7 +30,6 @@ enum ck_fault {
     CK_FAULT_KIND,     /* a page type that is reserved, never sent, or not allowed in this list */
     CK_FAULT_PFN,      /* pfn out of range */
     CK_FAULT_DATA,     /* the amount of page data does not match the types */
-    CK_FAULT_BASE,     /* a delta for a page that the replica does not have */
     CK_FAULT_MASK,     /* a delta without a line, or a line without a word */
     CK_FAULT_TRUNCATED,
 };
@@ -60,9 +59,6 @@ static inline bool ck_word_has_data(uint64_t word)
 
 /* Check a record of any alignment. Reads at most `length` bytes. `at` is the index of the offending word, if any. */
 enum ck_fault ck_record_check(const uint8_t *record, uint64_t length, uint64_t nr_pfns, uint64_t *at);
-
-/* Check only the header and the pfn words of a record. */
-enum ck_fault ck_head_check(const uint8_t *head, uint64_t length, const uint8_t *words, uint64_t nr_pfns, uint64_t *at);
 
 /* Check a list of `count` pfn words. All must have a type with data if `with_data`, and without data otherwise. */
 enum ck_fault ck_words_check(const uint8_t *words, uint64_t count, int with_data, uint64_t nr_pfns, uint64_t *at);
