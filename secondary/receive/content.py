@@ -5,6 +5,7 @@ A new kind of content needs a Section here and a function that commits it (docs/
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -41,6 +42,14 @@ class Section(Generic[Joined]):
     needed: bool = False  # every final part has it
 
 
+class _PerThread(threading.local):
+    def __init__(self) -> None:
+        self.codec = ZstdCodec()  # not thread-safe, and too costly to create for each epoch
+
+
+_thread = _PerThread()
+
+
 def _words_fault(payload: BytesLike, info: DomainInfo, *, with_data: bool) -> str | None:
     return native.check_words(payload, info.nr_pfns, with_data=with_data)
 
@@ -70,7 +79,7 @@ def _devices(frames: list[BytesLike]) -> bytes:
     """
     if not frames:
         return b""
-    state = ZstdCodec().decompress(b"".join(frames), "DEVICES")
+    state = _thread.codec.decompress(b"".join(frames), "DEVICES")
     try:
         kinds = [kind for kind, _ in split_records(state)]
     except StreamError as error:

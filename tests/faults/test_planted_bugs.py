@@ -202,10 +202,10 @@ def test_damage_to_a_hot_page_of_the_replica_is_detected(pair: Pair, changes: bo
         guest.consume("reader 1 ping")  # changes the step counter in page 0
         return take(*arguments, **options)
 
-    guest.consume("writer 1 set key a-constant-value")
+    guest.consume("writer 1 set key constant")
     engine.committed()
     with replay(guest.logs, guest.step) as memory:
-        pfn = 0 if changes else next(at for at in range(memory.nr_pfns) if b"a-constant-value" in memory.page(at))
+        pfn = 0 if changes else next(at for at in range(memory.nr_pfns) if b"constant" in (memory.page(at) or b""))
     hot.append(pfn)
     engine._take = take_after_a_step
     engine.acked_beyond(4)
@@ -215,14 +215,9 @@ def test_damage_to_a_hot_page_of_the_replica_is_detected(pair: Pair, changes: bo
         secondary.settle()
         address = replica.address + (pfn + 1) * PAGE_SIZE - nbytes
         ctypes.memmove(address, bytes(byte ^ 0xFF for byte in ctypes.string_at(address, nbytes)), nbytes)
-        deadline = engine.epoch + 15  # a pass over the cache takes ten samples
-    until(lambda: engine.service._peer.session is not session or engine.acked > deadline, "a pass of the audit")
-    found = secondary.alarm(guest)
+    found = _alarm_before_recovery(guest, secondary, engine, session, expected=bool(nbytes))
     assert_detected(found, bool(nbytes))
     assert alarm.format(pfn) in found
-    engine.wait("protected")
-    engine.committed()
-    assert secondary.replica(guest).equal
 
 
 # -------------------------------------------------------------------- arenas
@@ -464,10 +459,11 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
             each: [frame for section, frame in frames if section is each] for each in (PAGES, DELTAS, CONTEXT, DEVICES)
         }
         context = b"".join(came.pop(CONTEXT)) or replica.context
-        devices = b"".join(came.pop(DEVICES)) or replica.devices
+        devices = DEVICES.join(came.pop(DEVICES)) or replica.devices
         torn = parts.part(assembler.current[0], 0, {**came, CONTEXT: context, DEVICES: devices})
-        replica.admit(torn, key)
-        replica.commit(torn, key)
+        if replica.epoch != torn.epoch:  # a failed start is retried
+            replica.admit(torn, key)
+            replica.commit(torn, key)
         return start(term)
 
     worker.start = premature  # type: ignore[method-assign]  # the plant

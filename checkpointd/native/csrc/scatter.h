@@ -30,7 +30,7 @@ enum ck_fault {
     CK_FAULT_KIND,     /* a page type that is reserved, never sent, or not allowed in this list */
     CK_FAULT_PFN,      /* pfn out of range */
     CK_FAULT_DATA,     /* the amount of page data does not match the types */
-    CK_FAULT_MASK,     /* a delta without a line, or a line without a word */
+    CK_FAULT_MASK,     /* a mask of a delta is zero */
     CK_FAULT_TRUNCATED,
 };
 
