@@ -228,6 +228,7 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
         assert proceed.wait(LIMIT_S)
         admit(part)
 
+    worker.may_run_inline = lambda *_, **__: False  # type: ignore[method-assign]  # as for a large part
     worker.admit = slowly  # type: ignore[method-assign]  # to stop it at the right place
     engine.send(engine.frames(2, {1: 5}))
     assert waiting.wait(LIMIT_S)
