@@ -187,7 +187,7 @@ class Sender:
             self._on_digests(self._fetched, payload, is_last=bool(header.flags))
 
     def _on_arrival(self, part: Transmission) -> None:
-        if self._start and part.is_whole:
+        if self._start and part.is_complete:
             started_ns, blocked_ns, sent_bytes = self._start
             elapsed_ns, blocked_ns = self._clock() - started_ns, self._link.blocked_ns - blocked_ns
             self._metrics.sent(elapsed_ns)

@@ -48,7 +48,7 @@ class Transmission:
         self.nbytes = sum([len(frame.payload) for frame in frames])  # of the entire part
         self.has_message = True
         self.is_flagged = send.ranges is not None  # its messages request a BULK_ACK
-        self.is_whole = send.ranges is None  # no frame of the part is skipped
+        self.is_complete = send.ranges is None  # no frame of the part is skipped
         self._session, self._frames, self._digests = session, frames, digests
         self._end = PartEnd(len(frames), send.final, self.nbytes).pack()
         self._left = deque(range(len(frames)))  # sequence numbers
@@ -95,5 +95,5 @@ class Transmission:
     def abort(self) -> None:
         """Skip the remaining frames, except PART_END."""
         self._left.clear()
-        self.is_whole = False
+        self.is_complete = False
         self.request_confirmation()

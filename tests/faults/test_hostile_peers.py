@@ -196,7 +196,7 @@ def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair:
 
 
 # The byte to corrupt: the last byte of a page, the page count, or the flags of compressed pages.
-CORRUPTIONS = {"digest": (Kind.PAGES, -1), "record": (Kind.PAGES, 8), "reduced": (Kind.COMPRESSED, 24)}
+CORRUPTIONS = {"digest": (Kind.DELTAS, -1), "record": (Kind.DELTAS, 7), "reduced": (Kind.COMPRESSED, 24)}
 
 
 @pytest.mark.parametrize(
@@ -229,6 +229,7 @@ def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> Non
     until(lambda: secondary.alarm(guests[0]), "an alarm")
     assert "suspended" in secondary.alarm(guests[0])
     (epoch,) = corrupted
+    until(lambda: (head := faulty.machine._in_flight.head) and head.delivered, "the start of the ack timeout")
     faulty.clock.expire(lambda: "disconnected" in faulty.states, "the ack timeout")
     until(lambda: faulty.acked >= epoch, "the ack of the corrupted epoch")
     for guest, engine in zip(guests, (faulty, healthy), strict=True):
