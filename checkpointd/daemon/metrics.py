@@ -299,7 +299,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
             PAGE_KINDS,
         )
         self._sent = self._counter("sent_bytes", "Bytes of epochs sent.")
-        self._uncompressed = self._counter("uncompressed_bytes", "Bytes of epochs before compression.")
+        self._uncompressed = self._counter("uncompressed_bytes", "Bytes of epochs after deltas, before compression.")
         self._iterations = self._counter("precopy_iterations", "Pre-copy iterations.")
         self._epochs = each(self._counter("epochs", "Epochs, by result.", "result"), EPOCH_RESULTS)
         self._mappings = {

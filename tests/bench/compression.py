@@ -16,7 +16,7 @@ from tests.bench.results import Goal, Measurement, compare, interleave, repeatin
 from tests.bench.runner import Size
 from tests.support.host_info import HostInfo
 
-TEXT = "bytes sent compared with bytes staged, and the epoch rate with and without compression"
+TEXT = "bytes sent compared with pages written, and the epoch rate with and without compression"
 
 # (memory, dirty pages, turns, epochs of each)
 SIZES = {Size.SMALL: ("16MiB", 200, 1, 10), Size.FULL: ("256MiB", 2_000, 6, 100)}
@@ -54,7 +54,7 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
 
 
 def _reduced(what: str, guest: BenchGuest, rounds: int, epochs: int, goal: Goal) -> Measurement:
-    """Compare the bytes that an epoch sends with those that it staged, with --compression auto."""
+    """Compare the bytes that an epoch sends with the size of its written pages, with --compression auto."""
     guest.protect(INTERVAL)
     guest.epochs(30)  # until each page was sent once, and the engine knows what does not pay
     sent, staged = [], []
@@ -63,10 +63,10 @@ def _reduced(what: str, guest: BenchGuest, rounds: int, epochs: int, goal: Goal)
         after = guest.epochs(epochs)
         done = after["acked_epoch"] - before["acked_epoch"]
         sent.append((after["sent_bytes"] - before["sent_bytes"]) / done)
-        staged.append((after["staged_bytes"] - before["staged_bytes"]) / done)
+        staged.append(after["dirty_pages"] * PAGE)
         before = after
     guest.unprotect()
-    return compare(what, "KiB", sent, "uncompressed", staged, goal, scale=1 / 1024)
+    return compare(what, "KiB", sent, "whole pages", staged, goal, scale=1 / 1024)
 
 
 def _first_copy(what: str, guest: BenchGuest) -> Measurement:
@@ -84,7 +84,7 @@ def _zeroed(pages: int) -> Measurement:
     """
     with NullDomain(2 * pages) as domain:
         domain.map_all()
-        domain.clear(range(pages))
+        domain.write(range(pages), bytes(PAGE))
         domain.pause()
         nbytes = len(domain.arena.zero_pfns) + sum(map(len, domain.arena.records))
     return compare(

@@ -41,7 +41,7 @@ class BenchEngine(Closing):
             cursor = outcome.cursor
             self._settle(outcome)
 
-    def pause(self, *outputs: int) -> CaptureResult:
+    def pause(self, *outputs: int, cache: native.PageCache | None = None) -> CaptureResult:
         """Take one epoch, and close these `struct ck_output`. Raises BenchError if that fails."""
         outcome = native.pause(
             self.table,
@@ -50,6 +50,7 @@ class BenchEngine(Closing):
             self.carried,
             self.arena,
             key=self.key,
+            cache=cache,
             suspend_timeout_ns=SUSPEND_TIMEOUT_NS,
             audit_cursor=self._audit_cursor,
             outputs=outputs,

@@ -46,10 +46,10 @@ class NullDomain(BenchEngine):
         listed = ffi.new("uint64_t[]", list(pfns))
         lib.null_domain_dirty(self._handle, listed, len(listed))
 
-    def clear(self, pfns: Iterable[int]) -> None:
-        """Fill pages with zeros, and mark them as written."""
+    def write(self, pfns: Iterable[int], data: bytes) -> None:
+        """Store `data` at the start of these pages, and mark them as written."""
         for pfn in pfns:
-            ffi.memmove(self.memory + pfn * PAGE, bytes(PAGE), PAGE)
+            ffi.memmove(self.memory + pfn * PAGE, data, len(data))
         self.dirty(pfns)
 
     def close(self) -> None:

@@ -6,8 +6,10 @@ import random
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
+from checkpointd.native import PageCache
 from checkpointd.native.netbuf import NetBuffer
 from tests.bench.baselines import Evictor, PlainCopies, scattered
+from tests.bench.engine import PAGE
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
@@ -37,6 +39,8 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
                 first = choose.randrange(nr_pfns - count)
                 pfns = list(range(first, first + count))
                 yield _measurement(domain, copies, evictor, pfns, rounds, contiguous=True)
+            for changed in (0, 128, PAGE):
+                yield _cached(domain, copies, evictor, scattered(choose, nr_pfns, FROM), rounds, changed)
         finally:
             copies.close()
         with closing(NetBuffer(limit_bytes=1 << 20)) as gate:
@@ -74,3 +78,25 @@ def _measurement(
         kind=kind,
         staging_share=round(sum(staged) / sum(taken["ours"]), 3),
     )
+
+
+def _cached(
+    domain: NullDomain, copies: PlainCopies, evictor: Evictor, pfns: Sequence[int], rounds: int, changed: int
+) -> Measurement:
+    """Measure pages that the delta cache has. `changed`: bytes of each."""
+    choose = random.Random(changed)
+
+    def ours() -> float:
+        domain.write(pfns, choose.randbytes(changed))
+        evictor.evict()
+        return domain.pause(cache=cache).stopped_ns
+
+    def baseline() -> float:
+        evictor.evict()
+        return copies.scattered(pfns)
+
+    with closing(PageCache(8 * len(pfns) * PAGE)) as cache:
+        ours()
+        taken = interleave({"ours": ours, "floor": baseline}, rounds)
+    what = f"{len(pfns):,} cached pages, {changed:,} bytes of each changed"
+    return compare(what, "us/page", taken["ours"], "memcpy, page by page", taken["floor"], None, scale=1e-3 / len(pfns))
