@@ -37,9 +37,9 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
+from checkpointd.primary.machine.sizing import arena_bytes
 from checkpointd.primary.machine.states import REPLICATING
 from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
-from checkpointd.primary.memory.sizing import arena_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Configuration, check_heartbeat, with_reloadable

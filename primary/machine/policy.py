@@ -15,7 +15,7 @@ from checkpointd.daemon.config import (
 )
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
-from checkpointd.primary.memory.sizing import delta_cache_bytes
+from checkpointd.primary.machine.sizing import delta_cache_bytes
 
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
 # The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.

@@ -24,7 +24,7 @@ from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary import main
 from checkpointd.primary.machine.policy import interval_policy
-from checkpointd.primary.memory.sizing import arena_bytes, delta_cache_bytes
+from checkpointd.primary.machine.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight import guest_sample
 from checkpointd.primary.preflight.cost_model import Cost, GuestSample, predict
 from checkpointd.primary.preflight.facts import Facts, PeerFacts
@@ -100,7 +100,7 @@ def _predict(options: PrimaryOptions, domain: DomainFacts, standby: Host | None)
         ok(
             "guest sample",
             f"Dirties {guest.dirty_bytes(policy.ns) / 2**20:.1f} MiB in {_ms(policy.ns)}, which compress to "
-            f"{format_share(guest.delta.ratio * guest.codec.ratio)}. Writes {format_rate(guest.disk_bytes_per_s)} to "
+            f"{format_share(guest.capture.ratio * guest.codec.ratio)}. Writes {format_rate(guest.disk_bytes_per_s)} to "
             f"its disks. An empty pause takes {_ms(guest.pause_ns)}.",
         ),
         ok(

@@ -14,7 +14,7 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, PAGE_TABLE_ENTR
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, PER_PFN
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.native import DIGEST_SIZE
-from checkpointd.primary.memory.sizing import arena_bytes, delta_cache_bytes
+from checkpointd.primary.machine.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight.peer_checks import check_secondary
 from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
 from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, DomainBusyError, UnsupportedGuestError

@@ -414,8 +414,7 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         until(lambda: engine.gate.waiting, "an epoch held at its end")
         on_wire = engine.machine._in_flight.head
         assert on_wire is not None
-        part = engine.service._memory.part(on_wire.arena)
-        frames = len(part.records) + len(part.frames)
+        frames = len(engine.service._memory.part(on_wire.arena))
         driver = secondary.driver(guest)
         until(
             lambda: driver._receiver.assembler and len(driver._receiver.assembler._current.frames) == frames,

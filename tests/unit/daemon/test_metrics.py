@@ -49,7 +49,8 @@ def outcome(**fields: int) -> Any:
     """Return a fake CaptureResult with the fields that metrics read; 0 unless given."""
     names = "suspend harvest stage context audit devices output resume pause"
     empty = {f"{name}_ns": 0 for name in names.split()}
-    counts = dict.fromkeys(("status", "pages", "zeros", "gone", "known", "dirty"), 0)
+    counts = dict.fromkeys(("status", "pages", "deltas", "zeros", "gone", "unchanged", "known", "dirty"), 0)
+    counts["written"] = sum(fields.get(name, 0) for name in ("pages", "deltas", "zeros", "gone", "unchanged"))
     return SimpleNamespace(**{**empty, **counts, **fields})
 
 
