@@ -42,7 +42,7 @@ COLO_INTERVAL = 10  # s that a frame may wait; the maximum, because a rollback t
 # Options of a primary in COLO mode with as few periodic checkpoints as the host's speed allows.
 COLO = (
     *("--mode", "colo", "--max-interval", "10m", "--ack-timeout", "10m", "--stall-timeout", "20m"),
-    *("--heartbeat", "1s", "--delta-cache", "8MiB"),  # less work for dom0, whose processor also runs the guest
+    *("--heartbeat", "1s"),  # less work for dom0, whose processor also runs the guest
 )
 CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes

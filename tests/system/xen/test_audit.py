@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import re
 import shlex
 import time
 from collections.abc import Callable
 
 import pytest
 
-from checkpointd.daemon.config import SECONDARY_METRICS_PORT
 from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.guests import ADDRESS, ECHO_PORT, Guest
 from tests.support.lab.machine import SLOWDOWN, HostConfig
+from tests.support.lab.metrics import check_hot_pages, scrape
 from tests.support.lab.rig import Rig
 
 BUSY = Guest("busy", vcpus=2, pages=64, rate=0, network=True, store=True, requests=20)
@@ -32,17 +31,6 @@ while time.monotonic() < end:
         pass
     time.sleep(0.03)
 """
-SCRAPE = f"""
-from urllib.request import urlopen
-print(urlopen("http://127.0.0.1:{SECONDARY_METRICS_PORT}/metrics").read().decode())
-"""
-
-
-def counter(rig: Rig, name: str) -> int:
-    """Return a counter of the secondary's only guest."""
-    metrics = rig.b.ssh(f"python3 -c {shlex.quote(SCRAPE)}").out
-    (value,) = re.findall(rf"^checkpointd_\w*{name}_total\S* (\S+)$", metrics, re.MULTILINE)
-    return int(float(value))
 
 
 @pytest.mark.host_configs(a=HostConfig(cpus=2))
@@ -56,16 +44,16 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
     running = rig.create(BUSY)
     rig.secondary()
     rig.protected(running, rig.primary(running, "--audit-pages", str(AUDITED)))
-    first = counter(rig, "audit_pages")
+    first = scrape(rig.b)["audit_pages_total"]
     for _ in range(FLOODS):
         started, echoed = time.monotonic(), running.console.ticks[-1][1].echo
         rig.a.ssh(f"python3 -c {shlex.quote(FLOOD)}", timeout=SECONDS * SLOWDOWN + 120)
         assert rig.running(rig.a, BUSY, running.console).domid == running.domid, "the guest has rebooted"
         wait_disk_io(running.console, started, 2 * SECONDS * SLOWDOWN)
         assert running.console.ticks[-1][1].echo > echoed
-        if (audited := counter(rig, "audit_pages") - first) >= 2 * PAGES:
+        if (audited := int(scrape(rig.b)["audit_pages_total"] - first)) >= 2 * PAGES:
             break
-    assert counter(rig, "audit_mismatches") == 0
+    record_property("log_kept", check_hot_pages(rig, running))
     assert audited >= 2 * PAGES
     assert rig.domain(rig.b, "secondary")["state"] == "standby"
     record_property("audited_pages", audited)

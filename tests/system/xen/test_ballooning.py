@@ -11,13 +11,15 @@ from tests.support.lab.daemons import Daemon
 from tests.support.lab.failover import lose_host
 from tests.support.lab.guests import Guest
 from tests.support.lab.machine import SLOWDOWN
+from tests.support.lab.metrics import check_hot_pages
 from tests.support.lab.paths import LabError
 from tests.support.lab.rig import Rig, RunningGuest
 
 # A guest of 160 MiB has this much free memory. Churning all of it makes the balloon take recently written pages.
 UNDER_PRESSURE = Guest("pressed", pages=1024, rate=500, pressure=48)
-# Larger than the dirty set of one iteration, or the initial sync would never converge.
-ARENA = ("--checkpoint-buffer", "64MiB")
+# Larger than the dirty set of one iteration, or the initial sync would never converge. The cache is large enough for
+# those pages to stay hot.
+ARENA = ("--checkpoint-buffer", "64MiB", "--delta-cache", "128MiB")
 FULL, SMALL = 160, 130  # MiB
 RESIZE_LIMIT = 600  # s for the guest's kernel to reach a target
 BALLOON_IN_LIMIT = 120.0  # s; several times what ballooning in normally takes
@@ -50,7 +52,9 @@ def wait_memory(running: RunningGuest, least: int, most: int, limit: float = RES
 
 
 @pytest.mark.loses_host
-def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rounds: Callable[[int], int]) -> None:
+def test_ballooning_under_protection_returns_memory_and_fails_over(
+    rig: Rig, rounds: Callable[[int], int], record_property: Callable[[str, object], None]
+) -> None:
     """The guest regains its memory, so no mapping of the engine keeps frames charged. After a power failure its
     self-check passes on host b, so no stale frame was replicated.
     """
@@ -67,7 +71,9 @@ def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rou
         mem_set(rig, running, FULL)
         wait_memory(running, full - SLACK, full + SLACK)
     assert all(tick.ok for _, tick in running.console.ticks)
-    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
+    acked = wait_current_epoch(rig, running, primary)
+    record_property("log_kept", check_hot_pages(rig, running))
+    lose_host(rig, running, secondary, acked, 0)
 
 
 @pytest.mark.loses_host

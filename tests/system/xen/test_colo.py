@@ -24,6 +24,7 @@ from tests.support.lab.daemons import Daemon
 from tests.support.lab.disks import disk_scan, wait_disk_io
 from tests.support.lab.guests import ADDRESS, MAC, SERVICE_PORT, STORE_UUID, Guest
 from tests.support.lab.machine import Machine
+from tests.support.lab.metrics import check_hot_pages
 from tests.support.lab.paths import SUITES
 from tests.support.lab.rig import (
     COLO,
@@ -163,6 +164,7 @@ def test_secondary_vm_acks_output_and_is_promoted_to_a_normal_guest(
         assert after["acked_epoch"] > before["acked_epoch"]
         assert after["colo"]["divergences"]["new-connection"] > before["colo"]["divergences"].get("new-connection", 0)
         report("rollback (s)", round(after["colo"]["rollback_ns"] / 1e9, 1))
+        report("log_kept", check_hot_pages(rig, running))
 
         vm = domid(rig.b, VM)
         wait_output_acks(client)

@@ -22,6 +22,7 @@ from tests.support.lab import guest_settings, requirements
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.database import DRIVE, SIZE, UUID, boot, plugged_in, shut_down, ssh
 from tests.support.lab.machine import Machine
+from tests.support.lab.metrics import check_hot_pages
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import Wire
 from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books
@@ -100,6 +101,7 @@ def lose_host_a(
         tellers = [working.enter_context(Teller(wire, number + 1)) for number in range(TELLERS)]
         for teller in tellers:
             teller.wait(BOOKINGS, PROTECT_LIMIT)
+        record_property("log_kept", check_hot_pages(rig, running))
         time.sleep(delay)
         pulled = time.monotonic()
         rig.a.pull_plug()

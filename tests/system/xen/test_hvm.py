@@ -21,6 +21,7 @@ from tests.support.lab.failover import Failover, lose_host
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
+from tests.support.lab.metrics import check_hot_pages
 from tests.support.lab.paths import ROOT
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import Wire
@@ -59,6 +60,7 @@ def lose_primary_host(
     wire.forget()
     with Client(wire) as client:
         check_blocked_without_acks(wire, client, secondary, rig.a.name)
+        check_hot_pages(rig, running)
         done = lose_host(rig, running, secondary, acked, delay)
         lost = time.monotonic()
         client.wait(3, after=lost)
