@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable
+from itertools import count
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ import pytest
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvChecker, KvReply
+from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.primary.machine import PrimaryMachine, hot_set
@@ -26,8 +28,9 @@ from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
 from tests.support.fakes import parts
+from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import until
-from tests.support.rigs.backends import CLEAN
+from tests.support.rigs.backends import CLEAN, FINAL, PEEK
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary, Table
 
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
@@ -152,6 +155,34 @@ def test_missed_write_to_a_hot_page_is_detected(
         plants[0].on = planted and bug == "not-compared"
         if planted and bug == "delta-lost":
             memory.part = without_deltas  # type: ignore[method-assign]  # the plant
+    assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
+
+
+@pytest.mark.slow
+@planted_or_not
+@pytest.mark.usefixtures("audit_each_epoch")
+def test_foreign_clean_of_a_kept_log_is_detected(pair: Pair, planted: bool) -> None:
+    """The audit detects it if the backend does not. Xen's fails the checkpoint (unit/hypervisor/xen/test_p2m.py)."""
+    armed: list[int] = []
+
+    def harvest(original: Any, domain: Any, bitmap: Any, flags: int) -> int:
+        if armed and flags == FINAL:
+            foreign = PlainBitmap(ffi, bitmap.nr_bits)
+            original(domain, foreign.pointer, armed.pop())
+        return int(original(domain, bitmap, flags)) if flags != PEEK else 0  # a count would save the bits
+
+    guest, secondary, engine = pair.protected(
+        tap=lambda table: table.replace("harvest", harvest), audit_pages=64, interval=10 * MS
+    )
+    session = engine.service._peer.session
+    for number in count(1):
+        with engine.at_rest():
+            guest.consume(f"writer {number} set key {number}")
+            hot_pages = engine.machine.flow.hot
+            if hot_pages.keep_log and hot_pages.pages:
+                armed.append(CLEAN if planted else PEEK)
+                break
+        engine.committed()
     assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
 
 

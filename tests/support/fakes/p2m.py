@@ -38,6 +38,7 @@ class XenGuest:
     budget: int = 64  # extents
     marks: bool = False
     ignore_changes: bool = False
+    keep_log: bool = False
     gone: bool = False  # the domain was destroyed
     replica: dict[int, int] = field(default_factory=dict)
 
@@ -81,7 +82,14 @@ class XenGuest:
     def pause(self) -> CaptureResult:
         return self._take(
             native.pause(
-                self.table, self.mappings, self.pending, self.carried, self.arena, key=KEY, suspend_timeout_ns=SECOND
+                self.table,
+                self.mappings,
+                self.pending,
+                self.carried,
+                self.arena,
+                key=KEY,
+                suspend_timeout_ns=SECOND,
+                keep_log=self.keep_log,
             )
         )
 

@@ -16,7 +16,7 @@ from typing import Final
 from checkpointd import native
 from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, check, ffi, lib, open_libs
-from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, DigestKey, Mappings
+from checkpointd.native import TOO_MANY, Arena, Bitmap, CaptureResult, DigestKey, Mappings, PageCache
 
 PAGE: Final = 4096
 MIB: Final = 1 << 20
@@ -31,8 +31,10 @@ _MAP_NORESERVE: Final = 0x4000  # asm-generic/mman.h; Python names it from 3.12 
 class Engine:
     """The native half of an engine, and an image of the guest's memory."""
 
-    def __init__(self, domid: int, *, ignore_changes: bool = False) -> None:
+    def __init__(self, domid: int, *, ignore_changes: bool = False, keep_log: bool = False) -> None:
+        """`keep_log`: pauses keep the dirty log, and stage deltas."""
         self.domid = domid
+        self.cache = PageCache(32 * MIB) if keep_log else None
         out, server = ffi.new("struct xen_domain **"), ffi.new("uint16_t *")
         check(lib.xen_domain_new(open_libs(), domid, 1 << 36, EMULATORS, out), "attach")
         self.domain = out[0]
@@ -69,7 +71,16 @@ class Engine:
         return bytes(ffi.buffer(buffer, size))
 
     def precopy(self) -> CaptureResult:
-        outcome = native.precopy(self.table, self.mappings, self.pending, self.carried, self.arena, cursor=self.cursor)
+        outcome = native.precopy(
+            self.table,
+            self.mappings,
+            self.pending,
+            self.carried,
+            self.arena,
+            cursor=self.cursor,
+            key=self.key,
+            cache=self.cache,
+        )
         self.cursor = outcome.cursor
         assert outcome.status in (0, -errno.EAGAIN), outcome
         return self._apply(outcome)
@@ -84,6 +95,8 @@ class Engine:
                 self.carried,
                 self.arena,
                 key=self.key,
+                cache=self.cache,
+                keep_log=self.cache is not None,
                 suspend_timeout_ns=int(FREEZE * 1e9),
                 keep_suspended=stay,
             )
@@ -102,6 +115,8 @@ class Engine:
         if outcome.status == 0:
             for record in self.arena.records:
                 native.scatter(self.image, self.nr_pfns, self.populated, record)
+            for payload in self.arena.deltas:
+                native.patch(self.image, payload)
             native.zero_pages(self.image, self.nr_pfns, self.populated, self.arena.zero_pfns)
             native.drop_pages(self.image, self.nr_pfns, self.populated, self.arena.gone_pfns)
         self.carried.clear()
@@ -111,6 +126,8 @@ class Engine:
         if self.memory is not None:
             self.mappings.close()
             self.arena.close()
+        if self.cache is not None:
+            self.cache.close()
         lib.xen_resume_own(self.domain)
         ended = lib.xen_p2m_destroy(self.domain)
         lib.xen_log_off(open_libs(), self.domid)

@@ -70,7 +70,7 @@ def follow_boot(engine: Engine, console: Path) -> None:
 
 
 def main(domid: int, console: Path, *, logged: bool, booting: bool) -> None:
-    with closing(Truth(domid)) as truth, closing(Engine(domid)) as engine:
+    with closing(Truth(domid)) as truth, closing(Engine(domid, keep_log=True)) as engine:
         if booting:
             follow_boot(engine, console)
         for _ in range(EPOCHS):

@@ -120,7 +120,7 @@ def resize(engine: Engine, target: int) -> None:
 
 
 def test_ballooning_out_and_in_leaves_an_exact_replica(attach: Callable[..., Engine], truth: Truth) -> None:
-    engine = attach()
+    engine = attach(keep_log=True)
     engine.epoch()
     for _ in range(2):
         resize(engine, LESS)
@@ -181,7 +181,7 @@ def test_frames_replaced_within_an_epoch_are_replicated(
     """An engine that receives invalidations stages no stale contents, even if its mappings last until the pause. One
     that ignores them does, which proves that the test can detect it.
     """
-    engine = attach(ignore_changes=ignore_changes)
+    engine = attach(ignore_changes=ignore_changes, keep_log=not ignore_changes)
     engine.epoch()
     out_and_in(engine, polls=polls)
     engine.epoch()

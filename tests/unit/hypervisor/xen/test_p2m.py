@@ -163,6 +163,34 @@ def test_added_page_is_found_without_dirty_bit(guest: XenGuest) -> None:
     assert guest.lib.fake_requests() == 0
 
 
+@pytest.mark.parametrize("refresh", [False, True], ids=["found by the pause", "found before it"])
+def test_write_to_added_page_is_found_although_the_log_is_kept(make: Callable[..., XenGuest], *, refresh: bool) -> None:
+    """Xen 4.17 logs it only after a CLEAN. All pages fit the arena, so no pre-copy iteration cleans the log."""
+    guest = make(keep_log=True, capacity=XenGuest.nr_pfns)
+    guest.epoch()
+    assert guest.put(HOLE, 78)
+    if refresh:
+        guest.mappings.refresh()
+    guest.epoch()
+    guest.write(HOLE, 79)
+    guest.epoch()
+    assert not guest.wrong()
+    assert guest.pause().dirty == 1, "the log is kept again"
+
+
+@pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
+def test_foreign_clean_of_a_kept_log_fails_the_checkpoint(guest: XenGuest, *, planted: bool) -> None:
+    guest.keep_log = True
+    guest.write(5, 55)
+    guest.epoch()
+    guest.write(5, 56)
+    if planted:
+        guest.lib.fake_clean()
+    outcome = guest.pause()
+    assert (outcome.status, guest.replica[5]) == ((-errno.ESTALE, 55) if planted else (0, 56))
+    assert (5 in guest.pending) == planted
+
+
 def test_page_swap_with_constant_frame_count_is_found(guest: XenGuest) -> None:
     guest.mappings.invalidate_all()  # an unmapped frame leaves the count immediately
     tot = guest.facts.tot_pages
@@ -375,7 +403,7 @@ def test_replica_is_exact_under_random_ballooning(make: Callable[..., XenGuest],
     two calls of a pre-copy iteration.
     """
     rng = random.Random(seed)
-    guest = make(marks=bool(seed % 2), budget=rng.choice([1, 2, 64]))
+    guest = make(marks=bool(seed % 2), budget=rng.choice([1, 2, 64]), capacity=600 if seed < 4 else XenGuest.nr_pfns)
     values = iter(range(10_000, 1 << 40))
 
     def act() -> None:
@@ -396,6 +424,7 @@ def test_replica_is_exact_under_random_ballooning(make: Callable[..., XenGuest],
                     guest.write(rng.randrange(guest.nr_pfns), next(values))
 
     for _ in range(25):
+        guest.keep_log = rng.randrange(4) > 0
         for _ in range(rng.randrange(4)):
             act()
         for _ in range(rng.randrange(4)):
