@@ -21,6 +21,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from tests.support.processes import until
 from tests.support.rigs.pair import MS, Pair
+from tests.support.rigs.small_epochs import checkpoints_only_for_output, stopped
 
 FAULT = Problem("internal-error", "A planted fault.")
 
@@ -147,3 +148,15 @@ def test_daemon_that_publishes_nothing_is_not_protected(pair: Pair) -> None:
     until(lambda: not secondary.service.not_ready(), "readiness")
     snapshot = secondary.service._guests._snapshots[guest.info.uuid]
     assert snapshot.read(snapshot.expires_ns + 1, 0).status.verdict == ("unknown", status_snapshot.HUNG)
+
+
+def test_epochs_and_alarms_of_the_primary_do_not_wait_for_its_clock(pair: Pair) -> None:
+    guest, _, engine = pair.protected(interval=None)
+    service, client = engine.service, guest.client("client")
+    with stopped(engine.clock), checkpoints_only_for_output(engine):
+        client.incr("key")  # periodic work may have been due
+        client.incr("key")
+        epoch = engine.acked
+        until(lambda: (service.status().acked_epoch or 0) >= epoch, "the ack in the status")
+        service._events.put(e.StageFailed("a planted fault"))
+        until(lambda: observe(service.status(), engine.metrics).alarms_total == 1, "the alarm")
