@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from checkpointd.native.bitmap import handle_of
 from checkpointd.native.digest import DIGEST_SIZE
@@ -315,5 +315,6 @@ def _result(result: CData) -> CaptureResult:
             "Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). Report this as "
             "a bug, with the archive from `checkpointd diagnose`."
         )
-    values = result.status, _STEPS[result.step], *_numbers(result), tuple(result.closed[0 : result.nr_closed])
+    closed = tuple(result.closed[0 : result.nr_closed])
+    values: list[Any] = [result.status, _STEPS[result.step], *_numbers(result), closed]
     return CaptureResult(*values)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ class CallCounter:
     def __init__(self) -> None:
         self._log: list[tuple[str, CodeType, CodeType]] = []
         self._names = threading.local()
+        self.taken_at = 0.0  # the monotonic time, in s, at which the last result of take() ends
 
     def clear(self) -> None:
         self._log = []
@@ -29,6 +31,7 @@ class CallCounter:
     def take(self) -> dict[str, Calls]:
         """Return the calls since the last take() or clear(), by the name of their thread."""
         log, self._log = self._log, []
+        self.taken_at = time.monotonic()
         found: dict[str, Calls] = {}
         for thread, function, caller in log:
             if function.co_name not in _INLINED and not function.co_filename.startswith(_TESTS):

@@ -1,6 +1,6 @@
 """Bounds the messages, threads and Python calls of a small epoch and of an idle second (docs/design/testing.md).
 
-The bounds are about 15 % above the counts. Raise one only for work that cannot run less often.
+The bounds are about 10 % above the counts. Raise one only for work that cannot run less often.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from tests.support.rigs.pair import MS, pair_in
 from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, small_epochs
 
 # Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread.
-EPOCH = {"engine": 700, "secondary": 450}
-EPOCH_WITH_DISK = {"engine": 780, "secondary": 590}
+EPOCH = {"engine": 665, "secondary": 400}
+EPOCH_WITH_DISK = {"engine": 735, "secondary": 515}
 OTHERS = "all other threads"
-IDLE_SECOND = {"engine": 6000, "control-link": 2800, "secondary": 8200, OTHERS: 1000}
+IDLE_SECOND = {"engine": 6000, "control-link": 2800, "secondary": 8200, OTHERS: 1100}
 
 HEARTBEATS = 20  # in a second, by default
 IDLE_MESSAGES = 2 * HEARTBEATS + 6  # with their replies, and the disk scrub
@@ -75,7 +75,7 @@ def test_idle_second_has_few_calls_and_messages(tmp_path: Path) -> None:
                 start = time.monotonic()
                 counter.clear()
                 wait_for_heartbeats()
-                sample, seconds = counter.take(), time.monotonic() - start
+                sample, seconds = counter.take(), counter.taken_at - start
                 sample[OTHERS] = sum((sample.pop(name) for name in sample.keys() - IDLE_SECOND.keys()), Counter())
                 problems = [*excess_calls(sample, IDLE_SECOND, seconds)]
                 if (sent := sum(map(messages, sample.values())) / seconds) > IDLE_MESSAGES:
