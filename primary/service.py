@@ -763,7 +763,7 @@ class PrimaryService:
         try:
             self._memory.close()
         except NativeError as error:
-            # The traceback of a sender error still references an arena. The process exit frees it.
+            # The traceback of an error may still reference an arena. The process exit frees it.
             log.warning(
                 "A checkpoint buffer stays allocated until this process exits. No action is needed. Cause: %s", error
             )

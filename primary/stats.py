@@ -232,7 +232,7 @@ class PrimaryStats:
     def lag(self, epoch: int, acked_epoch: int | None) -> None:
         """Record how many epochs the replica is behind. `epoch` is the one that is being captured."""
         if acked_epoch is not None:
-            self._metrics.lag(epoch - 1 - (self.committed or acked_epoch))
+            self._metrics.lag(epoch - 1 - acked_epoch)  # `committed` is as old as the last heartbeat
 
     def disks(self, to_copy: int) -> None:
         """Record how many bytes the disk resync has left."""

@@ -198,7 +198,8 @@ class EngineReporter:
         self._publish_epochs()
         machine = self._machine
         is_awaited = machine.in_flight > 0 and machine.output.buffering and not self.snapshot.status.throttle
-        self._late_acks.observe(self._clock(), machine.acked_epoch, self._sender.sent_bytes, is_awaited=is_awaited)
+        confirmed_bytes = self._sender.confirmed_bytes  # at an ack, the sent bytes already include the next epoch
+        self._late_acks.observe(self._clock(), machine.acked_epoch, confirmed_bytes, is_awaited=is_awaited)
 
     def _publish_epochs(self) -> None:
         machine = self._machine

@@ -26,23 +26,23 @@ class LateAcks:
         self._awaited = False
         self._acked: int | None = None
         self._waited = 0  # since the last ack
-        self._sent_bytes = 0  # when that wait began
+        self._confirmed_bytes = 0  # when that wait began
 
     @property
     def is_slow(self) -> bool:
         return self._total > STALLS_TOLERATED * self._unit
 
-    def observe(self, now: int, acked_epoch: int | None, sent_bytes: int, *, is_awaited: bool) -> None:
+    def observe(self, now: int, acked_epoch: int | None, confirmed_bytes: int, *, is_awaited: bool) -> None:
         """Call this in each iteration of the epoch loop. `is_awaited`: buffered output waits for an ack."""
         elapsed, self._observed = now - self._observed, now
         if self._awaited and elapsed < LATE * self._unit:  # otherwise this host has stalled
             self._waited += elapsed
         if acked_epoch != self._acked or not is_awaited:
-            unexplained = self._waited - (sent_bytes - self._sent_bytes) * NS_PER_BYTE
+            unexplained = self._waited - (confirmed_bytes - self._confirmed_bytes) * NS_PER_BYTE
             if unexplained > LATE * self._unit:
                 self._stalls.append((now, min(unexplained, STALL_MAX * self._unit)))
                 self._total += self._stalls[-1][1]
-            self._waited, self._sent_bytes = 0, sent_bytes
+            self._waited, self._confirmed_bytes = 0, confirmed_bytes
         self._awaited, self._acked = is_awaited, acked_epoch
         while self._stalls and now - self._stalls[0][0] > WINDOW * self._unit:
             self._total -= self._stalls.popleft()[1]

@@ -22,6 +22,7 @@ from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.bulk_client import READABLE, WRITABLE, BulkLink
 from checkpointd.wire.frames import FLAG, NO_DIGEST, Header, Kind, check_digest
 from checkpointd.wire.links import REOPEN_MS
+from checkpointd.wire.sockets import BULK
 
 if TYPE_CHECKING:
     from checkpointd.daemon.metrics import PrimaryMetrics
@@ -33,8 +34,11 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 DIGEST_BYTES = len(NO_DIGEST)
-# Messages that one step sends or receives. A step fills the credit of a 1 Gb/s link, which then works during a capture.
+# Messages that one step sends. They fill the credit of a 1 Gb/s link, which then works during a capture.
 STEP_MESSAGES = 3
+# Replies that one step receives. This exceeds libzmq's queue, so that after a pause no tick overtakes an ACK that is
+# queued behind confirmations. The limit is for a peer that floods the link.
+STEP_REPLIES = 2 * BULK.waiting
 # s without a confirmation after which sending fails. The control link detects a dead secondary much earlier. This limit
 # is for a running one that does not read.
 SEND_TIMEOUT = 5.0
@@ -128,14 +132,18 @@ class Sender:
         self._link.blocked_ns += ns
 
     def step(self) -> None:
-        """Send and receive up to STEP_MESSAGES, and set `deadline`."""
+        """Receive the replies that have arrived, send up to STEP_MESSAGES, and set `deadline`."""
         try:
             self._link.maintain(needed=self._has_job, awaited=self._start is not None)
-            for _ in range(STEP_MESSAGES):
+            sent = received = 0
+            while sent < STEP_MESSAGES and received < STEP_REPLIES:
                 ready = self._link.poll()
                 if ready & READABLE:
                     self._receive()
-                elif not (ready & WRITABLE and self._send_next()):
+                    received += 1
+                elif ready & WRITABLE and self._send_next():
+                    sent += 1
+                else:
                     self._wait()
                     return
             self.deadline = 0

@@ -113,3 +113,11 @@ def test_overhead_includes_pauses_without_output_at_any_interval(interval_ns: in
 def test_overhead_includes_cpu_time_without_any_checkpoint() -> None:
     overhead = RecentOverhead(0, iter([SECOND, 2 * SECOND]).__next__)
     assert overhead.read(4 * SECOND) == (0, 0.25)
+
+
+def test_lag_does_not_include_the_epochs_since_the_last_heartbeat() -> None:
+    metrics = Mock()
+    stats = PrimaryStats(metrics, 1, 0, Mock(return_value=0))
+    stats.has_committed(10, 0)
+    stats.lag(20, 18)
+    metrics.lag.assert_called_once_with(1)

@@ -14,11 +14,13 @@ import zmq
 
 from checkpointd.native import DigestKey
 from checkpointd.primary.machine.events import Acked, SendFailed, SendPart, Sent
+from checkpointd.primary.machine.late_acks import LateAcks
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.primary.memory.capture import Frame
 from checkpointd.primary.send import ReplicaDigests, Sender, SendSession
 from checkpointd.primary.send import sender as module
 from checkpointd.primary.send.compressor import Compressor
+from checkpointd.primary.status import EngineReporter
 from checkpointd.util.clock import Clock
 from checkpointd.util.problem import Problem
 from checkpointd.wire.bulk_client import READABLE, WRITABLE, BulkLink
@@ -106,9 +108,16 @@ class Bench:
             self.sender.step()
         self.now = end
 
-    def reply(self, header: Header, payload: bytes = b"") -> None:
+    def arrive(self, header: Header, payload: bytes = b"") -> None:
         parts = pack_message(seal(header, payload, SESSION.key), payload)
         self.link.replies += [SimpleNamespace(buffer=part, more=part is not parts[-1]) for part in parts]
+
+    def confirm_during_pause(self) -> None:
+        for message in self.link.messages:
+            self.arrive(replace(message[-1][0], kind=Kind.BULK_ACK, flags=0))
+
+    def reply(self, header: Header, payload: bytes = b"") -> None:
+        self.arrive(header, payload)
         self.sender.step()
         self.run(0)
 
@@ -152,6 +161,50 @@ def test_step_is_bounded_and_sending_stops_at_the_credit(bench: Bench) -> None:
     assert len(bench.link.messages) == module.STEP_MESSAGES
     bench.run(1)
     assert MAX_CREDIT - MIB < bench.link.unconfirmed <= MAX_CREDIT
+
+
+@pytest.mark.parametrize("messages", [2, 3, 15])
+def test_one_step_finds_the_ack_behind_confirmations_so_that_no_tick_overtakes_it(bench: Bench, messages: int) -> None:
+    bench.send(LARGE[:messages])
+    bench.confirm_during_pause()
+    bench.arrive(ACK)
+    bench.sender.step()
+    assert bench.reports == [Sent(5, 0), Acked(5, 0)]
+
+
+def test_one_step_between_two_pauses_uses_the_returned_credit(bench: Bench) -> None:
+    bench.sender.send(SESSION, PART, LARGE)
+    bench.confirm_during_pause()
+    bench.sender.step()
+    assert len(bench.link.messages) == 2 * module.STEP_MESSAGES
+
+
+def test_flood_of_replies_does_not_block_the_loop(bench: Bench) -> None:
+    bench.send(SMALL)
+    for _ in range(100):
+        bench.arrive(replace(ACK, session=8))
+    bench.sender.step()
+    assert bench.link.replies
+    bench.run(0)
+    assert not bench.link.replies
+
+
+@pytest.mark.parametrize(("mib", "is_slow"), [(3, False), (0, True)])
+def test_standby_is_slow_only_if_the_acked_epoch_does_not_explain_the_wait(
+    bench: Bench, mib: int, is_slow: bool
+) -> None:
+    """The loop handles an ack and starts to send the next epoch in the same iteration."""
+    reporter = Mock(_sender=bench.sender, _clock=lambda: bench.now, _late_acks=LateAcks(10**9, 0))
+    reporter._machine.in_flight, reporter.snapshot.status.throttle = 1, None
+    for epoch, (frames, ticks) in enumerate([(SMALL, 0), (LARGE[:mib] or SMALL, 6)] * 30, 1):
+        bench.send(frames, replace(PART, epoch=epoch))
+        EngineReporter.observe_epochs(reporter)
+        for _ in range(ticks):
+            bench.run(0.1)
+            EngineReporter.observe_epochs(reporter)
+        bench.reply(replace(ACK, epoch=epoch))
+        reporter._machine.acked_epoch = epoch
+    assert reporter._late_acks.is_slow == is_slow
 
 
 def test_small_part_without_an_ack_requests_one_confirmation(bench: Bench) -> None:
