@@ -15,10 +15,11 @@ Calls: TypeAlias = Counter[tuple[CodeType, CodeType]]  # by function and caller
 
 _TESTS = str(Path(__file__).parents[1])
 _INLINED = {"<listcomp>", "<dictcomp>", "<setcomp>"}  # no calls from Python 3.12 on
+OS_CALL = compile("", "", "exec").replace(co_name="<os>")  # represents each function of `os` and `fcntl` that is in C
 
 
 class CallCounter:
-    """Each resumption of a generator counts as a call. Functions in C or in tests/ do not count."""
+    """Each resumption of a generator counts as a call. Functions in tests/ or in C do not, except for OS_CALL."""
 
     def __init__(self) -> None:
         self._log: list[tuple[str, CodeType, CodeType]] = []
@@ -38,12 +39,14 @@ class CallCounter:
                 found.setdefault(thread, Counter())[function, caller] += 1
         return found
 
-    def profile(self, frame: FrameType, event: str, _: object) -> None:
+    def profile(self, frame: FrameType, event: str, argument: object) -> None:
         """See sys.setprofile()."""
         if event == "call":
             if not hasattr(self._names, "name"):  # current_thread() would register a thread again while it exits
                 self._names.name = threading.current_thread().name
             self._log.append((self._names.name, frame.f_code, (frame.f_back or frame).f_code))
+        elif event == "c_call" and argument.__module__ in ("posix", "fcntl"):
+            self._log.append((self._names.name, OS_CALL, frame.f_code))
 
 
 @contextmanager

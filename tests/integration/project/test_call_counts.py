@@ -9,11 +9,13 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from types import CodeType
 
 import pytest
 
+from checkpointd.util.wake import Wake
 from checkpointd.wire.sockets import send_message
-from tests.support.call_counts import Calls, counting_calls, top_callers
+from tests.support.call_counts import OS_CALL, Calls, counting_calls, top_callers
 from tests.support.processes import until
 from tests.support.rigs.pair import MS, pair_in
 from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, small_epochs
@@ -21,6 +23,7 @@ from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, s
 # Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread.
 EPOCH = {"engine": 665, "secondary": 400}
 EPOCH_WITH_DISK = {"engine": 735, "secondary": 515}
+EPOCH_OS_CALLS = {"engine": 2, "secondary": 0}  # each costs far more than a Python call, and may block
 OTHERS = "all other threads"
 IDLE_SECOND = {"engine": 6000, "control-link": 2800, "secondary": 8200, OTHERS: 1100}
 
@@ -33,8 +36,12 @@ EPOCH_SAMPLES, IDLE_SAMPLES = 100, 15
 EPOCHS_IN_A_ROW = 3  # so that work in every second epoch counts, and no sample passes by leaving work to the next
 
 
+def calls_of(function: CodeType, calls: Calls) -> Calls:
+    return Counter({key: count for key, count in calls.items() if key[0] is function})
+
+
 def messages(calls: Calls) -> int:
-    return sum(count for (function, _), count in calls.items() if function is send_message.__code__)
+    return calls_of(send_message.__code__, calls).total()
 
 
 def excess_calls(sample: Mapping[str, Calls], bounds: Mapping[str, int], per: float = 1) -> Iterator[str]:
@@ -51,6 +58,10 @@ def test_small_epoch_takes_one_thread_and_one_message_on_each_host(tmp_path: Pat
             run_epoch()
             sample = counter.take()
             problems = [*excess_calls({thread: sample[thread] for thread in sample.keys() - TIMERS}, bounds)]
+            # A wake-up would move work to one of TIMERS, where it is not counted.
+            for function, limits in (OS_CALL, EPOCH_OS_CALLS), (Wake.set.__code__, {}):
+                found = {thread: calls_of(function, sample[thread]) for thread in sample.keys() - TIMERS}
+                problems += excess_calls(found, limits)
             sent = {thread: messages(calls) for thread, calls in sample.items() if messages(calls)}
             if sent != {"engine": 1, "secondary": 1}:
                 problems.append(f"The messages by thread are {sent}.")
@@ -76,6 +87,7 @@ def test_idle_second_has_few_calls_and_messages(tmp_path: Path) -> None:
                 counter.clear()
                 wait_for_heartbeats()
                 sample, seconds = counter.take(), counter.taken_at - start
+                sample = {thread: calls - calls_of(OS_CALL, calls) for thread, calls in sample.items()}
                 sample[OTHERS] = sum((sample.pop(name) for name in sample.keys() - IDLE_SECOND.keys()), Counter())
                 problems = [*excess_calls(sample, IDLE_SECOND, seconds)]
                 if (sent := sum(map(messages, sample.values())) / seconds) > IDLE_MESSAGES:
