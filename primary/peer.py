@@ -111,16 +111,18 @@ class SecondaryPeer:
             network=self.settings.network,
         )
 
-    def receive(self, session: int, message: messages.Message) -> SessionMessage | None:
+    def receive(self, session: int, message: messages.Message, *, expects_replica: bool) -> SessionMessage | None:
         """Return the message with its session if the epoch loop needs it. Runs on the control link's thread.
 
-        A HEARTBEAT_ACK is forwarded only if the synced epoch has changed, or the secondary has no replica.
+        A HEARTBEAT_ACK is forwarded only if the synced epoch has changed, or it contradicts `expects_replica`. That
+        value may be outdated, because each HEARTBEAT_ACK repeats the report.
         """
         if isinstance(message, messages.HeartbeatAck):
             self.heartbeat_ack = message
             synced = message.synced_epoch not in (0, self._synced_epoch)
             self._synced_epoch = message.synced_epoch
-            if not synced and message.dropped_epoch is None:
+            dropped = expects_replica and message.dropped_epoch is not None
+            if not (synced or dropped):
                 return None
         return SessionMessage(session, message)
 

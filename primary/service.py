@@ -661,7 +661,9 @@ class PrimaryService:
         """
         if isinstance(message, messages.HeartbeatAck):
             self._stats.has_committed(message.committed_epoch, message.commit_ns)
-        if received := self._peer.receive(self._control.session, message):
+        if received := self._peer.receive(
+            self._control.session, message, expects_replica=self._machine.expects_replica
+        ):
             self._events.put(received)
 
     # ------------------------------------------------------------ periodic work

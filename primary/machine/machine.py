@@ -159,6 +159,11 @@ class PrimaryMachine:
         return len(self._in_flight)
 
     @property
+    def expects_replica(self) -> bool:
+        """Whether the secondary has reported a complete epoch, and not its loss. Any thread may read this."""
+        return self.acked_epoch is not None or self._earlier_epoch is not None
+
+    @property
     def awaits_peer(self) -> bool:
         """Whether an unreachable secondary may have a replica, so that only fencing or an override can unblock
         output.
