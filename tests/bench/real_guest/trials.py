@@ -53,6 +53,8 @@ WORKLOAD_SERVER = f"setsid busybox nc -ll -p {WORKLOAD_PORT} -e /usr/local/bin/w
 PACKAGES = "postgresql-15,nginx-light,openssh-server,busybox-static,nodejs,xz-utils"
 DISK_BYTES = 704 << 20  # half is free, for pgbench's tables and WAL, or for the file copy
 WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
+# Linux's defaults, with the timeout of 200 ms in virtual time. Otherwise clients retransmit while their replies wait.
+CLIENT_TCP = "congctl", "cubic", "rto_min", f"{200 * machine.SLOWDOWN / machine.IDLE_RATE:.0f}ms"
 METRICS_PORT = 11000
 FETCH_METRICS = f"busybox wget -q -O - http://127.0.0.1:{METRICS_PORT}/metrics"
 # In place of `xl migrate-receive`, which acknowledges nothing either.
@@ -82,7 +84,7 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
             stack.enter_context(database.plugged_in(host, directory / host.name))
             stack.callback(host.pull_plug)  # a drive that is in use cannot be detached
         wire = stack.enter_context(Wire(place))
-        wire.run("ip", "route", "add", ADDRESS, "dev", CARD, "congctl", "cubic")  # whatever this machine's default is
+        wire.run("ip", "route", "add", ADDRESS, "dev", CARD, *CLIENT_TCP)
         yield Hosts(a, b, wire, directory, report.commit())
 
 
