@@ -442,6 +442,7 @@ class PrimaryService:
         if self._exit_status is None:
             self._colo.update()
         self._reporter.observe_epochs()
+        self._has_changed |= self._metrics.alarms != self._reporter.snapshot.alarms  # any thread may raise one
         now = self._clock()
         if self._has_changed or now - self._maintained_ns >= MAINTENANCE_INTERVAL_NS:
             self._run_periodic_work(now)

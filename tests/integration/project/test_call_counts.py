@@ -13,6 +13,7 @@ from types import CodeType
 
 import pytest
 
+from checkpointd.daemon.status_snapshot import StatusSnapshot
 from checkpointd.util.wake import Wake
 from checkpointd.wire.sockets import send_message
 from tests.support.call_counts import OS_CALL, Calls, counting_calls, top_callers
@@ -65,6 +66,8 @@ def test_small_epoch_takes_one_thread_and_one_message_on_each_host(tmp_path: Pat
             sent = {thread: messages(calls) for thread, calls in sample.items() if messages(calls)}
             if sent != {"engine": 1, "secondary": 1}:
                 problems.append(f"The messages by thread are {sent}.")
+            if any(function is StatusSnapshot.__init__.__code__ for calls in sample.values() for function, _ in calls):
+                problems.append("A status was published, which costs far more than its few calls.")
             passed, failures = (0, problems) if problems else (passed + 1, failures)
             if passed == EPOCHS_IN_A_ROW:
                 return
