@@ -56,6 +56,7 @@ def _staged(
         suspend_ns=outcome.suspend_ns,
         dirty=outcome.dirty,
         uncached=outcome.uncached,
+        mapping_fill=outcome.mapping_fill,
     )
 
 

@@ -83,6 +83,7 @@ class CaptureResult:
     known: int  # pages skipped because the secondary already has them
     dirty: int  # bits in `pending` after the harvest
     remaining: int  # bits in `pending` at the end
+    mapping_fill: float  # the share of the mapping cache that was read; 0 as long as that has evicted nothing
     audited: int  # clean pages whose digests were taken
     cursor: int  # start pfn for the next audit (pause) or pre-copy iteration
     # The epoch number of each output that was closed, also after a failed pause.

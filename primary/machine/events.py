@@ -99,6 +99,7 @@ class Staged(PrimaryEvent):
     suspend_ns: int = 0  # the part of `pause_ns` until the guest had suspended
     dirty: int = 0  # pages that were in the dirty log or pending, including hot ones
     uncached: int = 0  # those of `pages` that the delta cache did not have
+    mapping_fill: float = 0.0  # the share of --mapping-budget that the dirty pages need; 0 until that is exhausted
 
 
 @dataclass(frozen=True, slots=True)

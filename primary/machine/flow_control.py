@@ -243,7 +243,7 @@ class FlowControl:
 
     def checkpointed(self, part: Staged, now: int) -> None:
         self.counted(part.dirty if self.hot.pages else part.pages, part.writes, now)
-        self.hot.checkpointed(part.dirty, part.pages, part.uncached)
+        self.hot.checkpointed(part.dirty, part.pages, part.uncached, part.mapping_fill)
         if (part.pages - part.empty) * PAGE_SIZE + part.writes > self.window.nbytes:
             self.hot.reset()  # hot pages would hide the next backlog
         self._memory = self._writes = 0

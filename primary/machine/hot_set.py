@@ -14,6 +14,8 @@ FAULT_COST: Final = 10
 # that an epoch changes. An idle Linux guest reaches that in about 100 epochs, and any guest in about 400.
 MAX_COMPARISONS: Final = 400
 MAX_CACHE_FILL: Final = 0.5  # beyond this, more and more sets of the 8-way cache overflow
+# The next epoch may need as many mappings again. Beyond the budget, each pause would have to map all hot pages again.
+MAX_MAPPING_FILL: Final = 0.5
 
 
 class HotSet:
@@ -33,12 +35,13 @@ class HotSet:
         self._epochs = self._compared = 0
         self._first = 0  # pages that the first epoch has dirtied
 
-    def checkpointed(self, dirty: int, written: int, uncached: int) -> None:
+    def checkpointed(self, dirty: int, written: int, uncached: int, mapping_fill: float = 0.0) -> None:
         """Record a checkpoint that has followed `keep_log`, and decide on the next. The counts are those of Staged."""
         self._written = max(written, self._written // 2, 1)
+        fits = dirty < self._max_pages and mapping_fill <= MAX_MAPPING_FILL
         if not self.keep_log:
             self.reset()
-            self.keep_log = dirty < self._max_pages
+            self.keep_log = fits
             return
         if dirty < self.pages:  # the backend has had to clean the log
             self.reset()
@@ -49,7 +52,7 @@ class HotSet:
         self._compared += dirty
         self.pages = dirty
         is_stale = self._compared >= MAX_COMPARISONS * self._written
-        self.keep_log = dirty < self._max_pages and not is_stale and not self._is_above_mean(new, evicted)
+        self.keep_log = fits and not is_stale and not self._is_above_mean(new, evicted)
 
     def _is_above_mean(self, new: int, evicted: int) -> bool:
         """Return whether one more epoch would cost more than the mean since the log was cleaned. That mean is then at

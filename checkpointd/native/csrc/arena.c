@@ -134,6 +134,16 @@ uint8_t *ck_arena_add_delta(struct ck_arena *arena, uint32_t nbytes)
     return delta_data(arena, arena->delta_slots - 1) + *length - nbytes;
 }
 
+uint64_t ck_arena_used(const struct ck_arena *arena)
+{
+    uint64_t last;
+
+    if (!arena->delta_slots)
+        return arena->pages;
+    last = arena->delta_slots - 1;
+    return arena->pages + last * CK_SLOT_PAGES + page_align(*delta_length(arena, last)) / CK_PAGE_SIZE;
+}
+
 const uint8_t *ck_arena_deltas(const struct ck_arena *arena, uint64_t i, uint64_t *length)
 {
     *length = *delta_length(arena, i);

@@ -12,7 +12,7 @@
  * The length is a multiple of 8, so no padding is needed. All used slots but the last are full.
  *
  * Deltas (delta.h) fill the slots from the other end. The data pages of such a slot are one DELTAS frame, and its
- * header page starts with that frame's length. A delta is smaller than a page, so one spare slot keeps the ends apart.
+ * header page starts with that frame's length. Both ends may have a partial slot, so there is a spare one.
  */
 #ifndef CHECKPOINTD_ARENA_H
 #define CHECKPOINTD_ARENA_H
@@ -47,7 +47,7 @@ struct ck_arena {
     uint8_t *context;
     uint8_t *devices; /* CK_DEVICES_SIZE bytes */
     struct ck_audit *audit;
-    uint64_t capacity; /* maximum number of pages and deltas together, and of entries in each of `zero` and `gone` */
+    uint64_t capacity; /* limit of ck_arena_used(), and of the entries in each of `zero` and `gone` */
     uint64_t context_capacity;
     uint32_t audit_capacity;
 
@@ -72,6 +72,9 @@ const uint8_t *ck_arena_get(const struct ck_arena *arena, uint64_t i, uint64_t *
 
 /* Allocate `nbytes`, at most half a page, for one more delta. */
 uint8_t *ck_arena_add_delta(struct ck_arena *arena, uint32_t nbytes);
+
+/* Return the pages of the arena that whole pages and deltas occupy. One more of either adds at most 1. */
+uint64_t ck_arena_used(const struct ck_arena *arena);
 
 /* Write the record headers. Call after the last ck_arena_put(), with `pages` set. */
 void ck_arena_seal(struct ck_arena *arena);

@@ -64,6 +64,10 @@ static bool harvest(const struct ck_capture_request *q, struct ck_capture_result
 
 static void seal(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
+    const struct ck_mappings_stats *mappings = &q->mappings->stats;
+
+    if (mappings->evicted && mappings->mapped_extents)
+        out->mapping_fill = (double)out->extents / (double)mappings->mapped_extents;
     ck_arena_seal(q->arena);
     out->pages = q->arena->pages;
     out->zeros = q->arena->zeros;

@@ -80,6 +80,8 @@ struct ck_capture_result {
     uint64_t known;     /* skipped because the secondary has them; their bits are in `carried` */
     uint64_t dirty;     /* bits in `pending` after the harvest */
     uint64_t remaining; /* bits in `pending` at the end */
+    uint64_t extents;   /* that were read; one that spans two batches counts twice */
+    double mapping_fill; /* their share of the mapping cache; 0 as long as that has evicted nothing */
     uint64_t audited;
     uint64_t cursor; /* for the next call of the same kind */
     uint32_t nr_closed; /* outputs that were closed: all, or those before the one that failed */

@@ -215,6 +215,7 @@ static bool stage_run(struct group *group, struct ck_capture_result *out, const 
         rc = ck_mappings_extent(q->mappings, pfn, &base);
         if (rc)
             return ck_fail(out, CK_STEP_MAP, rc);
+        out->extents++;
         if (precopy && !revalidate(q, out, words, n, base, same))
             return false;
         if (!*same)
@@ -265,7 +266,7 @@ static bool stage_batch(const struct ck_capture_request *q, struct ck_capture_re
 static uint32_t batch_capacity(const struct ck_capture_request *q)
 {
     const struct ck_arena *arena = q->arena;
-    uint64_t used = arena->pages + arena->deltas;
+    uint64_t used = ck_arena_used(arena);
 
     used = used > arena->zeros ? used : arena->zeros;
     used = used > arena->nr_gone ? used : arena->nr_gone;

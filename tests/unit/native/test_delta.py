@@ -10,11 +10,12 @@ from typing import Any
 import pytest
 
 from checkpointd.native import TOO_MANY, CaptureResult, CopyThreads, PageCache, library
+from checkpointd.primary.machine.hot_set import HotSet
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.frames import AUDIT_ENTRY
 from checkpointd.wire.stream.records import PFN_MASK
 from tests.support.deltas import apply
-from tests.support.fakes.hypervisor import CALLS, KEY, NR_PFNS, PAGE, ZERO, Guest, staged, text, words_of
+from tests.support.fakes.hypervisor import CALLS, EXTENT, KEY, NR_PFNS, PAGE, ZERO, Guest, staged, text, words_of
 
 MAX_WORDS = library.lib.CK_CHANGED_WORDS_MAX
 
@@ -84,15 +85,20 @@ def test_hot_pages_are_compared_until_the_log_is_cleaned(guest: Guest) -> None:
     assert (forms(result), result.written) == ((0, 0, 0, 1), 1)
 
 
-@pytest.mark.parametrize("changed", [9, 11])
-def test_only_changed_hot_pages_count_toward_the_arena(make_guest: Callable[..., Guest], changed: int) -> None:
+@pytest.mark.parametrize(
+    ("changed", "words", "status"), [(9, 512, 0), (11, 512, TOO_MANY), (40, 1, 0), (40, MAX_WORDS, TOO_MANY)]
+)
+def test_only_the_changes_of_hot_pages_count_toward_the_arena(
+    make_guest: Callable[..., Guest], changed: int, words: int, status: int
+) -> None:
+    """An overflow clears the cache, and so would turn many small deltas into whole pages."""
     pair = Replicated(make_guest(capacity=10))
     for first in range(0, 40, 8):
         pair.fill(range(first, first + 8))
         assert pair.pause().status == 0
     for pfn in range(changed):
-        pair.change(pfn, [pfn])
-    assert pair.pause().status == (TOO_MANY if changed > 10 else 0)
+        pair.change(pfn, range(words))
+    assert pair.pause().status == status
     while pair.precopy().remaining:
         pass
     assert pair.pause().status == 0
@@ -108,6 +114,39 @@ def test_pages_and_largest_deltas_share_a_full_arena(make_guest: Callable[..., G
         pair.change(pfn, range(0, 2 * MAX_WORDS, 2))
     with closing(CopyThreads(2)) as threads:
         assert forms(pair.pause(copy_threads=threads)) == (whole, 0, 768 - whole, 0)
+
+
+@pytest.mark.parametrize(("whole", "status"), [(255, 0), (257, 0), (300, TOO_MANY)])
+def test_more_deltas_than_the_arena_has_pages_leave_its_records_intact(
+    make_guest: Callable[..., Guest], whole: int, status: int
+) -> None:
+    pair = Replicated(make_guest(capacity=768))
+    for first in (0, 520):
+        pair.fill(range(first, first + 520))
+        pair.pause()
+    for pfn in range(1040):  # almost two slots
+        pair.change(pfn, range(0, 2 * MAX_WORDS, 2))
+    pair.fill(range(1040, 1040 + whole))
+    assert pair.pause().status == status
+
+
+@pytest.mark.parametrize(("budget", "min_kept"), [(16, 20), (64, 36)], ids=["limited", "all-memory"])
+def test_scattered_hot_pages_do_not_outgrow_the_mapping_budget(
+    make_guest: Callable[..., Guest], budget: int, min_kept: int
+) -> None:
+    guest = make_guest(nr_pfns=64 * EXTENT, budget=budget, audit_pages=0)
+    pair, hot, kept = Replicated(guest), HotSet(2048, guest.capacity), 0
+    pair.fill(range(0, guest.nr_pfns, EXTENT))
+    pair.precopy()  # maps each extent, as a full sync does
+    for epoch in range(40):
+        pair.fill(EXTENT * (1 + (2 * epoch + i) % 63) for i in range(2))
+        for pfn in range(100):
+            guest.write(pfn, text(pfn, epoch))
+        before, kept = guest.passages()["map"], kept + hot.keep_log
+        result = pair.pause(keep_log=hot.keep_log)
+        hot.checkpointed(result.dirty, result.written, result.uncached, result.mapping_fill)
+        assert guest.passages()["map"] - before <= 3  # the extents that this epoch has written
+    assert kept >= min_kept
 
 
 @pytest.mark.parametrize("call", ["suspend", "p2m", "harvest", "types", "context", "devices", "output"])
