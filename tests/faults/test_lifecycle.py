@@ -423,13 +423,14 @@ def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair)
         first.cut()
         second.cut()
         until(lambda: not engine.service._control.connected, "the loss of the connection")
-        sent = engine.service._sender.sent_bytes
+        engine.gate.rewrite = sent = Mock(side_effect=lambda *frame: frame)
         first.heal()
         second.heal()
         engine.gate.hold(lambda header: header.epoch > held)
         until(lambda: engine.acked == held, "the ack of the epoch that was cut")
         assert engine.service._peer.session is session
-        assert engine.service._sender.sent_bytes - sent < PAGE
+        assert {each.args[0].kind for each in sent.call_args_list} == {Kind.PART_END}
+        engine.gate.rewrite = None
         engine.gate.let_go()
         engine.committed()
         assert secondary.replica(guest).equal

@@ -49,7 +49,7 @@ def staged_with(
     """Take a checkpoint of a guest with this disk and unbuffered output. Return the result and all calls."""
     calls = Mock()
     calls.key = DigestKey(bytes(32))
-    calls.part.return_value = Mock(records=[], frames=[])
+    calls.part.return_value = []
     capture = DiskCapture(disks, 1, Mock(), Mock())
     capture.start_resync()
     disks.write(0, 0, b"x" * 4096)

@@ -380,7 +380,7 @@ def test_crash_at_each_failover_step_leaves_at_most_one_guest(tmp_path: Path) ->
             assert of_kind(ev.SendHelloAck, out)
             assert not of_kind(ev.SendAck, feed(again, final(3)))
             assert not of_kind(ev.ProbePeer, feed(again, timeout(200 * SECOND)))
-    assert crashes == 15  # one for each instruction of the scenario
+    assert crashes == 13  # one for each instruction of the scenario
 
 
 def run_scenario(records: OwnershipStore, failover_log: FailoverLog, crash_at: int) -> list[ev.Instruction]:
