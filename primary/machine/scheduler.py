@@ -37,6 +37,9 @@ LONG_LINK_NS = 3_000_000_000
 # Acks can become slow later, as on a fallback link. The link then counts as long once this many in a row have each
 # taken half of the base interval. Fewer may be a burst of large epochs.
 SLOW_ACKS = 8
+# A checkpoint within this share of the base interval shows that the delay has passed, as after one slow suspend. It is
+# less than half, so that jitter on a long link does not have that effect.
+FAST_CHECKPOINT = 0.4
 STALL_NS = 2 * BASE_INTERVAL  # a longer pause is a stall, as when a task in the guest waits for `sync`
 BURST_NS = 250_000_000  # of cost beyond --max-overhead: 20 checkpoints of 12 ms, for an SSH login or a slow start
 # The guest's own CPU time and the cost of its checkpoints may add up to this share. Beyond it the guest is saturated,
@@ -261,6 +264,8 @@ class Scheduler:
         self._slow_acks = self._slow_acks + 1 if 2 * ack_ns > self.policy.ns else 0
         if self._first_output != NEVER and (2 * shortest_ns > self.policy.ns or self._slow_acks >= SLOW_ACKS):
             self._long_link_until = now + LONG_LINK_NS
+        elif self._quiet_ns + self._pause_ns + ack_ns < FAST_CHECKPOINT * self.policy.ns:
+            self._long_link_until = now
         self._update_interval(now)
 
     def overflowed(self, now: int, fill: float) -> None:

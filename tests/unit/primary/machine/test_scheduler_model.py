@@ -11,6 +11,7 @@ from collections import deque
 from dataclasses import dataclass, replace
 from random import Random
 from statistics import fmean
+from typing import Any
 
 import pytest
 
@@ -193,6 +194,18 @@ def test_default_is_not_slower_once_acks_have_become_slow(round_trip_ms: int, cl
         guest.reset()
         guest.run(WARM_UP + DURATION)
     assert default.speed >= 0.95 * fixed.speed
+
+
+@pytest.mark.parametrize("slow", [{"pause": 45 * MS, "engine": 20 * MS}, {"round_trip": 60 * MS}, {"engine": 50 * MS}])
+def test_latency_recovers_as_soon_as_checkpoints_are_fast_again(slow: dict[str, Any]) -> None:
+    """As after a suspend that has waited for the disk, or the large epochs of new processes."""
+    load = replace(SERVER, rate=200)
+    guest = Guest(load, DEFAULT)
+    for end, current in ((S, load), (2 * S, replace(load, **slow)), (2500 * MS, load), (3 * S, load)):
+        guest.load = current
+        guest.reset()
+        guest.run(end)
+    assert fmean(guest.latencies) <= 20 * MS
 
 
 @pytest.mark.parametrize("seed", SEEDS)
