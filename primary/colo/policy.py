@@ -281,7 +281,9 @@ class ColoPolicy:
         self._vm_was_ready |= report.state is not SecondaryVmState.ROLLING_BACK
         self._rolled_back = report.base
         if report.base == self._staged:  # the VM is ready, and gets as long again for the input that it has missed
-            self._grace_ns = min(self._grace_ns, 2 * (now - self._staged_ns))
+            ready_ns = now - self._staged_ns
+            # At least an interval: however short the rollback was, the VM takes a fault on each page that it uses.
+            self._grace_ns = min(self._grace_ns, ready_ns + max(ready_ns, self._interval_ns))
         if report.state is SecondaryVmState.DIVERGED and report.base > self._diverged:
             self._diverged = report.base
             self._divergences[report.divergence or "unknown"] += 1

@@ -37,6 +37,7 @@ class Workload:
     divergences: float = 0  # frames per second, in addition, that differ
     deaths: float = 0  # of the secondary VM, per second
     rollback_ns: int = 10 * MS
+    resume_ns: int = 0  # from the end of a rollback until the VM processes input
     lag_ns: int = 0  # of the secondary VM behind the primary VM
     load: float = 0  # of the VM's CPU, which determines how fast it catches up after a rollback
     transfer: float = 0  # time to send an epoch, as a share of its length
@@ -186,7 +187,7 @@ class Model:
     def rolled_back(self, attempt: int, base: int) -> None:
         if attempt != self.vm.attempt or self.vm.state is State.FAILED:
             return
-        self.rolling_back, self.vm_busy_until = False, self.now
+        self.rolling_back, self.vm_busy_until = False, self.now + self.workload.resume_ns
         if base != self.acked:
             self.roll_back()
             return
@@ -239,6 +240,12 @@ def test_rollback_longer_than_interval_still_gains(workload: Workload, rollback_
     assert fmean(colo.waits) < 0.7 * fmean(remus.waits)
 
 
+@pytest.mark.parametrize("rollback_ms", [20, 45, 80])
+def test_slow_resume_after_short_rollback_causes_no_further_checkpoint(rollback_ms: int) -> None:
+    workload = Workload(frames=0, think_ns=5 * MS, rollback_ns=rollback_ms * MS, resume_ns=90 * MS, duration_ns=13 * S)
+    assert Model(workload, 4).scheduler.early[Trigger.OUTPUT_LATE] == 0
+
+
 @pytest.mark.parametrize("rollback_ns", [10 * MS, 150 * MS, 400 * MS, 3 * S])
 @pytest.mark.parametrize("divergences", [0.1, 1, 10, 100])
 def test_any_divergence_rate_is_no_worse_than_remus(divergences: float, rollback_ns: int) -> None:
@@ -284,7 +291,7 @@ def test_any_workload_delays_no_frame_beyond_the_grace_period(seed: int) -> None
     model = Model(workload, seed)
     assert max(model.waits) <= GRACE_INTERVALS * INTERVAL + 2 * PAUSE + ACK
     if workload.rollback_ns == MS and not workload.report_loss:
-        assert max(model.waits) <= INTERVAL + 2 * PAUSE + ACK
+        assert max(model.waits) <= PAUSE + ACK + workload.rollback_ns + INTERVAL + 2 * PAUSE + ACK
     assert max(after - before for before, after in itertools.pairwise(model.checkpoints)) <= 10 * S
 
 
