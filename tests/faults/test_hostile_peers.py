@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 import zmq
 
+from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
@@ -195,8 +196,8 @@ def test_authenticated_peer_sending_garbage_does_not_affect_other_sessions(pair:
     assert secondary.replica(guest).equal
 
 
-# The byte to corrupt: the last byte of a page, the page count, or the flags of compressed pages.
-CORRUPTIONS = {"digest": (Kind.DELTAS, -1), "record": (Kind.DELTAS, 7), "reduced": (Kind.COMPRESSED, 24)}
+# The byte of a DELTAS frame to corrupt: of a word, of a pfn, or of Zstandard's magic number after compression.
+CORRUPTIONS = {"digest": -1, "record": 7, "compressed": 1}
 
 
 @pytest.mark.parametrize(
@@ -206,19 +207,20 @@ def test_malformed_frame_suspends_only_its_session(pair: Pair, what: str) -> Non
     """The engine's next hello resumes the suspended session. The other guest's session is not interrupted."""
     secondary = pair.secondary()
     guests = [pair.guest("dirty:32@50", domid=domid) for domid in (4, 5)]
-    kind, at = CORRUPTIONS[what]
-    reduce = "always" if kind is Kind.COMPRESSED else "off"
-    faulty = pair.engine(guests[0], secondary, ack_timeout=ON_REQUEST_NS, peer_timeout=NEVER_NS, compression=reduce)
-    healthy = pair.engine(guests[1], secondary, compression=reduce)
+    faulty = pair.engine(guests[0], secondary, ack_timeout=ON_REQUEST_NS, peer_timeout=NEVER_NS, compression="off")
+    healthy = pair.engine(guests[1], secondary)
     for engine in (faulty, healthy):
         engine.wait("protected")
         engine.committed()
     corrupted: list[int] = []
 
     def corrupt(header: Header, payload: Any) -> Any:
-        if header.kind is kind and not corrupted:
+        if header.kind is Kind.DELTAS and not corrupted:
+            if what == "compressed":  # the engine would do that only if it saves enough
+                payload = FrameCodec().pack(header.kind, payload)
+                header = replace(header, kind=Kind.COMPRESSED, length=len(payload))
             wrong = bytearray(payload)
-            wrong[at] ^= 0xFF
+            wrong[CORRUPTIONS[what]] ^= 0xFF
             corrupted.append(header.epoch)
             if what != "digest":
                 header = replace(header, digest=faulty.service._peer.session.key.digest(wrong))
