@@ -17,9 +17,8 @@ from tests.support.lab.rig import Rig, RunningGuest
 
 # A guest of 160 MiB has this much free memory. Churning all of it makes the balloon take recently written pages.
 UNDER_PRESSURE = Guest("pressed", pages=1024, rate=500, pressure=48)
-# Larger than the dirty set of one iteration, or the initial sync would never converge. The cache is large enough for
-# those pages to stay hot.
-ARENA = ("--checkpoint-buffer", "64MiB", "--delta-cache", "128MiB")
+# Larger than the dirty set of one iteration, or the initial sync would never converge.
+ARENA = ("--checkpoint-buffer", "64MiB")
 FULL, SMALL = 160, 130  # MiB
 RESIZE_LIMIT = 600  # s for the guest's kernel to reach a target
 BALLOON_IN_LIMIT = 120.0  # s; several times what ballooning in normally takes
@@ -52,9 +51,7 @@ def wait_memory(running: RunningGuest, least: int, most: int, limit: float = RES
 
 
 @pytest.mark.loses_host
-def test_ballooning_under_protection_returns_memory_and_fails_over(
-    rig: Rig, rounds: Callable[[int], int], record_property: Callable[[str, object], None]
-) -> None:
+def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rounds: Callable[[int], int]) -> None:
     """The guest regains its memory, so no mapping of the engine keeps frames charged. After a power failure its
     self-check passes on host b, so no stale frame was replicated.
     """
@@ -71,9 +68,7 @@ def test_ballooning_under_protection_returns_memory_and_fails_over(
         mem_set(rig, running, FULL)
         wait_memory(running, full - SLACK, full + SLACK)
     assert all(tick.ok for _, tick in running.console.ticks)
-    acked = wait_current_epoch(rig, running, primary)
-    record_property("log_kept", check_hot_pages(rig, running))
-    lose_host(rig, running, secondary, acked, 0)
+    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
 
 
 @pytest.mark.loses_host
@@ -87,7 +82,9 @@ def test_shrunk_guest_keeps_its_size_after_failover(rig: Rig) -> None:
     small = running.console.ticks[-1][1].mem_kb - (FULL - SMALL) * 1024
     mem_set(rig, running, SMALL)
     wait_memory(running, 0, small + SLACK)
-    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
+    acked = wait_current_epoch(rig, running, primary)
+    check_hot_pages(rig, running)
+    lose_host(rig, running, secondary, acked, 0)
     assert rig.memory(rig.b, running.guest.name) <= SMALL + 1
 
 
