@@ -104,7 +104,11 @@ def test_output_ack_for_another_output_epoch_releases_nothing_and_falls_back(
     engine.acked_beyond(2)
 
 
-def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) -> None:
+def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The working set barely exceeds the window. Hot pages are no part of the backlog, so there must be none."""
+    monkeypatch.setattr("checkpointd.primary.machine.hot_set.MAX_CACHE_FILL", 0)
     guest = pair.guest("kv:200@200", memory=16 << 20)
     options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 1 << 20}
     engine = pair.engine(guest, pair.secondary(), **options)
