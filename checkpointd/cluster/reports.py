@@ -80,6 +80,35 @@ class ReplicaReport(RoleReport):
     not_ready: Problem | None = None  # as in ReplicaStatus
 
 
+class LearnerState(StrEnum):
+    """The copy of the guest's disks to its learner."""
+
+    SYNCING = "syncing"  # also while it connects, or is queued
+    CAUGHT_UP = "caught-up"  # only recent writes remain. For a stopped guest: the final disks are durable there
+    FAILED = "failed"  # until StopLearner
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LearnerReport:
+    """On the owner, from StartLearner until StopLearner."""
+
+    host: HostId
+    term: int
+    state: LearnerState
+    remaining_bytes: int = 0
+    problem: Problem | None = None  # why it has failed
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VolumeReport:
+    """One volume of the guest. The values are bytes, and are coarsely rounded."""
+
+    allocated: int  # not known to be holes
+    dirty: Mapping[str, int] = field(default_factory=dict)  # written here since the sync point of each session
+
+
 @dataclass(frozen=True, slots=True)
 class StoredRecord:
     """What a host reports of its ownership record. The members are those of Ownership."""
@@ -119,6 +148,7 @@ class GuestReport:
     never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
     by_yield: bool = False  # this host's last claim followed the yield of an unfit owner
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
+    volumes: Mapping[str, VolumeReport] = field(default_factory=dict)  # by disk
     domain: DomainState = DomainState.ABSENT
     held: bool = False  # PauseGuest, a handover or a refused engine has stopped the domain; an operator has not
     info: DomainInfo | None = None  # of the domain, on the owner
@@ -129,6 +159,7 @@ class GuestReport:
     storage_suspect: bool = False  # on an owner whose engine has died: a test of the volumes has not succeeded
     engine: EngineReport | None = None
     replica: ReplicaReport | None = None
+    learner: LearnerReport | None = None
     problem: Problem | None = None  # why the agent cannot run or protect it, for `status`
     split_brain: Problem | None = None  # how this host's copy has diverged
     overdue: Problem | None = None  # the agent's action for it has not ended, and no other can start until it does

@@ -96,6 +96,8 @@ class GuestSpec:
     preferred_standby: HostId | None = None  # `protect --standby`
     # A switchover to this host was requested. The owner clears the field once the switchover has completed or failed.
     move_to: HostId | None = None
+    # Receives the disks, in order to become the standby. It cannot claim the guest. Only the owner writes this field.
+    learner: HostId | None = None
     # Why the guest was STOPPED. The owner keeps it until the next boot, to distinguish `checkpointd start` from a new
     # end.
     ended: EndReason | None = None

@@ -100,6 +100,7 @@ _SPEC = GuestSpec(
     options={"interval": "50ms"},
     preferred_standby="b",
     move_to="c",
+    learner="c",
     ended=EndReason.POWEROFF,
     starts_requested=2,
     starts_handled=1,

@@ -44,6 +44,10 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = "reloading the options of its primary"
         case a.StopEngine():
             text = "stopping its primary"
+        case a.StartLearner(host=host):
+            text = f"copying its disks to {host.name}"
+        case a.StopLearner():
+            text = "ending the copy of its disks"
         case a.UnblockOutput():
             text = "unblocking its output"
         case a.StartSwitchover():

@@ -520,6 +520,8 @@ class LocalHost:
                 self._reload_engine(uuid, overrides)
             case a.StopEngine():
                 self._stop_engine(uuid)
+            case a.StartLearner() | a.StopLearner():
+                raise NotImplementedError(action)
             case a.UnblockOutput():
                 self._require_alone(uuid)
                 self.hypervisor.unblock_output(self._domain(uuid))

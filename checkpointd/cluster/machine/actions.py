@@ -131,6 +131,24 @@ class StopEngine:
 
 
 @dataclass(frozen=True, slots=True)
+class StartLearner:
+    """Begin to copy the guest's disks to `host`, for which PrepareStandby has succeeded. Completes without waiting for
+    the copy, which serves the adopted term, and is shown in GuestReport.learner.
+    """
+
+    uuid: str
+    spec: GuestSpec
+    host: Host
+
+
+@dataclass(frozen=True, slots=True)
+class StopLearner:
+    """End that copy, and clear its report. The learner's volumes stay, as the basis of a resync."""
+
+    uuid: str
+
+
+@dataclass(frozen=True, slots=True)
 class UnblockOutput:
     """Release the guest's output, and stop buffering it. No engine is running."""
 
@@ -244,6 +262,8 @@ Action: TypeAlias = (
     | StartEngine
     | ReloadEngine
     | StopEngine
+    | StartLearner
+    | StopLearner
     | UnblockOutput
     | StartSwitchover
     | BootGuest

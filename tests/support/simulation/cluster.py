@@ -356,6 +356,8 @@ class ClusterHost(Host):
             case a.StartSwitchover():
                 if engine:
                     engine.call(lambda: engine.handle(e.SwitchoverRequested()))
+            case a.StartLearner() | a.StopLearner():
+                raise NotImplementedError(action)
             case a.UnblockOutput():
                 if domain:
                     self.unblock(domain)
