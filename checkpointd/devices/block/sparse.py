@@ -6,39 +6,76 @@ The formats of a thin volume's table and status are in Documentation/admin-guide
 
 from __future__ import annotations
 
+import errno
+import os
 import stat
+import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from checkpointd.devices.block import dm, geometry
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
-from checkpointd.devices.block.volume import data_extents
 
 _DEVICES: Final = Path("/sys/dev/block")
 
 
-def data_regions(volume: Path) -> bytes:
-    """Return one byte for each region of a volume, which may be larger than its disk. 0: the region is known to read as
-    zeros; 1: it may have data. Reads no data, but blocks while the storage does. Raises OSError if the volume is gone.
+class Pool(NamedTuple):
+    """The file system or thin pool from which a sparse volume takes its space."""
+
+    device: str  # identifies it on this host
+    free: int  # bytes
+
+
+class _ThinVolume(NamedTuple):
+    name: str  # in device-mapper
+    pool: str  # the same for its pool
+    chunk: int  # bytes that the pool allocates at a time
+
+
+def data_regions(volume: Path, first: int = 0, count: int | None = None) -> bytes:
+    """Return one byte for each of `count` regions of a volume, from `first` on; None: to its end, which may be beyond
+    that of its disk. 0: the region is known to read as zeros; 1: it may have data, or is outside the volume. Takes one
+    system call per region with data, and blocks while the storage does. Raises OSError if the volume is gone.
 
     The result includes each write that has completed before the call. Start to track the others first.
 
     A thin volume has known holes only while it is empty. Its mappings can be read only from a snapshot of the pool's
     metadata. A pool has one such snapshot, which backup programs need too, and which outlives a killed process.
     """
-    size = geometry.measure(volume).size
-    count = -(-size // REGION_BYTES)
-    if volume.is_block_device():
-        return (b"\0" if allocated_bytes(volume) == 0 else b"\1") * count
-    regions = bytearray(count)
+    inside = max(0, -(-geometry.measure(volume).size // REGION_BYTES) - first)
+    count = inside if count is None else count
+    regions = bytearray(min(count, inside))
     try:
-        with volume.open("rb", buffering=0) as file:
-            for start, end in data_extents(file.fileno(), 0, count * REGION_BYTES, REGION_BYTES):
-                regions[start // REGION_BYTES : end // REGION_BYTES] = b"\1" * ((end - start) // REGION_BYTES)
+        if not volume.is_block_device():
+            with volume.open("rb", buffering=0) as file:
+                at = first
+                while (data := _next_data(file.fileno(), at * REGION_BYTES)) < (first + len(regions)) * REGION_BYTES:
+                    regions[data // REGION_BYTES - first] = 1
+                    at = data // REGION_BYTES + 1
+        elif allocated_bytes(volume):
+            regions.clear()
     except OSError:
-        return b"\1" * count
-    return bytes(regions)
+        regions.clear()
+    return bytes(regions).ljust(count, b"\1")
+
+
+def is_hole(fd: int, offset: int, length: int) -> bool:
+    """Return whether a range of bytes of an open volume is known to be a hole. Moves the file's position."""
+    try:
+        return _next_data(fd, offset) >= offset + length and os.fstat(fd).st_size >= offset + length
+    except OSError:
+        return False
+
+
+def _next_data(fd: int, offset: int) -> int:
+    """Return the first offset from this one on that is not in a hole; sys.maxsize: there is none. Raises OSError."""
+    try:
+        return os.lseek(fd, offset, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno == errno.ENXIO:
+            return sys.maxsize
+        raise
 
 
 def allocated_bytes(volume: Path) -> int:
@@ -47,8 +84,8 @@ def allocated_bytes(volume: Path) -> int:
     if not stat.S_ISBLK(status.st_mode):
         return min(size, status.st_blocks * geometry.SECTOR)
     with suppress(OSError, ValueError):  # the status of a failed pool's volume is `Fail`
-        if name := _thin_name(volume):
-            return min(size, int(dm.status(name)[0]) * geometry.SECTOR)
+        if thin := _thin_volume(volume):
+            return min(size, int(dm.status(thin.name)[0]) * geometry.SECTOR)
     return size
 
 
@@ -57,12 +94,22 @@ def is_sparse(volume: Path) -> bool:
     so. Raises OSError.
     """
     if volume.is_block_device():
-        return _thin_name(volume) is not None
+        return _thin_volume(volume) is not None
     return allocated_bytes(volume) < geometry.measure(volume).size
 
 
-def _thin_name(volume: Path) -> str | None:
-    """Return the device-mapper name of a thin volume whose unmapped blocks are holes; None: it is not known to be one.
+def pool_of(volume: Path) -> Pool:
+    """Return the pool of a volume for which is_sparse() holds. Raises OSError."""
+    if thin := _thin_volume(volume):
+        status = dm.status(thin.pool)
+        used, total = (0, 0) if status == ["Fail"] else map(int, status[2].split("/"))
+        return Pool(thin.pool, (total - used) * thin.chunk)
+    space = os.statvfs(volume)
+    return Pool(str(volume.stat().st_dev), space.f_bavail * space.f_frsize)
+
+
+def _thin_volume(volume: Path) -> _ThinVolume | None:
+    """Describe a thin volume whose unmapped blocks are holes; None: it is not known to be one.
 
     With an external origin, they have the origin's data. In a pool that does not zero new blocks, the first write to
     one exposes old data in the rest of it.
@@ -72,9 +119,9 @@ def _thin_name(volume: Path) -> str | None:
         table = dm.read(name)
         if table and table.kind == "thin" and table.sectors * dm.SECTOR == geometry.measure(volume).size:
             pool_number, _, *origin = table.params.split()
-            pool = dm.read(_dm_name(pool_number))
+            pool = dm.read(pool_name := _dm_name(pool_number))
             if pool and not origin and "skip_block_zeroing" not in pool.params.split():
-                return name
+                return _ThinVolume(name, pool_name, int(pool.params.split()[2]) * dm.SECTOR)
     return None
 
 

@@ -81,7 +81,7 @@ def is_blank(path: Path) -> bool:
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         size = os.lseek(fd, 0, os.SEEK_END)
-        extents = data_extents(fd, 0, size)
+        extents = data_extents(fd)
         if stat.S_ISBLK(os.fstat(fd).st_mode):
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)  # a guest's writes bypass this cache
             extents = iter([(0, min(BLANK_SPAN, size)), (max(0, size - BLANK_SPAN), size)])
@@ -91,22 +91,18 @@ def is_blank(path: Path) -> bool:
         os.close(fd)
 
 
-def data_extents(fd: int, start: int, end: int, unit: int = 1) -> Iterator[tuple[int, int]]:
-    """Yield start and end of each part of a raw file between these offsets that is not a hole. The parts are widened to
-    multiples of `unit`, but not beyond the offsets. All are in bytes. Moves the file's position. Raises OSError.
-    """
-    while start < end:
+def data_extents(fd: int) -> Iterator[tuple[int, int]]:
+    """Yield start and end, in bytes, of each part of a file that is not a hole."""
+    end = 0
+    while True:
         try:
-            data = os.lseek(fd, start, os.SEEK_DATA)
+            start = os.lseek(fd, end, os.SEEK_DATA)
         except OSError as error:
             if error.errno == errno.ENXIO:
                 return
             raise
-        if data >= end:
-            return
-        hole = min(end, -(-os.lseek(fd, data, os.SEEK_HOLE) // unit) * unit)
-        yield max(start, data // unit * unit), hole
-        start = hole
+        end = os.lseek(fd, start, os.SEEK_HOLE)
+        yield start, end
 
 
 def user_of(path: Path, root: Path = ROOT) -> str | None:
