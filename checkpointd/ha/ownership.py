@@ -264,6 +264,18 @@ class Ownership:
         return TermRecord(self.term, self.owner, self.standby, self.cause, self.previous)
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether the guest boots on no host before etcd has another record."""
+        return self.arbiter is ArbiterKind.CLUSTER and self.cause is Cause.STOP
+
+    @property
+    def complete_generation(self) -> str:
+        """For a guest that does not run here: the last generation, if the volumes have all its writes; otherwise ""."""
+        is_known = self.copy is (Copy.CURRENT if self.is_owner else Copy.STALE) and not self.has_replica
+        is_partial = any(each.content is VolumeContent.REPLICA for each in self.volumes)
+        return self.generations[-1] if self.generations and is_known and not is_partial else ""
+
+    @property
     def is_owner(self) -> bool:
         return self.owner == self.host
 

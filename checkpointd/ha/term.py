@@ -36,6 +36,7 @@ class Cause(StrEnum):
     FAILOVER = "failover"  # the standby has lost contact with the owner: (A, B) to (B, none)
     SWITCHOVER = "switchover"  # the owner has handed the guest over: (A, B) to (B, none)
     RELINQUISH = "relinquish"  # the new owner could not start the guest, and has never run it: (B, none) to (A, none)
+    STOP = "stop"  # the guest is off, and no host may boot it: (A, x) to (A, y), or (A, B) to (B, A)
     FORCED = "forced"  # an operator's override
 
 
@@ -49,6 +50,11 @@ class TermRecord:
     standby: HostId | None
     cause: Cause
     previous: HostId | None = None  # after a failover or switchover: the former owner, to which it can be relinquished
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a boot needs another term. The standby then has the final disks, and no replica of the memory."""
+        return self.cause is Cause.STOP
 
     def next(self, owner: HostId, standby: HostId | None, cause: Cause) -> TermRecord:
         """Return a successor of this record."""

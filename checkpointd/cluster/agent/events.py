@@ -99,6 +99,11 @@ def describe_term(state: ClusterState, before: TermRecord | None, record: TermRe
             text = f"Switchover from {former} to {owner}"
         case Cause.RELINQUISH:
             text = f"The guest returns to {owner}, because its standby could not start it"
+        case Cause.STOP:
+            moved = before is not None and before.owner != record.owner
+            text = f"The stopped guest moves from {former} to {owner}" if moved else f"The guest is stopped on {owner}"
+            if record.standby and not moved:
+                text = f"{host_name(state, record.standby)} has the second copy of the stopped guest's disks"
         case Cause.FORCED:
             text = f"An operator has made {owner} the owner"
     return f"{text} (term {record.term})."
