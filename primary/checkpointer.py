@@ -231,7 +231,7 @@ class Checkpointer:
             except CheckpointdError as error:
                 self._metrics.failed()
                 return self.volume_failure() or e.StageFailed(f"cannot start the disk resync: {error}")
-        self.sync.resynced(self.to_copy, self._clock())
+        self._count_resync()
         self._disks.pause_at(self.sync.disk_pause_at)
         return self._stage_writes(step.arena, sync_waits=self.sync.disks_wait)
 
@@ -239,8 +239,14 @@ class Checkpointer:
         writes = self._take_writes(arena)
         if isinstance(writes, e.PrimaryEvent):
             return writes
-        self.sync.resynced(to_copy := self.to_copy, self._clock())
-        return e.Staged(arena, 0, writes=writes, to_copy=to_copy, sync_waits=sync_waits)
+        return e.Staged(arena, 0, writes=writes, to_copy=self._count_resync(), sync_waits=sync_waits)
+
+    def _count_resync(self) -> int:
+        """Return `to_copy`, and pass it to the sync's rate limit and status once it is known to exclude the holes."""
+        to_copy = self.to_copy
+        if not (self._disks and self._disks.finds_holes):
+            self.sync.resynced(to_copy, self._clock())
+        return to_copy
 
     def _take_writes(self, arena: int, closed: int | None = None, epoch: int | None = None) -> int | e.PrimaryEvent:
         """Add the guest's disk writes to the part in `arena`, and return their size in bytes. On failure, undo the part

@@ -620,7 +620,7 @@ class PrimaryService:
         match message := received.message:
             case messages.HeartbeatAck():
                 self._checkpointer.synced(message.synced_epoch)
-            case messages.RegionsReply() if self._comparer:
+            case messages.RegionsReply() | messages.HolesReply() if self._comparer:
                 self._comparer.on_remote(message, self._peer.session.key)
             case messages.ContentRequest() if self._content:
                 self._content.respond(message)

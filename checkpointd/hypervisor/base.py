@@ -12,7 +12,7 @@ marked `embedded_only`.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
 from checkpointd.daemon.waiting import Output
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import ArbiterKind, CpuPolicy
@@ -158,10 +159,14 @@ class Disks(Protocol):
         """
         ...
 
-    def copy(self, disk: int, regions: Sequence[int]) -> None:
+    def copy(self, regions: RegionSet) -> None:
         """Start copying regions of a disk into the write log, without blocking; its `copy_left` reports the progress.
-        `disk`: index in DomainInfo.disks. The guest may write concurrently. Raises HypervisorError.
+        The guest may write concurrently. Raises HypervisorError.
         """
+        ...
+
+    def data_regions(self, disk: int, first: int, count: int) -> bytes:
+        """Return sparse.data_regions() for `count` regions of a disk. Thread-safe; blocks on I/O. Raises OSError."""
         ...
 
     def read(self, disk: int, region: int) -> bytes:

@@ -227,7 +227,8 @@ class WriteLog:
     def mark_all(self, disk: int) -> None:
         """Mark all regions of a disk as written in the open epoch. No write may be logged concurrently."""
         first, count = self._state.first_region[disk], self.regions(disk)
-        lib.ck_write_log_regions(self._log)[first : first + count] = [self._state.open_epoch] * count
+        epochs = ffi.buffer(lib.ck_write_log_regions(self._log)[first : first + count])
+        memoryview(epochs)[:] = struct.pack("Q", self._state.open_epoch) * count
 
     def mark(self, disk: int, regions: Sequence[int]) -> None:
         """Mark these regions as written in the open epoch, because writes to them may bypass the log until copied."""
@@ -253,13 +254,14 @@ class WriteLog:
         """Return how many regions a disk has. The last one may be shorter than the others."""
         return int(-(-self._state.disk_bytes[disk] // REGION_BYTES))
 
-    def written_after(self, disk: int, closed: int, first: int = 0, count: int | None = None) -> list[int]:
-        """Return the regions of a disk, by number, that were written to after the epoch `closed`. 0: all regions.
+    def written_after(self, disk: int, closed: int, first: int = 0, count: int | None = None) -> bytes:
+        """Return a byte for each region of a disk: 1 if it was written to after the epoch `closed`, as all are after 0.
         `first` and `count` restrict the range of regions.
         """
-        at = self._state.first_region[disk] + first
-        regions = lib.ck_write_log_regions(self._log)[at : at + (self.regions(disk) if count is None else count)]
-        return [number for number, epoch in enumerate(regions, first) if epoch > closed]
+        count = self.regions(disk) - first if count is None else count
+        bitmap = ffi.new("uint8_t[]", count)
+        lib.ck_write_log_written(self._log, closed, self._state.first_region[disk] + first, count, bitmap)
+        return bytes(ffi.buffer(bitmap))
 
     @property
     def synced(self) -> SyncedEpoch | None:

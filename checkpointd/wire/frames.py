@@ -12,6 +12,7 @@ from enum import IntEnum
 from operator import attrgetter, gt
 from typing import Final, Protocol, TypeAlias
 
+from checkpointd.devices.block import regions
 from checkpointd.util.errors import WireError
 from checkpointd.wire import versions
 
@@ -36,9 +37,9 @@ _HEADER: Final = struct.Struct("<IHHIIQQQII16s")
 _PART_END: Final = struct.Struct("<IIQ")
 _OUTPUT_ACK: Final = struct.Struct("<QQ")
 AUDIT_ENTRY: Final = struct.Struct("<Q16s")  # pfn, digest of its page under the session's key
-RESYNC_ENTRY: Final = struct.Struct("<III")  # disk, first region, the first region after the range
 UNCHANGED_ENTRY: Final = struct.Struct("<II16s")  # disk, region, digest of the region under the session's key
 REGIONS_MAX: Final = 64  # in one REGIONS_REQUEST; reading this many takes a second on a slow disk
+DIGESTS_KEPT: Final = 4096  # regions whose last reported digest the secondary keeps, to verify UNCHANGED
 
 
 class FrameError(WireError):
@@ -79,6 +80,7 @@ class Kind(IntEnum):
     CONTENT_REPLY = 0x0B
     SETTINGS = 0x0C
     SYNC_REQUEST = 0x0D
+    HOLES_REQUEST = 0x1F
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
 
@@ -98,6 +100,7 @@ class Kind(IntEnum):
     CONTENT_REQUEST = 0x4F
     SYNC_GRANT = 0x50
     NO_REPLICA = 0x51
+    HOLES_REPLY = 0x5F
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
 
@@ -116,6 +119,7 @@ class Kind(IntEnum):
     MIRROR = 0x8D
     RESYNC = 0x8E
     DELTAS = 0x90
+    HOLES = 0x9F
 
     DIGESTS = 0xC1
     BULK_ACK = 0xC2
@@ -193,6 +197,7 @@ _SHAPES: Final = {
     Kind.END: _json("flags"),
     Kind.ENGINE_LOST: _json(),
     Kind.REGIONS_REQUEST: _shape(low=24, high=24),
+    Kind.HOLES_REQUEST: _json(),
     Kind.SWITCHOVER_REQUEST: _shape(),
     Kind.HANDOVER: _json("epoch"),
     Kind.COLO_REQUEST: _json(),
@@ -209,6 +214,7 @@ _SHAPES: Final = {
     Kind.ENGINE_LOST_ACK: _shape(),
     Kind.SHUTDOWN_REQUEST: _shape(),
     Kind.REGIONS_REPLY: _shape("epoch", low=24, high=8 + 16 * REGIONS_MAX, unit=16, offset=8),
+    Kind.HOLES_REPLY: _json(),
     Kind.SWITCHOVER_REPLY: _json(),
     Kind.HANDOVER_REPLY: _json(),
     Kind.COLO_REPORT: _json(),
@@ -231,7 +237,8 @@ _SHAPES: Final = {
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
-    Kind.RESYNC: _shape(_IN_PART, low=12, high=BULK_PAYLOAD_MAX, unit=12),
+    Kind.RESYNC: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),
+    Kind.HOLES: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),
     Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
     Kind.MIRROR: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),

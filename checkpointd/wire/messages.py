@@ -14,6 +14,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
+from checkpointd.devices.block import regions
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ContentReport, Reading
@@ -275,6 +276,16 @@ class RegionsRequest:
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class HolesRequest:
+    """Requests the holes among regions.WINDOW consecutive regions of one of the secondary's volumes."""
+
+    number: _U64  # repeated in the reply
+    disk: _U32  # index in DomainInfo.disks
+    first: _U32  # number of the first region
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class ContentReply:
     """The reply to a ContentRequest."""
 
@@ -499,6 +510,15 @@ class RegionsReply:
 
 @serializable
 @dataclass(frozen=True, slots=True)
+class HolesReply:
+    """The reply to a HolesRequest."""
+
+    number: _U64  # as in the request
+    holes: Annotated[bytes, Length(0, regions.WINDOW // 8)]  # regions.pack_bits(); 1: a hole without pending writes
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
 class SyncGrant:
     """The reply to a SyncRequest."""
 
@@ -617,6 +637,7 @@ FromPrimary: TypeAlias = (
     | CheckRequest
     | EngineLost
     | RegionsRequest
+    | HolesRequest
     | ContentReply
     | StartRequest
     | SwitchoverRequest
@@ -638,6 +659,7 @@ FromSecondary: TypeAlias = (
     | ShutdownRequest
     | NoReplica
     | RegionsReply
+    | HolesReply
     | ContentRequest
     | StartReply
     | SwitchoverReply
@@ -658,6 +680,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.END: End,
     Kind.ENGINE_LOST: EngineLost,
     Kind.REGIONS_REQUEST: RegionsRequest,
+    Kind.HOLES_REQUEST: HolesRequest,
     Kind.SWITCHOVER_REQUEST: SwitchoverRequest,
     Kind.HANDOVER: Handover,
     Kind.COLO_REQUEST: ColoRequest,
@@ -676,6 +699,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.ENGINE_LOST_ACK: EngineLostAck,
     Kind.SHUTDOWN_REQUEST: ShutdownRequest,
     Kind.REGIONS_REPLY: RegionsReply,
+    Kind.HOLES_REPLY: HolesReply,
     Kind.SWITCHOVER_REPLY: SwitchoverReply,
     Kind.HANDOVER_REPLY: HandoverReply,
     Kind.COLO_REPORT: ColoReport,

@@ -6,13 +6,13 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from struct import Struct
 
 from checkpointd.daemon.status import ScrubStatus
-from checkpointd.devices.block.capture.out_of_sync import OutOfSync, RegionRange
+from checkpointd.devices.block.capture.out_of_sync import OutOfSync
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native import DigestKey
-from checkpointd.native.write_log import FRAME_BYTES, SyncedEpoch, extents
+from checkpointd.native.write_log import SyncedEpoch, extents
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.checksums import RegionComparer
 from checkpointd.primary.disk.resync import DiskResync
@@ -21,7 +21,7 @@ from checkpointd.primary.memory.capture import Frame
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.frames import RESYNC_ENTRY, UNCHANGED_ENTRY, Kind
+from checkpointd.wire.frames import UNCHANGED_ENTRY, Kind
 from checkpointd.wire.messages import SyncedDisks
 from checkpointd.wire.resync_state import ResumePoint, Span
 
@@ -54,7 +54,7 @@ class DiskCapture:
         self._write_log = disks.write_log
         self._disks = disks
         self._unsent = OutOfSync(self._write_log.sizes)  # announced to the secondary, and in no part yet
-        self._announcement: list[RegionRange] = []  # of a resync that starts with the next part
+        self._announcement: list[RegionSet] = []  # of a resync that starts with the next part
         self._clock = clock
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began
@@ -81,6 +81,11 @@ class DiskCapture:
     def to_copy(self) -> int:
         """Bytes that the resync has left. Not 0 until every announced region is in a part."""
         return self._resync.left or self._unsent.nbytes
+
+    @property
+    def finds_holes(self) -> bool:
+        """See DiskResync.finds_holes."""
+        return self._resync.finds_holes
 
     @property
     def backlog(self) -> int:
@@ -134,7 +139,7 @@ class DiskCapture:
             sessions.sort(key=lambda each: each != point.session)  # keep it until the secondary has stored a newer one
         self._point = ResumePoint(secrets.randbits(64) | 1, tuple(spans))
         self._write_log.sessions = [self._point.session, *sessions]
-        self._resync.reset(self._point.spans, b"" if self._consistent else self._session)
+        self._resync.reset(self._point.spans)
 
     def start_resync(self) -> None:
         """Restart the write log, and resync all regions that may differ. No part may be in flight, because its records
@@ -143,7 +148,7 @@ class DiskCapture:
         self._write_log.start()
         self._unsynced.clear()
         self._scrub.cancel()
-        self._announcement = self._resync.start(self._since) or [RegionRange(0, 0, 0)]  # also if nothing differs
+        self._announcement = self._resync.start(self._since) or [RegionSet(0, 0, b"")]  # also if nothing differs
         self._changed = True  # remember the epoch after the resync even if nothing differs
 
     def pause_at(self, left: int) -> None:
@@ -164,11 +169,11 @@ class DiskCapture:
         self._since = closed
         frames = [Frame(Kind.WRITES, piece, key.digest(piece)) for piece in pieces]
         now = self._clock()
-        resyncing = bool(self._announcement or self._resync.unchanged or self._unsent.nbytes)
+        holes, unchanged = self._resync.take_skipped()
+        resyncing = bool(self._announcement or self._unsent.nbytes or holes or unchanged)
         if resyncing:
-            frames += _entry_frames(Kind.RESYNC, RESYNC_ENTRY, self._announcement, key)
-            frames += _entry_frames(Kind.UNCHANGED, UNCHANGED_ENTRY, self._resync.unchanged, key)
-            self._account(pieces)
+            frames += _resync_frames(self._announcement, holes, unchanged, key)
+            self._account(pieces, [*holes, *(RegionSet.only(disk, region) for disk, region, _ in unchanged)])
         if idle and self._unsent.nbytes:
             self._repeat_copy()
         if frames and self._point:
@@ -192,13 +197,12 @@ class DiskCapture:
             self._changed = False
         return sum(frame.payload.nbytes for frame in frames)
 
-    def _account(self, pieces: Sequence[memoryview]) -> None:
+    def _account(self, pieces: Sequence[memoryview], skipped: Iterable[RegionSet]) -> None:
         """Update `_unsent` for a part with these writes, as the secondary does when it receives the part."""
         self._unsent.add(self._announcement)
         self._announcement = []
-        for disk, region, _ in self._resync.unchanged:
-            self._unsent.discard(disk, region)
-        self._resync.unchanged.clear()
+        for regions in skipped:
+            self._unsent.discard(regions)
         if self._unsent.nbytes:
             # Sorted, because a merged copy has holes that later records fill, and few regions can be tracked by sector.
             for extent in sorted(extent for piece in pieces for extent in extents(piece)):
@@ -207,9 +211,8 @@ class DiskCapture:
     def _repeat_copy(self) -> None:
         """Request the regions that a cancelled copy has left out."""
         with suppress(HypervisorError):  # the guest has ended, or the next part repeats the request
-            for disk in range(self._write_log.disks):
-                if regions := self._unsent.regions(disk):
-                    self._disks.copy(disk, regions)
+            for regions in self._unsent.sets():
+                self._disks.copy(regions)
 
     def frames(self, arena: int) -> list[Frame]:
         """Return the frames of the part in `arena`, in write order."""
@@ -247,12 +250,12 @@ class DiskCapture:
         if synced is None:
             return
 
-        def written(disk: int) -> list[int] | None:
+        def written(disk: int) -> bytes | None:
             with self._closing:
                 if self._is_closed:
                     return None
                 regions = self._write_log.written_after(disk, synced.closed)
-                return regions if len(regions) < self._write_log.regions(disk) else None  # all: writes were lost
+                return regions if 0 in regions else None  # all: writes were lost
 
         self._tracking.narrow(synced.session.hex(), synced.epoch, written)
 
@@ -279,12 +282,17 @@ class DiskCapture:
         return self._scrub.status()
 
 
-def _entry_frames(kind: Kind, layout: Struct, entries: Iterable[Sequence[object]], key: DigestKey) -> list[Frame]:
-    """Return the frames for a list of entries; none if it is empty."""
-    packed = memoryview(b"".join(layout.pack(*entry) for entry in entries))
-    size = FRAME_BYTES // layout.size * layout.size
-    pieces = (packed[at : at + size] for at in range(0, len(packed), size))
-    return [Frame(kind, piece, key.digest(piece)) for piece in pieces]
+def _resync_frames(
+    announced: Iterable[RegionSet],
+    holes: Iterable[RegionSet],
+    unchanged: Sequence[tuple[int, int, bytes]],
+    key: DigestKey,
+) -> list[Frame]:
+    """Return the frames for the results of DiskResync.start() and take_skipped()."""
+    payloads = [(Kind.RESYNC, each.pack()) for each in announced] + [(Kind.HOLES, each.pack()) for each in holes]
+    if unchanged:
+        payloads.append((Kind.UNCHANGED, b"".join(UNCHANGED_ENTRY.pack(*each) for each in unchanged)))
+    return [Frame(kind, memoryview(payload), key.digest(payload)) for kind, payload in payloads]
 
 
 def _descends(peer: SyncedDisks, stored: SyncedEpoch, disks: int) -> bool:

@@ -1,6 +1,6 @@
-"""Compares the checksums of disk regions between the two hosts, for the resync and the scrub.
+"""Compares the checksums and the holes of disk regions between the two hosts, for the resync and the scrub.
 
-The secondary sends its checksums first. A background thread then reads the same regions on this host.
+The secondary sends its result first. A background thread then reads the same regions on this host.
 """
 
 from __future__ import annotations
@@ -9,13 +9,16 @@ import logging
 import queue
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
 
+from checkpointd.devices.block.regions import RegionSet, unpack_bits, without
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.util.clock import MONOTONIC, Clock
-from checkpointd.wire.messages import RegionsReply, RegionsRequest
+from checkpointd.wire.messages import HolesReply, HolesRequest, RegionsReply, RegionsRequest
 
 log = logging.getLogger(__name__)
 
@@ -39,13 +42,13 @@ class LocalChecksums:
     """The disk thread's result, which the epoch loop passes to RegionComparer.on_local()."""
 
     number: int
-    digests: list[bytes]
+    found: list[RegionChecksums] | RegionSet  # for the callback of compare() or find_holes()
 
 
 @dataclass(frozen=True, slots=True)
 class _PendingRequest:
-    request: RegionsRequest
-    callback: Callable[[list[RegionChecksums]], None]
+    request: RegionsRequest | HolesRequest
+    callback: Callable[[Any], None]  # receives LocalChecksums.found
     sent_at: float  # s, by the engine's clock
 
 
@@ -60,7 +63,11 @@ class RegionComparer:
     """Requests checksums from the secondary, and computes the local ones. Epoch loop thread only."""
 
     def __init__(
-        self, disks: Disks, send: Callable[[RegionsRequest], object], executor: DiskExecutor, clock: Clock = MONOTONIC
+        self,
+        disks: Disks,
+        send: Callable[[RegionsRequest | HolesRequest], object],
+        executor: DiskExecutor,
+        clock: Clock = MONOTONIC,
     ) -> None:
         """`send` sends a request to the secondary. Pass the results of `executor` to on_local()."""
         self._disks = disks
@@ -69,42 +76,51 @@ class RegionComparer:
         self._clock = clock
         self._number = 0
         self._pending: dict[int, _PendingRequest] = {}
-        self._replies: dict[int, RegionsReply] = {}  # whose regions are being read locally
+        self._answered: set[int] = set()  # the requests whose regions are being read locally
 
     def compare(self, disk: int, first: int, count: int, callback: Callable[[list[RegionChecksums]], None]) -> None:
         """Compare up to REGIONS_MAX regions of a disk, and call `callback` with the result."""
+        self._request(RegionsRequest(0, disk, first, count), callback)
+
+    def find_holes(self, disk: int, first: int, callback: Callable[[RegionSet], None]) -> None:
+        """Call `callback` with those of WINDOW regions of a disk that are holes on both hosts."""
+        self._request(HolesRequest(0, disk, first), callback)
+
+    def _request(self, request: RegionsRequest | HolesRequest, callback: Callable[[Any], None]) -> None:
         self._number += 1
-        request = RegionsRequest(self._number, disk, first, count)
+        request = replace(request, number=self._number)
         self._pending[request.number] = _PendingRequest(request, callback, self._clock() / 1e9)
         self._send(request)
 
     def cancel(self) -> None:
         """Cancel all comparisons. Their late results are ignored."""
         self._pending.clear()
-        self._replies.clear()
+        self._answered.clear()
 
-    def on_remote(self, reply: RegionsReply, key: DigestKey) -> None:
+    def on_remote(self, reply: RegionsReply | HolesReply, key: DigestKey) -> None:
         """Accept the secondary's reply, and start the local read. `key` is the session's."""
         pending = self._pending.get(reply.number)
-        if pending is None or reply.number in self._replies:
+        if pending is None or reply.number in self._answered:
             return
-        request, disks = pending.request, self._disks
-        if len(reply.digests) != DIGEST_SIZE * request.count:
-            return
-        self._replies[reply.number] = reply
-        regions = range(request.first, request.first + request.count)
-        self._executor.submit(
-            lambda: LocalChecksums(request.number, [_digest(disks, request.disk, region, key) for region in regions])
-        )
+        read: Callable[[], list[RegionChecksums] | RegionSet]
+        match pending.request, reply:
+            case RegionsRequest() as request, RegionsReply(_, epoch, remote) if (
+                len(remote) == DIGEST_SIZE * request.count
+            ):
+                read = partial(_checksums, self._disks, request, remote, epoch, key)
+            case HolesRequest(_, disk, first), HolesReply(_, holes):
+                bitmap = unpack_bits(holes)[: self._disks.write_log.regions(disk) - first]
+                read = partial(_common_holes, self._disks, RegionSet(disk, first, bitmap))
+            case _:
+                return
+        self._answered.add(reply.number)
+        self._executor.submit(lambda: LocalChecksums(reply.number, read()))
 
     def on_local(self, result: LocalChecksums) -> None:
-        """Accept the local checksums, and complete the comparison."""
-        pending, reply = self._pending.pop(result.number, None), self._replies.pop(result.number, None)
-        if pending is None or reply is None:
-            return
-        remote = [reply.digests[at : at + DIGEST_SIZE] for at in range(0, len(reply.digests), DIGEST_SIZE)]
-        first, epoch = pending.request.first, reply.epoch
-        pending.callback([RegionChecksums(first + n, own, remote[n], epoch) for n, own in enumerate(result.digests)])
+        """Accept the result of the local read, and complete the comparison."""
+        self._answered.discard(result.number)
+        if pending := self._pending.pop(result.number, None):
+            pending.callback(result.found)
 
     def tick(self) -> None:
         """Repeat requests that have timed out. Each gets a new number, because the secondary checks an UNCHANGED entry
@@ -112,13 +128,29 @@ class RegionComparer:
         """
         now = self._clock() / 1e9
         for number, pending in [*self._pending.items()]:
-            if now - pending.sent_at > REQUEST_TIMEOUT and number not in self._replies:
+            if now - pending.sent_at > REQUEST_TIMEOUT and number not in self._answered:
                 del self._pending[number]
-                request = pending.request
-                self.compare(request.disk, request.first, request.count, pending.callback)
+                self._request(pending.request, pending.callback)
 
     def close(self) -> None:
         self._executor.close()
+
+
+def _checksums(
+    disks: Disks, request: RegionsRequest, remote: bytes, epoch: int, key: DigestKey
+) -> list[RegionChecksums]:
+    return [
+        RegionChecksums(region, _digest(disks, request.disk, region, key), remote[at : at + DIGEST_SIZE], epoch)
+        for region, at in enumerate(range(0, len(remote), DIGEST_SIZE), request.first)
+    ]
+
+
+def _common_holes(disks: Disks, remote: RegionSet) -> RegionSet:
+    disk, first, holes = remote
+    with suppress(OSError):  # the regions are then read, which reports the error
+        if 1 in holes:
+            return RegionSet(disk, first, without(holes, disks.data_regions(disk, first, len(holes))))
+    return RegionSet(disk, first, b"")
 
 
 def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:

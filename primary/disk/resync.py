@@ -10,6 +10,9 @@ if they differ. Skipping a region is correct even though the guest keeps writing
 - The secondary receives all logged writes in order. A byte that one of them covers ends up correct, whatever was read.
   All other bytes were equal, and stay unchanged.
 
+A comparison starts with the holes. To find a hole is to read zeros, so the same argument applies to the regions
+that are holes on both hosts.
+
 After a write log overflow, regions whose comparison was in progress are compared again. The secondary may have missed a
 write that made the checksums equal, or have one that the guest has since overwritten.
 """
@@ -18,9 +21,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
-from checkpointd.devices.block.capture.out_of_sync import RegionRange, ranges_of
+from checkpointd.devices.block.regions import RegionBitmap, RegionSet, intersection, split
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
@@ -31,102 +35,128 @@ log = logging.getLogger(__name__)
 
 BATCH: Final = 16  # regions per comparison; about 100 ms on a slow disk
 AHEAD: Final = 4 * BATCH  # the most regions that are being compared or waiting to be copied
-
-# A region is in sync or queued for copying, may differ, is being compared, or differs.
-_SETTLED, _UNKNOWN, _COMPARING, _DIFFERS = range(4)
-_RESTART: Final = bytes.maketrans(bytes([_COMPARING, _DIFFERS]), bytes([_UNKNOWN, _UNKNOWN]))
+REQUESTS_MAX: Final = 8  # in progress; scattered regions need one each, and the control socket's queue is short
+# Regions whose comparison starts between two parts. All parts in flight then stay below frames.DIGESTS_KEPT.
+PART_REGIONS: Final = 256
 
 
 class DiskResync:
-    """The resync of one guest's disks. Epoch loop thread only."""
+    """The resync of one guest's disks. Epoch loop thread only.
+
+    A region that may differ moves from `_unknown` to `_holes`, or through `_comparing` to `_unchanged` or `_differing`.
+    """
 
     def __init__(self, disks: Disks, comparer: RegionComparer, dirty: Callable[[int], bytes | None]) -> None:
         """`dirty`: see ChangeTracking.dirty()."""
         self._disks = disks
         self._dirty = dirty
-        self._session = b""  # see reset()
         self._write_log = disks.write_log
         self._comparer = comparer
-        # The state of each region of each disk.
-        self._regions = [bytearray(self._write_log.regions(disk)) for disk in range(self._write_log.disks)]
-        self._unsettled = 0  # number of regions that are not _SETTLED
-        self._resumed: Sequence[Span] = ()  # the secondary's progress in an interrupted resync
         self._pause_at = 0  # see pause_at()
-        # (disk, region, digest) of regions found identical. The secondary needs them to verify that the resync is
-        # complete. DiskCapture sends and clears the list.
-        self.unchanged: list[tuple[int, int, bytes]] = []
+        self.reset()
+
+    def reset(self, resumed: Sequence[Span] = ()) -> None:
+        """Cancel the resync for a new session. `resumed`: see ResumePoint.spans."""
+        self._comparer.cancel()
+        self._resumed = resumed
+        self._unknown = [RegionBitmap(disk) for disk in range(self._write_log.disks)]
+        self._differing = [RegionBitmap(disk) for disk in range(self._write_log.disks)]  # not yet passed to copy()
+        self._comparing: set[RegionSet] = set()  # one for each request
+        self._unsettled = 0  # the number of regions in these three
+        self._windows: list[tuple[int, int]] = []  # disk and first region of the remaining searches for holes
+        self._holes: list[RegionSet] = []
+        self._unchanged: list[tuple[int, int, bytes]] = []
+        self._started = 0  # see PART_REGIONS
+
+    @property
+    def finds_holes(self) -> bool:
+        """Whether the size of the resync is not known yet, because most regions may be holes."""
+        return bool(self._windows or self._holes)
 
     @property
     def left(self) -> int:
-        """Bytes that are still to be compared or copied."""
-        return self._write_log.copy_left + REGION_BYTES * self._unsettled
+        """Bytes that are still to be compared or copied. While `finds_holes`, each step of that counts as one byte."""
+        compared = len(self._windows) + 1 if self.finds_holes else REGION_BYTES * self._unsettled
+        return self._write_log.copy_left + compared
 
-    def reset(self, resumed: Sequence[Span] = (), session: bytes = b"") -> None:
-        """Cancel the resync for a new session. `resumed`: see ResumePoint.spans. `session`: the identifier that
-        replaces the digest in `unchanged` for regions that both change logs show as clean; b"": do not list those
-        regions.
+    def take_skipped(self) -> tuple[list[RegionSet], list[tuple[int, int, bytes]]]:
+        """Return what was found identical since the last call: the holes, and disk, region and digest of the others.
+        The next part must list them, so that the secondary can verify that the resync is complete.
         """
-        self._resumed, self._session = resumed, session
-        self._comparer.cancel()
-        self._regions, self._unsettled = [bytearray(len(regions)) for regions in self._regions], 0
-        self.unchanged.clear()
+        skipped = self._holes, self._unchanged
+        self._holes, self._unchanged, self._started = [], [], 0
+        return skipped
 
-    def start(self, since: int) -> list[RegionRange]:
+    def start(self, since: int) -> list[RegionSet]:
         """Resync what was written after the write log's epoch `since`, and the rest of the previous resync. With 0,
         continue at the session's resume point, if any. Call WriteLog.start() first. Raises HypervisorError.
 
         Returns the regions to compare or copy, apart from those of a copy that continues.
         """
         self._disks.watch()
-        self._comparer.cancel()
-        for disk, region, _ in self.unchanged:
-            self._regions[disk][region] = _UNKNOWN
-        self.unchanged.clear()
-        ranges = []
-        for disk, regions in enumerate(self._regions):
-            written, known = self._written(disk, since)
-            if len(written) == known:  # all regions: the write log has no information
-                written, known = [], 0
-            regions[:] = regions.translate(_RESTART)
-            logged = self._logged(disk, known) if known < len(regions) else None
-            regions[known:] = bytes([_UNKNOWN if logged is None else _SETTLED]) * (len(regions) - known)
-            written += logged or []
-            needed = bytearray(regions)
-            for region in written:
-                regions[region], needed[region] = _SETTLED, _DIFFERS
-            ranges += ranges_of(disk, needed)
-            if written:
-                self._disks.copy(disk, written)
-        self._unsettled = sum(len(regions) - regions.count(_SETTLED) for regions in self._regions)
+        self._forget_results()
+        selected = []
+        for disk, unknown in enumerate(self._unknown):
+            size, differing = self._write_log.regions(disk), self._written(disk, since)
+            if 0 not in differing:  # the write log has no information
+                differing = b""
+            if len(differing) < size:
+                differing += self._logged(disk, len(differing))
+            for regions in split(disk, b"\1" * size, len(differing)):
+                unknown.add(regions)
+            for regions in split(disk, differing):
+                self._disks.copy(regions)
+                unknown.remove(regions)
+                selected.append(regions)
+        compared = [regions for unknown in self._unknown for regions in unknown.sets()]
+        self._unsettled = sum(unknown.count for unknown in self._unknown)
+        self._windows = [(regions.disk, regions.first) for regions in compared]
+        self._find_holes()
         self.advance()
-        return ranges
+        return selected + compared
 
-    def _logged(self, disk: int, first: int) -> list[int] | None:
-        """Return the regions from `first` on that the change logs show as dirty, and add the others to `unchanged`.
-        None: the logs exclude no region.
-        """
+    def _forget_results(self) -> None:
+        """Make all regions unknown again whose comparison has had no effect yet."""
+        self._comparer.cancel()
+        holes, unchanged = self.take_skipped()
+        again = [*holes, *self._comparing, *(RegionSet.only(disk, region) for disk, region, _ in unchanged)]
+        for regions in again + [regions for differing in self._differing for regions in differing.sets()]:
+            self._unknown[regions.disk].add(regions)
+            self._differing[regions.disk].remove(regions)
+        self._comparing.clear()
+
+    def _written(self, disk: int, since: int) -> bytes:
+        """Return the bitmap of the regions that the secondary needs. It ends where the write log does not show that."""
+        if since:
+            return self._write_log.written_after(disk, since)
+        written, before = b"", sum(map(self._write_log.regions, range(disk)))
+        for span in self._resumed:
+            end = min(span.end - before, self._write_log.regions(disk))
+            if span.closed and end > len(written):
+                written += self._write_log.written_after(disk, span.closed, len(written), end - len(written))
+        return written
+
+    def _logged(self, disk: int, first: int) -> bytes:
+        """Return the bitmap from the region `first` on that the change logs show; b"": they exclude no region."""
         dirty = (self._dirty(disk) or b"")[first:]
         if 0 not in dirty:
-            return None
+            return b""
         log.info("Disk %d: the change logs show %d of %d MiB as dirty.", disk, dirty.count(1), len(dirty))
-        if self._session:
-            self.unchanged += [(disk, region, self._session) for region, bit in enumerate(dirty, first) if not bit]
-        return [region for region, bit in enumerate(dirty, first) if bit]
+        return dirty
 
-    def _written(self, disk: int, since: int) -> tuple[list[int], int]:
-        """Return the regions that the secondary is known to need, and the number of leading regions that this
-        covers.
-        """
-        size = len(self._regions[disk])
-        if since:
-            return self._write_log.written_after(disk, since), size
-        written, known, before = [], 0, sum(map(len, self._regions[:disk]))
-        for span in self._resumed:
-            end = min(span.end - before, size)
-            if span.closed and end > known:
-                written += self._write_log.written_after(disk, span.closed, known, end - known)
-                known = end
-        return written, known
+    def _find_holes(self) -> None:
+        if self._windows:
+            self._comparer.find_holes(*self._windows[0], self._found_holes)
+
+    def _found_holes(self, found: RegionSet) -> None:
+        unknown = self._unknown[found.disk]
+        holes = found._replace(bitmap=intersection(found.bitmap, unknown.window(found.first, len(found.bitmap))))
+        if count := holes.bitmap.count(1):
+            unknown.remove(holes)
+            self._unsettled -= count
+            self._holes.append(holes)
+        del self._windows[0]
+        self._find_holes()
 
     def pause_at(self, left: int) -> None:
         """Pause the resync when `left` bytes remain. 0: do not pause."""
@@ -138,53 +168,45 @@ class DiskResync:
         if not self._unsettled:
             return
         self._comparer.tick()
+        if self.finds_holes:
+            return
         ahead = min(AHEAD, (self.left - self._pause_at) // REGION_BYTES)
-        in_progress = sum(regions.count(_COMPARING) for regions in self._regions)
-        for disk, regions in enumerate(self._regions):
-            while (slots := ahead - in_progress - self._write_log.copy_left // REGION_BYTES) > 0:
-                first = regions.find(_UNKNOWN)
-                if first < 0:
-                    break
-                some = regions[first : first + min(slots, BATCH)]
-                count = len(some) - len(some.lstrip(bytes([_UNKNOWN])))
-                regions[first : first + count] = bytes([_COMPARING]) * count
-                in_progress += count
-                self._compare(disk, first, count)
+        in_progress = sum(len(each.bitmap) for each in self._comparing) + self._write_log.copy_left // REGION_BYTES
+        slots = min(ahead - in_progress, PART_REGIONS - self._started)
+        for disk, unknown in enumerate(self._unknown):
+            while slots > 0 and unknown.count and len(self._comparing) < REQUESTS_MAX:
+                run = unknown.window(unknown.first, min(slots, BATCH)).partition(b"\0")[0]
+                batch = RegionSet(disk, unknown.first, run)
+                unknown.remove(batch)
+                self._comparing.add(batch)
+                self._started += len(run)
+                slots -= len(run)
+                self._comparer.compare(disk, batch.first, len(run), partial(self._compared, batch))
 
-    def _compare(self, disk: int, first: int, count: int) -> None:
-        self._comparer.compare(disk, first, count, lambda found: self._compared(disk, found))
-
-    def _compared(self, disk: int, found: list[RegionChecksums]) -> None:
-        regions = self._regions[disk]
+    def _compared(self, batch: RegionSet, found: list[RegionChecksums]) -> None:
+        disk, differing = batch.disk, self._differing[batch.disk]
         unchanged = [(disk, each.region, each.local) for each in found if each.local == each.remote]
-        self.unchanged += unchanged
+        self._comparing.remove(batch)
+        self._unchanged += unchanged
         self._unsettled -= len(unchanged)
-        for each in found:
-            regions[each.region] = _SETTLED if each.local == each.remote else _DIFFERS
-        last = regions.find(_UNKNOWN) < 0 and regions.find(_COMPARING) < 0
-        if last or regions.count(_DIFFERS) >= BATCH:  # in batches, because each call may block the guest's writes
-            self._copy(disk, regions)
+        differing.add(batch._replace(bitmap=bytes(each.local != each.remote for each in found)))
+        last = not self._unknown[disk].count and all(each.disk != disk for each in self._comparing)
+        if last or differing.count >= BATCH:  # in batches, because each call may block the guest's writes
+            for regions in differing.sets():
+                differing.remove(regions)
+                self._copy(regions)
         self.advance()
 
-    def _copy(self, disk: int, regions: bytearray) -> None:
-        """Queue all differing regions for copying."""
-        differing, at = [], regions.find(_DIFFERS)
-        while at >= 0:
-            differing.append(at)
-            at = regions.find(_DIFFERS, at + 1)
-        if not differing:
-            return
+    def _copy(self, regions: RegionSet) -> None:
         try:
-            self._disks.copy(disk, differing)
+            self._disks.copy(regions)
         except HypervisorError as error:
             log.warning(
                 "Cannot copy %d MiB of the guest's disks: %s. Retrying. If this recurs, check the kernel log "
                 "(`dmesg`) for disk errors.",
-                len(differing),
+                regions.bitmap.count(1),
                 error,
             )
-            regions[:] = regions.replace(bytes([_DIFFERS]), bytes([_UNKNOWN]))
-            return
-        for region in differing:
-            regions[region] = _SETTLED
-        self._unsettled -= len(differing)
+            self._unknown[regions.disk].add(regions)
+        else:
+            self._unsettled -= regions.bitmap.count(1)

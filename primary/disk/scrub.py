@@ -15,10 +15,11 @@ identical after its last write.
 from __future__ import annotations
 
 import logging
-from array import array
+import mmap
 from typing import Final, NamedTuple
 
 from checkpointd.daemon.status import ScrubStatus
+from checkpointd.devices.block.regions import WINDOW, RegionSet
 from checkpointd.hypervisor.base import Disks
 from checkpointd.primary.disk.checksums import RegionChecksums, RegionComparer
 from checkpointd.primary.machine.pacer import Pacer
@@ -60,19 +61,20 @@ class Findings(NamedTuple):
 
 
 class Scrub:
-    """Cycles through all regions of one guest's disks. Epoch loop thread only."""
+    """Cycles through the regions of one guest's disks that have data on either host. Epoch loop thread only."""
 
     def __init__(self, disks: Disks, comparer: RegionComparer) -> None:
         self._disks = disks
         self._write_log = write_log = disks.write_log
         self._comparer = comparer
         self._next = Region(0, 0)
+        self._holes = b""  # on both hosts, from `_next` to the end of its window; b"": they have to be found
         self._pacer = Pacer(round(INTERVAL * 1e9))
         self._in_progress = False
         self._suspects: dict[Region, Mismatch] = {}
         self._now = 0.0  # of the last poll()
         # By disk and region: the write log epoch at which both copies were last found identical; 0: never.
-        self._identical = [array("Q", [0]) * write_log.regions(disk) for disk in range(write_log.disks)]
+        self._identical = [_zeros(write_log.regions(disk)) for disk in range(write_log.disks)]
         self._findings = Findings([], [])  # since the last poll()
         self._differing: set[Region] = set()  # confirmed mismatches that a write may have caused
         self._unreadable: set[Region] = set()  # regions that one host failed to read at the last attempt
@@ -98,18 +100,37 @@ class Scrub:
     def _begin(self, synced: DurableEpoch, now: float) -> None:
         """Recheck mismatches that are due, or compare the next regions."""
         due = next((region for region, known in self._suspects.items() if known.recheck_at <= now), None)
-        disk, first = due or self._next
-        size, count = self._write_log.regions(disk), 1
-        if due is not None:
-            while count < BATCH and (disk, first + count) in self._suspects:
-                count += 1
-        else:
-            count = min(BATCH, size - first)
-            self._checked = count + (self._checked if first or disk else 0)
-            end = first + count == size
-            self._next = Region((disk + 1) % self._write_log.disks, 0) if end else Region(disk, first + count)
         self._in_progress = True
-        self._comparer.compare(disk, first, count, lambda found: self._compared(disk, found, synced, now))
+        if due is not None:
+            count = 1
+            while count < BATCH and (due.disk, due.number + count) in self._suspects:
+                count += 1
+            self._compare(due, count, synced, now)
+        elif self._holes:
+            self._compare_next(synced, now)
+        else:
+            self._comparer.find_holes(*self._next, lambda holes: self._found_holes(holes, synced, now))
+
+    def _found_holes(self, holes: RegionSet, synced: DurableEpoch, now: float) -> None:
+        self._holes = holes.bitmap.ljust(min(WINDOW, self._write_log.regions(holes.disk) - holes.first), b"\0")
+        for regions in (self._differing, self._unreadable, self._resynced):
+            regions.difference_update([region for region in regions if holes.has(*region)])
+        self._compare_next(synced, now)
+
+    def _compare_next(self, synced: DurableEpoch, now: float) -> None:
+        """Skip the holes at `_next`, and compare the regions that follow them in the same window."""
+        (disk, at), rest = self._next, self._holes.lstrip(b"\1")
+        first, count = at + len(self._holes) - len(rest), min(BATCH, len(rest))
+        end, self._holes = first + count, rest[count:]
+        self._checked = end - at + (self._checked if at or disk else 0)
+        last = end == self._write_log.regions(disk)
+        self._next = Region((disk + 1) % self._write_log.disks, 0) if last else Region(disk, end)
+        self._in_progress = count > 0
+        if count:
+            self._compare(Region(disk, first), count, synced, now)
+
+    def _compare(self, first: Region, count: int, synced: DurableEpoch, now: float) -> None:
+        self._comparer.compare(*first, count, lambda found: self._compared(first.disk, found, synced, now))
 
     def _compared(self, disk: int, found: list[RegionChecksums], synced: DurableEpoch, began: float) -> None:
         self._in_progress = False
@@ -159,7 +180,7 @@ class Scrub:
             )
 
     def _written_after(self, region: Region, closed: int) -> bool:
-        return bool(self._write_log.written_after(region.disk, closed, region.number, 1))
+        return 1 in self._write_log.written_after(region.disk, closed, region.number, 1)
 
     def status(self) -> ScrubStatus:
         """Return the counters for `checkpointd status`, in regions."""
@@ -169,3 +190,8 @@ class Scrub:
             repaired=self._repairs,
             unreadable=len(self._unreadable),
         )
+
+
+def _zeros(count: int) -> memoryview:
+    """Return an array of 64-bit integers whose pages take no memory until they are written."""
+    return memoryview(mmap.mmap(-1, 8 * count, mmap.MAP_PRIVATE)).cast("Q")

@@ -121,9 +121,9 @@ class ChangeTracking:
             self._eras, self._started, self._awaited = None, False, 0
             self._submit(partial(self._advance, points, eras))
 
-    def narrow(self, session: str, epoch: int, written: Callable[[int], Sequence[int] | None]) -> None:
+    def narrow(self, session: str, epoch: int, written: Callable[[int], bytes | None]) -> None:
         """Leave only the regions dirty that were written after an epoch that is durable on the secondary. `written`
-        returns them for a disk, or None if they are not known. It is called on the other thread.
+        returns their bitmap for a disk, or None if they are not known. It is called on the other thread.
         """
         offsets = {disk: [*recent] for disk, recent in self._offsets.items()}
 
@@ -133,11 +133,8 @@ class ChangeTracking:
             except (OSError, CheckpointdError):
                 return  # the guest has ended, or its disk is not mirrored
             samples = tracker.log.take_samples(tracker.volume, offsets[disk])
-            if (regions := written(disk)) is not None:
-                dirty = bytearray(region_count(tracker.size))
-                for region in regions:
-                    dirty[region] = 1
-                whole = bytes(dirty[: tracker.size // REGION_BYTES])  # a short last region is always dirty
+            if (dirty := written(disk)) is not None:
+                whole = dirty[: tracker.size // REGION_BYTES]  # a short last region is always dirty
                 tracker.log.narrow(tracker.era_file, session, epoch, era, whole, samples)
 
         self._submit(step)

@@ -149,11 +149,6 @@ class Baselines:
             return {}
         return {n: Baseline((point,), stored.merged(synced, *disk)) for n, disk in enumerate(self._sizes.items())}
 
-    def is_clean(self, disk: int, region: int, digest: bytes) -> bool:
-        """Return whether an entry of UNCHANGED refers to the reported baseline, and the region is clean there."""
-        baseline = self._reported.get(disk)
-        return baseline is not None and digest.hex() == self.session and baseline.dirty[region : region + 1] == b"\0"
-
     def will_resync(self, store: DiskStore, paths: Mapping[str, Path]) -> None:
         """Start change logs for a consistent, synced replica that a resync is about to overwrite. A resume point ends
         with the guest's run, but these logs still limit the next resync after a restart. Raises DiskFailedError.
@@ -170,10 +165,10 @@ class Baselines:
         changed = set()
         for disk, start, end in spans:
             dirty = self._dirty.get(disk, bytearray())
-            for region in range(start // REGION_BYTES, min(len(dirty), region_count(end))):
-                if not dirty[region]:
-                    dirty[region] = 1
-                    changed.add(disk)
+            first, last = start // REGION_BYTES, min(len(dirty), region_count(end))
+            if dirty.find(0, first, last) >= 0:
+                dirty[first:last] = b"\1" * (last - first)
+                changed.add(disk)
         with self._errors():
             for disk in changed:
                 self._log(disk).mark(bytes(self._dirty[disk]))

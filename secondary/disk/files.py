@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, Protocol
 
-from checkpointd.devices.block import geometry, open_volume
+from checkpointd.devices.block import geometry, open_volume, sparse
 from checkpointd.devices.block.io_stall import PendingCalls
 from checkpointd.devices.block.journal_superblock import AREAS, BLOCK
 from checkpointd.devices.block.tracking.storage_probe import StorageProbe
@@ -180,6 +180,11 @@ class DirectFile:
         """Identify the open volume. Raises OSError."""
         with self._calls.timing(self.name):
             return open_volume.of_descriptor(self._fd, self._path)
+
+    def data_regions(self, first: int, count: int) -> bytes:
+        """See sparse.data_regions(). Any thread may call this."""
+        with self._probing, self._calls.timing(self.name):
+            return sparse.data_regions(Path(f"/proc/self/fd/{self._fd}"), first, count)
 
     def probe(self) -> Problem | None:
         """See StorageProbe.test(). Any thread may call this."""

@@ -1,14 +1,16 @@
-"""Tracks the progress of a disk resync by region, and the digests that were reported to the primary. Pure."""
+"""Tracks the progress of a disk resync by region, and the digests and holes that were reported to the primary. Pure."""
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 
-from checkpointd.devices.block.capture.out_of_sync import OutOfSync, RegionRange, ranges_of
-from checkpointd.devices.block.tracking.baseline import Baseline
-from checkpointd.native import DIGEST_SIZE
+from checkpointd.devices.block.capture.out_of_sync import OutOfSync
+from checkpointd.devices.block.regions import RegionBitmap, RegionSet, split, without
+from checkpointd.devices.block.tracking.baseline import Baseline, region_count, resized
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk.errors import DiskError
+from checkpointd.wire.frames import DIGESTS_KEPT
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from checkpointd.wire.resync_state import ResumePoint
 
@@ -17,86 +19,100 @@ class ResyncTracker:
     """The regions of one guest's disks in one session.
 
     A region is missing if this host does not know its content, or if the primary has listed it in RESYNC. It stays
-    missing until each sector was received or it is *unchanged*: the primary has the same content, and sends its digest
-    instead. This detects a primary that omits a region, ends a resync early, or wrongly reports a region as unchanged.
+    missing until each sector was received, or the primary lists it with the digest or as the hole that this host has
+    reported. This detects a primary that omits a region, ends a resync early, or wrongly reports a region as unchanged.
     """
 
-    def __init__(self, disks: Mapping[str, int], known: int | None = 0) -> None:
-        """`disks`: the size of each, in bytes. `known`: see ResumePoint.known; None: the volumes are consistent."""
+    def __init__(self, disks: Mapping[str, int], known: int = 0) -> None:
+        """`disks`: the size of each, in bytes. `known`: see ResumePoint.known."""
         self._names = [*disks]
         self._sizes = [*disks.values()]
-        self._reported = [bytearray(IN_MEMORY * self._count(disk)) for disk in range(len(disks))]
+        self._digests = OrderedDict[tuple[int, int], bytes]()  # by disk and region; the last DIGESTS_KEPT
+        self._holes = [RegionBitmap(disk) for disk in range(len(disks))]
         self._known = known
         self._announced = False  # a RESYNC has arrived. Until then, the guest may have written to any region
         self._point: ResumePoint | None = None  # the last one that was checked
         self._missing = OutOfSync(self._sizes)
-        self._missing.add(self._from(0))
+        self._missing.add(self._unknown({}, 0))
 
     @property
     def missing_bytes(self) -> int:
         """The size of the missing regions. The volumes may be called consistent or final only if this is 0."""
         return self._missing.nbytes
 
-    def announced(self, ranges: Sequence[RegionRange], baselines: Mapping[int, Baseline]) -> None:
+    def announced(self, sets: Sequence[RegionSet], baselines: Mapping[int, Baseline]) -> None:
         """Record the regions of a RESYNC. `baselines`: this host's own, by disk number."""
         if not self._announced:
             missing = OutOfSync(self._sizes)
-            missing.add(self._dirty(baselines) if self._known is None else self._from(self._known))
+            missing.add(self._unknown(baselines, self._known))
             self._announced, self._missing = True, missing
-        self._missing.add(ranges)
+        self._missing.add(sets)
 
-    def _dirty(self, baselines: Mapping[int, Baseline]) -> Iterable[RegionRange]:
-        """Yield the regions of consistent volumes that are not at a sync point."""
-        for disk in range(len(self._sizes)):
-            yield from ranges_of(disk, baselines[disk].dirty if disk in baselines else b"\1" * self._count(disk))
-
-    def _from(self, first: int) -> Iterable[RegionRange]:
-        """Yield the regions from `first` on, which is counted across all disks."""
-        for disk in range(len(self._sizes)):
-            skipped = min(first, self._count(disk))
-            yield RegionRange(disk, skipped, self._count(disk))
-            first -= skipped
+    def _unknown(self, baselines: Mapping[int, Baseline], known: int) -> Iterable[RegionSet]:
+        """Yield the regions that are neither at a sync point nor among the first `known` of all disks."""
+        for disk, size in enumerate(self._sizes):
+            dirty = resized(baselines[disk].dirty if disk in baselines else b"", region_count(size))
+            yield from split(disk, dirty, known)
+            known = max(0, known - len(dirty))
 
     def check(self, point: ResumePoint) -> None:
         """Raise DiskError if a part's resume point has advanced past a missing region, which a later session would
         then skip. Call this before the rest of the part is recorded.
         """
-        newest = point.spans[0]
-        if self._point and newest != self._point.spans[0] and newest.end > self._missing.first:
+        newest, first = point.spans[0], self._missing.first
+        if self._point and newest != self._point.spans[0] and newest.end > first:
             raise DiskError(
-                f"The primary counts MiB {self._missing.first} of the disks as resynced, but the secondary has not "
+                f"The primary counts MiB {first} of the disks as resynced, but the secondary has not "
                 "received it. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
             )
         self._point = point
 
-    def _count(self, disk: int) -> int:
-        return -(-self._sizes[disk] // REGION_BYTES)
-
-    def span(self, disk: int, region: int) -> tuple[str, int, int] | None:
-        """Return a region as disk, offset and length in bytes. None: there is no such region."""
-        if not (0 <= disk < len(self._names) and 0 <= region < self._count(disk)):
+    def span(self, disk: int, region: int, count: int = 1) -> tuple[str, int, int] | None:
+        """Return up to `count` regions as disk, offset and length in bytes. None: the first does not exist."""
+        if not (0 <= disk < len(self._names) and 0 <= region < region_count(self._sizes[disk])):
             return None
         at = region * REGION_BYTES
-        return self._names[disk], at, min(REGION_BYTES, self._sizes[disk] - at)
+        return self._names[disk], at, min(count * REGION_BYTES, self._sizes[disk] - at)
 
     def reported(self, disk: int, region: int, digest: bytes) -> None:
         """Record the digest of a region that is reported to the primary."""
-        self._reported[disk][region * DIGEST_SIZE : (region + 1) * DIGEST_SIZE] = digest
+        self._digests[disk, region] = digest
+        self._digests.move_to_end((disk, region))
+        if len(self._digests) > DIGESTS_KEPT:
+            self._digests.popitem(last=False)
+
+    def report_holes(self, data: RegionSet, pending: Iterable[tuple[int, int]]) -> bytes:
+        """Record and return the bitmap of the regions that have neither `data` nor a write in DiskStore.pending()."""
+        holes = bytearray(without(b"\1" * len(data.bitmap), data.bitmap))
+        for start, stop in pending:
+            first, end = start // REGION_BYTES - data.first, region_count(stop) - data.first
+            holes[first:end] = bytes(end - first)
+        self._holes[data.disk].add(data._replace(bitmap=bytes(holes)))
+        return bytes(holes)
 
     def written(self, spans: Iterable[tuple[str, int, int]]) -> None:
         """Record the WriteSet.spans() of admitted writes."""
         for disk, start, end in spans:
             self._missing.written(self._names.index(disk), start, end - start)
 
-    def unchanged(self, disk: int, region: int, digest: bytes, *, clean: bool = False) -> None:
+    def unchanged(self, disk: int, region: int, digest: bytes) -> None:
         """Record that the primary omits a region whose content has this digest. Raises DiskError unless the same digest
-        was reported for it. `clean`: the change logs prove the equality instead (Baselines.is_clean()).
+        was reported for it.
         """
-        span = self.span(disk, region)
-        ours = self._reported[disk][region * DIGEST_SIZE : (region + 1) * DIGEST_SIZE] if span else b""
-        if span is None or not (clean or (ours == digest and digest not in (IN_MEMORY, UNREADABLE))):
-            raise DiskError(
-                f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs. If this recurs, "
-                "report it as a bug, with the output of `checkpointd diagnose`."
-            )
-        self._missing.discard(disk, region)
+        if self._digests.get((disk, region)) != digest or digest in (IN_MEMORY, UNREADABLE):
+            raise _omitted(disk, region)
+        self._missing.discard(RegionSet.only(disk, region))
+
+    def skipped_holes(self, holes: RegionSet) -> None:
+        """Record that the primary omits regions as holes. Raises DiskError unless they were reported as holes."""
+        others = without(holes.bitmap, self._holes[holes.disk].window(holes.first, len(holes.bitmap)))
+        if 1 in others:
+            raise _omitted(holes.disk, holes.first + others.index(1))
+        self._missing.discard(holes)
+
+
+def _omitted(disk: int, region: int) -> DiskError:
+    return DiskError(
+        f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs. If this recurs, report it "
+        "as a bug, with the output of `checkpointd diagnose`."
+    )

@@ -19,7 +19,6 @@ from itertools import chain, islice
 from pathlib import Path
 
 from checkpointd.daemon.status import ReplicaDiskStatus
-from checkpointd.devices.block.capture.out_of_sync import RegionRange
 from checkpointd.devices.block.io_stall import PendingCalls, Stall
 from checkpointd.devices.block.journal_superblock import (
     AREAS,
@@ -33,6 +32,8 @@ from checkpointd.devices.block.journal_superblock import (
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.proof import LossProof
+from checkpointd.devices.block.regions import WINDOW, RegionSet, pack_bits
+from checkpointd.devices.block.tracking.baseline import region_count
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import write_log
 from checkpointd.secondary.disk.baselines import Baselines
@@ -281,6 +282,20 @@ class GuestDisks:
             found.append(digest)
         return epoch, b"".join(found)
 
+    def holes(self, disk: int, first: int) -> bytes:
+        """Return `holes` for a HolesReply. Blocks on I/O."""
+        regions, store, volumes = self._regions, self._store, self._volumes
+        span = regions.span(disk, first, WINDOW)
+        if store is None or span is None or span[0] not in volumes:
+            return b""
+        name, offset, length = span
+        pending = store.pending(name, offset, offset + length)  # first: all other writes are then on the volume
+        try:
+            data = volumes[name].data_regions(first, region_count(length))
+        except OSError:  # the regions are then read, which reports the error
+            return b""
+        return pack_bits(regions.report_holes(RegionSet(disk, first, data), pending))
+
     def _digest(self, key: Digester, disk: str, offset: int, length: int) -> bytes:
         store = self._store
         try:
@@ -440,7 +455,7 @@ class GuestDisks:
         self.unreadable.clear()
         self._name, self._point, self._committed_point = info.name, None, None
         resume = self._store.resume if self._store else None
-        self._regions = ResyncTracker(info.disks, None if self.synced else resume.known if resume else 0)
+        self._regions = ResyncTracker(info.disks, resume.known if resume and not self.synced else 0)
         if self._store is not None:
             self._stored = None
             self._store.discard_admitted()
@@ -477,13 +492,14 @@ class GuestDisks:
         frames: Sequence[BytesLike],
         unchanged: Sequence[UnchangedRegion] = (),
         point: ResumePoint | None = None,
-        resync: Sequence[RegionRange] = (),
+        resync: Sequence[RegionSet] = (),
+        holes: Sequence[RegionSet] = (),
         *,
         final: bool,
         no_replica: bool,
     ) -> None:
-        """Accept the writes of a part before it is acknowledged, so that its commit cannot fail. `unchanged`: the
-        regions that the primary omits. `point`: the part's resume point; None: the previous one still holds.
+        """Accept the writes of a part before it is acknowledged, so that its commit cannot fail. `unchanged`,
+        `holes`: the regions that the primary omits. `point`: the part's resume point; None: the previous one holds.
         `resync`: the regions of a resync that starts with this part. `no_replica`: there is no memory replica whose
         epoch the volumes must keep.
 
@@ -509,7 +525,9 @@ class GuestDisks:
             if resync:
                 self._regions.announced(resync, self._baselines.current(store))
             for region in unchanged:
-                self._regions.unchanged(*region, clean=self._baselines.is_clean(*region))
+                self._regions.unchanged(*region)
+            for regions in holes:
+                self._regions.skipped_holes(regions)
             if store.state is not DiskState.CONSISTENT:
                 raise TooLargeError(
                     "The volumes are inconsistent. The resync is written directly to them; no action is needed."

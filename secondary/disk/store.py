@@ -386,14 +386,22 @@ class DiskStore:
         """
         with self._files:  # so that no write is in progress
             with self._memory:
-                spills = self._batch_spill, self._committed_spill, self._admitted_spill
-                pending = [*self._in_memory(), *(spill.covered for spill in spills)]
-                late = any(writes.touches(disk, offset, offset + length) for writes in pending)
+                late = any(writes.touches(disk, offset, offset + length) for writes in self._pending())
             volume = self._volumes.get(disk)
             if late or self._closed or volume is None:
                 return None
             with errors_of(volume):
                 return volume.read(offset, length)
+
+    def pending(self, disk: str, start: int, end: int) -> list[tuple[int, int]]:
+        """Return start and end of the writes within a range of a disk that may not be on its volume yet, in bytes."""
+        with self._files, self._memory:
+            spans = [span for writes in self._pending() for span in writes.spans()]
+        return [(max(a, start), min(b, end)) for name, a, b in spans if name == disk and a < end and start < b]
+
+    def _pending(self) -> list[WriteSet]:
+        spills = self._batch_spill, self._committed_spill, self._admitted_spill
+        return [*self._in_memory(), *(spill.covered for spill in spills)]
 
     def _in_memory(self) -> list[WriteSet]:
         """Return all writes that are neither on the volumes nor spilled. The caller holds `_memory`."""

@@ -343,6 +343,8 @@ class GuestDriver:
                 self._jobs.replica.submit(self._open_disks, self._hello, peer.address, content)
             case messages.RegionsRequest():
                 self._jobs.disks.submit(self._read_regions, self._hello, message)
+            case messages.HolesRequest():
+                self._jobs.disks.submit(self._find_holes, self._hello, message)
             case messages.Invalidate(split_brain=split_brain):
                 if split_brain and self.state is SecondaryState.INVALIDATED:  # the primary exits, and cannot report it
                     self._raise_new_alarm(split_brain)
@@ -729,6 +731,10 @@ class GuestDriver:
     def _read_regions(self, hello: messages.Hello, request: messages.RegionsRequest) -> ReplyReady:
         digests = self._worker.disks.digests(DigestKey(hello.digest_seed), request.disk, request.first, request.count)
         return ReplyReady(hello.session, messages.RegionsReply(request.number, *digests))
+
+    def _find_holes(self, hello: messages.Hello, request: messages.HolesRequest) -> ReplyReady:
+        holes = self._worker.disks.holes(request.disk, request.first)
+        return ReplyReady(hello.session, messages.HolesReply(request.number, holes))
 
     # ------------------------------------------------------------ results of jobs
 

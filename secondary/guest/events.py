@@ -28,7 +28,7 @@ class ReplyReady:
     """A job has computed a message for the primary of `session`."""
 
     session: int
-    message: messages.ContentRequest | messages.RegionsReply
+    message: messages.ContentRequest | messages.RegionsReply | messages.HolesReply
 
 
 @dataclass(frozen=True, slots=True)

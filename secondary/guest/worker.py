@@ -36,7 +36,7 @@ from checkpointd.secondary.machine.events import (
 )
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import ReceiveBuffer
-from checkpointd.secondary.receive.content import CONTEXT, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
+from checkpointd.secondary.receive.content import CONTEXT, HOLES, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.secondary.replica.replica import Replica
@@ -147,6 +147,7 @@ class ReplicaWorker:
             and self._replica.is_complete
             and not self._replica.can_block(part)
             and not part[RESYNC]
+            and not part[HOLES]
             and not part[UNCHANGED]
             and self.disks.reserve_in_memory(part[WRITES])
         )
@@ -219,6 +220,7 @@ class ReplicaWorker:
             part[UNCHANGED],
             part[PROGRESS],
             part[RESYNC],
+            part[HOLES],
             final=part.final,
             no_replica=replica.epoch is None,
         )

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from checkpointd import native
-from checkpointd.devices.block.capture.out_of_sync import RegionRange
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native.write_log import check_records
 from checkpointd.secondary.receive import disk_records
@@ -89,6 +89,14 @@ def _devices(frames: list[BytesLike]) -> bytes:
     return state
 
 
+def _regions_section(kind: Kind) -> Section[list[RegionSet]]:
+    return Section(
+        kind,
+        lambda frames: [*map(RegionSet.unpack, frames)],
+        lambda payload, info: disk_records.regions_fault(payload, info.disks),
+    )
+
+
 PAGES: Section[list[BytesLike]] = Section(  # PAGE_DATA records
     Kind.PAGES, list, lambda payload, info: native.check_record(payload, info.nr_pfns)
 )
@@ -108,11 +116,8 @@ WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
 UNCHANGED: Section[list[disk_records.UnchangedRegion]] = Section(  # disk regions that a resync skips
     Kind.UNCHANGED, lambda frames: [entry for frame in frames for entry in disk_records.split_unchanged(frame)]
 )
-RESYNC: Section[list[RegionRange]] = Section(  # disk regions that are out of sync before this part
-    Kind.RESYNC,
-    lambda frames: [entry for frame in frames for entry in disk_records.split_resync(frame)],
-    lambda payload, info: disk_records.resync_fault(payload, info.disks),
-)
+RESYNC = _regions_section(Kind.RESYNC)  # disk regions that are out of sync before this part
+HOLES = _regions_section(Kind.HOLES)  # disk regions that a resync skips, because they are holes on both hosts
 PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk resync before this part
     Kind.PROGRESS,
     lambda frames: ResumePoint.unpack(bytes(frames[-1])) if frames else None,
@@ -121,7 +126,20 @@ PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk res
 
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
-    for section in (PAGES, DELTAS, ZERO, UNPOPULATED, CONTEXT, DEVICES, AUDIT, WRITES, UNCHANGED, RESYNC, PROGRESS)
+    for section in (
+        PAGES,
+        DELTAS,
+        ZERO,
+        UNPOPULATED,
+        CONTEXT,
+        DEVICES,
+        AUDIT,
+        WRITES,
+        UNCHANGED,
+        RESYNC,
+        HOLES,
+        PROGRESS,
+    )
 }
 
 

@@ -121,7 +121,7 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
         engine.stop()
         secondary.driver(guest)._worker.disks.sync()
     count(disks, "read", "compared", lambda *_: MIB)
-    count(disks, "copy", "copied", lambda _, __, regions: len(regions) * MIB)
+    count(disks, "copy", "copied", lambda _, regions: regions.bitmap.count(1) * MIB)
     count(DirectFile, "read", "read on the secondary", lambda file, _, length: length * (file.name == str(volume)))
     sent = 0 if lost == "engine" else engine.gate.disk_bytes
     if lost == "link":

@@ -9,6 +9,7 @@ import json
 import struct
 from pathlib import Path
 
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
@@ -18,17 +19,7 @@ from checkpointd.util.domain_info import DiskLineage, DomainInfo, EndReason, Hos
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire import versions
-from checkpointd.wire.frames import (
-    AUDIT_ENTRY,
-    RESYNC_ENTRY,
-    UNCHANGED_ENTRY,
-    Header,
-    Kind,
-    OutputAck,
-    PartEnd,
-    pack_message,
-    seal,
-)
+from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, OutputAck, PartEnd, pack_message, seal
 from checkpointd.wire.resync_state import ResumePoint, Span
 
 RECORDINGS = Path(__file__).parent / "data" / "protocol"
@@ -73,6 +64,7 @@ CONTROL: list[m.Message] = [
     m.End(EndReason.REBOOT, disks=True),
     m.EngineLost(_UUID, m.GuestCondition.STRANDED, "killed"),
     m.RegionsRequest(1, 0, 2, 2),
+    m.HolesRequest(1, 0, 2),
     m.ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)}),
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
@@ -93,6 +85,7 @@ CONTROL: list[m.Message] = [
     m.ShutdownRequest(SESSION),
     m.NoReplica(SESSION),
     m.RegionsReply(1, 10, m.IN_MEMORY + m.UNREADABLE),
+    m.HolesReply(1, b"\5"),
     m.ContentRequest({"xvda": ((512, 512),)}),
     m.SwitchoverReply(_PROBLEM),
     m.HandoverReply(m.HandoverOutcome.DECLINED, _PROBLEM),
@@ -122,7 +115,8 @@ BULK: dict[Kind, bytes] = {
     Kind.WRITES: struct.pack("<IIQQQ", 0, 1, 512, 512, 3),
     Kind.DEVICES: b"\1",
     Kind.UNCHANGED: UNCHANGED_ENTRY.pack(0, 2, bytes(range(16))),
-    Kind.RESYNC: RESYNC_ENTRY.pack(0, 1, 3),
+    Kind.HOLES: RegionSet(0, 1, b"\1\0\1").pack(),
+    Kind.RESYNC: RegionSet(0, 1, b"\1\1").pack(),
     Kind.PROGRESS: _POINT.pack(),
 }
 

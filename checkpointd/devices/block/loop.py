@@ -58,6 +58,11 @@ def backing_file(device: tuple[int, int]) -> Path | None:
     return file if (status.st_dev, status.st_ino) == backing_inode(device) else None
 
 
+def offset(device: tuple[int, int]) -> int:
+    """Return the byte of its file at which the loop device with this number starts. Raises OSError."""
+    return int(Path("/sys/dev/block/{}:{}/loop/offset".format(*device)).read_text(encoding="ascii"))
+
+
 def refresh_size(path: str) -> None:
     """Make the loop device at `path` adopt the current size of its file. Raises OSError."""
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)

@@ -15,7 +15,9 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from checkpointd.devices.block import sparse
 from checkpointd.devices.block.io_stall import Progress, Stall
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
@@ -41,7 +43,6 @@ from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 
-COPY_BATCH = 4096  # regions per request, to stay within the maximum message size
 ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little
 # s; timeout of is_alive(). A host replies within milliseconds. If it is stopped or starved, so is its guest.
 ALIVE_TIMEOUT = 0.5
@@ -104,10 +105,12 @@ class EmbeddedDisks:
         self._request({"op": "watch-disk"})
         toolstack.await_writes(self._info)
 
-    def copy(self, disk: int, regions: Sequence[int]) -> None:
-        assert disk == 0, "an embedded guest has one disk"
-        for at in range(0, len(regions), COPY_BATCH):
-            self._request({"op": "copy-disk", "regions": [*regions[at : at + COPY_BATCH]]})
+    def copy(self, regions: RegionSet) -> None:
+        assert regions.disk == 0, "an embedded guest has one disk"
+        self._request({"op": "copy-disk", "regions": regions.pack().hex()})
+
+    def data_regions(self, disk: int, first: int, count: int) -> bytes:
+        return sparse.data_regions(self.trackers[disk].volume, first, count)
 
     def read(self, disk: int, region: int) -> bytes:
         assert disk == 0, "an embedded guest has one disk"

@@ -21,6 +21,7 @@ from typing import Any
 from uuid import UUID
 
 from checkpointd.daemon import paths
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.hypervisor.embedded import inputlog, protocol
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir
@@ -310,8 +311,8 @@ class GuestHost:
                 lib.disk_watch(self._disk())
             case "copy-disk":
                 self._require_engine(connection)
-                regions = [int(region) for region in request["regions"]]
-                lib.disk_copy(self._disk(), regions, len(regions))
+                _, first, bitmap = RegionSet.unpack(bytes.fromhex(request["regions"]))
+                lib.disk_copy(self._disk(), first, bitmap, len(bitmap))
             case "next-era":
                 answer = {"era": lib.disk_next_era(self._disk())}
             case "disk-batch":

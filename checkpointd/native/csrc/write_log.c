@@ -161,6 +161,12 @@ uint64_t *ck_write_log_regions(struct ck_write_log *wlog)
     return wlog->regions;
 }
 
+void ck_write_log_written(struct ck_write_log *wlog, uint64_t closed, uint64_t first, uint64_t nr, uint8_t *bitmap)
+{
+    for (uint64_t i = 0; i < nr; i++)
+        bitmap[i] = LOAD(wlog->regions[first + i]) > closed;
+}
+
 static struct ck_write *record_at(const struct ck_write_log *wlog, uint64_t position)
 {
     return (struct ck_write *)(wlog->ring + position % wlog->state->ring_bytes);

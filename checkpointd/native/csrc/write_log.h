@@ -88,6 +88,8 @@ void ck_write_log_free(struct ck_write_log *wlog);
 struct ck_write_log_state *ck_write_log_state(struct ck_write_log *wlog);
 /* For each region the last epoch that wrote to it. */
 uint64_t *ck_write_log_regions(struct ck_write_log *wlog);
+/* For `nr` of those regions from `first` on, store 1 in `bitmap` if that epoch is after `closed`, and otherwise 0. */
+void ck_write_log_written(struct ck_write_log *wlog, uint64_t closed, uint64_t first, uint64_t nr, uint8_t *bitmap);
 
 /* ---- the writer ---- */
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import GuestContext
@@ -49,7 +50,7 @@ def copy(table: Table, disks: Disks, shadow: ShadowDisk, since: int = 0) -> tupl
         assert time.monotonic() < deadline, "the write log always overflows"
         disks.write_log.start()
         disks.watch()
-        disks.copy(0, disks.write_log.written_after(0, since))
+        disks.copy(RegionSet(0, 0, disks.write_log.written_after(0, since)))
         recorded = 0
         with suppress(WriteLogOverflowError):
             while disks.write_log.copy_left:
@@ -111,7 +112,7 @@ def test_copy_pauses_at_requested_position(backend: EmbeddedRig, tmp_path: Path)
     disks.write_log.start()
     disks.write_log.pause_copy_at(SIZE // 2)
     disks.watch()
-    disks.copy(0, range(disks.write_log.regions(0)))
+    disks.copy(RegionSet(0, 0, b"\1" * disks.write_log.regions(0)))
     deadline = time.monotonic() + PATIENCE
     while disks.write_log.copy_left > SIZE // 2:
         assert time.monotonic() < deadline
@@ -126,11 +127,12 @@ def test_copy_pauses_at_requested_position(backend: EmbeddedRig, tmp_path: Path)
 ENGINE = """
 import sys
 from pathlib import Path
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 disks = EmbeddedHypervisor("primary", Path(sys.argv[1])).attach(int(sys.argv[2])).disks
 disks.write_log.start()
 disks.watch()
-disks.copy(0, disks.write_log.written_after(0, 0))
+disks.copy(RegionSet(0, 0, disks.write_log.written_after(0, 0)))
 print("ready", flush=True)
 sys.stdin.read()
 """

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.admin import ownership_overrides
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile, DiskStore
 from checkpointd.secondary.machine import SecondaryState
@@ -17,7 +18,7 @@ from checkpointd.secondary.replica import Replica
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import FenceError, OwnershipError
 from checkpointd.wire import messages as m
-from checkpointd.wire.frames import RESYNC_ENTRY, Kind
+from checkpointd.wire.frames import Kind
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
@@ -188,7 +189,7 @@ def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
     assert engine.wait(m.HelloAck).disks.epoch > 0
     for part in range(3):
         data = b"".join(written(0, (2 * part + half) * MIB // 2, Y * 1024, 5) for half in (0, 1))
-        resync = [] if part else [(Kind.RESYNC, RESYNC_ENTRY.pack(0, 0, 3))]
+        resync = [] if part else [(Kind.RESYNC, RegionSet(0, 0, b"\1\1\1").pack())]
         engine.send(engine.frames(5, {}, part=part, final=False, writes=data, more=resync))
         engine.wait(m.Ack, part + 1)
     assert "more in one epoch than the journal holds" in problem_text(

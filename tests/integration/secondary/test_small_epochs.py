@@ -14,6 +14,7 @@ from unittest.mock import patch
 
 import pytest
 
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.secondary.disk.replica import INLINE_WRITES
 from checkpointd.secondary.disk.store import REFRESH, DiskStore
 from checkpointd.secondary.guest.driver import MONITOR_NS
@@ -22,7 +23,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util import failpoints
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
-from checkpointd.wire.frames import RESYNC_ENTRY, Kind
+from checkpointd.wire.frames import Kind
 from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.fakes.disk_writes import written, zeroed
@@ -123,7 +124,7 @@ SLOW_CONTENT: dict[str, dict[str, Any]] = {
     "ballooning": {"more": [(Kind.UNPOPULATED, struct.pack("<Q", PageType.XTAB << TYPE_SHIFT | 2))]},
     "many pages in a short message": {"more": [(Kind.ZERO, struct.pack("<511Q", 0, *range(2, 512)))]},
     "many writes": {"writes": b"".join(zeroed(0, 1024 * n, 512, 2) for n in range(INLINE_WRITES + 1))},
-    "resync": {"more": [(Kind.RESYNC, RESYNC_ENTRY.pack(0, 0, 0))]},
+    "resync": {"more": [(Kind.RESYNC, RegionSet(0, 0, b"").pack())]},
 }
 
 

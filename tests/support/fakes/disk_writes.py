@@ -7,13 +7,13 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
 
-from checkpointd.devices.block.capture.out_of_sync import RegionRange
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
 from tests.support.fakes.proof import ANY_VOLUME
 
-IN_SYNC = (RegionRange(0, 0, 0),)  # the RESYNC of a session in which no region differs
+IN_SYNC = (RegionSet(0, 0, b""),)  # the RESYNC of a session in which no region differs
 
 
 def written(disk: int, offset: int, data: bytes, epoch: int = 1) -> bytes:

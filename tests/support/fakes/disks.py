@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from checkpointd.devices.block.io_stall import Stall
+from checkpointd.devices.block.regions import RegionSet, pack_bits
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native import DigestKey
@@ -16,7 +18,7 @@ from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
 from checkpointd.primary.disk.checksums import LocalChecksums, RegionComparer
 from checkpointd.util.problem import Problem
-from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, RegionsReply, RegionsRequest
+from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, HolesReply, HolesRequest, RegionsReply, RegionsRequest
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.tracking.tracker import Tracker
@@ -51,6 +53,17 @@ def records(pieces: Iterable[memoryview]) -> list[tuple[int, int, bytes | int]]:
             found.append((disk, offset, size if flags else bytes(piece[at : at + size])))
             at += 0 if flags else -(-size // HEAD.size) * HEAD.size
     return found
+
+
+def listed(bitmap: bytes, first: int = 0) -> list[int]:
+    """Return the numbers of the regions in a bitmap that starts at `first`."""
+    return [first + found.start() for found in re.finditer(b"\1", bitmap)]
+
+
+def _data_regions(content: bytes | bytearray) -> bytes:
+    """Count each region that has only zeros as a hole."""
+    zeros = bytes(REGION_BYTES)
+    return bytes(not zeros.startswith(content[at : at + REGION_BYTES]) for at in range(0, len(content), REGION_BYTES))
 
 
 class FakeDisks:
@@ -91,12 +104,16 @@ class FakeDisks:
     def watch(self) -> None:
         self.settle()
 
-    def copy(self, disk: int, regions: Iterable[int]) -> None:
-        self.regions = sorted({(disk, region) for region in regions}.union(self.regions))
+    def copy(self, regions: RegionSet) -> None:
+        disk, first, bitmap = regions
+        self.regions = sorted({(disk, region) for region in listed(bitmap, first)}.union(self.regions))
         self._publish()
 
     def read(self, disk: int, region: int) -> bytes:
         return bytes(self.content[disk][region * REGION_BYTES : (region + 1) * REGION_BYTES])
+
+    def data_regions(self, disk: int, first: int, count: int) -> bytes:
+        return _data_regions(self.content[disk])[first : first + count]
 
     def copy_some(self, regions: int = 1) -> None:
         self.settle()
@@ -139,12 +156,20 @@ class FakeReader:
 class FakeComparison(RegionComparer):
     """A RegionComparer whose secondary replies when the test calls answer()."""
 
-    def __init__(self, disks: Disks, key: DigestKey) -> None:
-        self.asked: list[RegionsRequest] = []
+    def __init__(self, disks: Disks, key: DigestKey, *, sparse: bool = False) -> None:
+        """Unless the secondary's volumes are `sparse`, a search for holes completes at once."""
+        self.sparse = sparse
+        self.asked: list[RegionsRequest | HolesRequest] = []
         self.unreadable: set[tuple[int, int]] = set()  # disk and region, on the secondary
         self.reader = FakeReader()
         self._key = key
         super().__init__(disks, self.asked.append, self.reader)
+
+    def find_holes(self, disk: int, first: int, callback: Callable[[RegionSet], None]) -> None:
+        if self.sparse:
+            super().find_holes(disk, first, callback)
+        else:
+            callback(RegionSet(disk, first, b""))
 
     def answer(
         self, volumes: Sequence[bytes | bytearray], epoch: int = 0, waiting: Iterable[tuple[int, int]] = ()
@@ -153,6 +178,11 @@ class FakeComparison(RegionComparer):
         if not self.asked:
             return
         wanted = self.asked.pop(0)
+        if isinstance(wanted, HolesRequest):
+            data = _data_regions(volumes[wanted.disk])
+            holes = bytes(not has_data and (wanted.disk, n) not in waiting for n, has_data in enumerate(data))
+            self.on_remote(HolesReply(wanted.number, pack_bits(holes[wanted.first :])), self._key)
+            return
         digests = []
         for region in range(wanted.first, wanted.first + wanted.count):
             there = volumes[wanted.disk][region * REGION_BYTES : (region + 1) * REGION_BYTES]

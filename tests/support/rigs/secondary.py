@@ -19,6 +19,7 @@ import zmq
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
@@ -36,7 +37,7 @@ from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.control_client import ControlLink
-from checkpointd.wire.frames import RESYNC_ENTRY, Header, Kind, PartEnd, seal
+from checkpointd.wire.frames import Header, Kind, PartEnd, seal
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.server import Peer
 from checkpointd.wire.sockets import Context, Endpoint, new_context
@@ -336,7 +337,7 @@ class ScriptedEngine:
         content = [(Kind.PAGES, record(RecordType.PAGE_DATA, body))] if pages else []
         content += [(Kind.CONTEXT, self.tail)] if final else []
         content += [(Kind.AUDIT, audit)] if audit else []
-        content += [(Kind.RESYNC, RESYNC_ENTRY.pack(0, 0, 0))] if self._has_disks else []  # no region differs
+        content += [(Kind.RESYNC, RegionSet(0, 0, b"").pack())] if self._has_disks else []  # no region differs
         content += [(Kind.WRITES, writes)] if writes else []
         content += more
         nbytes = sum(len(payload) for _, payload in content)

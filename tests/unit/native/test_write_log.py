@@ -14,7 +14,7 @@ from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, WriteLogOverflowError, format_memory
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
-from tests.support.fakes.disks import Writer, records
+from tests.support.fakes.disks import Writer, listed, records
 from tests.support.processes import TIMEOUT, until
 
 DISKS = (8 << 20, 3 << 20)  # bytes
@@ -82,8 +82,8 @@ def test_overflow_requests_checkpoint_and_keeps_regions(sides: tuple[KillableWri
     assert engine.lost
     with pytest.raises(WriteLogOverflowError):
         engine.take(engine.close_epoch())
-    assert engine.written_after(0, before) == list(range(8))
-    assert engine.written_after(1, before) == []
+    assert listed(engine.written_after(0, before)) == list(range(8))
+    assert listed(engine.written_after(1, before)) == []
     engine.start()
     writer.write(1, 2 << 20, b"y" * 512)
     assert records(engine.take(engine.close_epoch())[0]) == [(1, 2 << 20, b"y" * 512)]
@@ -150,7 +150,7 @@ def test_records_wrap_around_ring(sides: tuple[KillableWriter, WriteLog, int]) -
 def test_synced_epoch_is_stored_in_shared_memory(sides: tuple[KillableWriter, WriteLog, int]) -> None:
     _, engine, _ = sides
     assert engine.synced is None
-    assert engine.written_after(1, 0) == [0, 1, 2]
+    assert listed(engine.written_after(1, 0)) == [0, 1, 2]
     closed = engine.close_epoch()
     engine.synced = SyncedEpoch(b"0123456789abcdef", 77, closed)
     assert engine.synced == SyncedEpoch(b"0123456789abcdef", 77, closed)

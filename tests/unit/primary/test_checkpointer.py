@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from unittest.mock import Mock, call
 
 import pytest
 
+from checkpointd.devices.block.regions import PACKED_MIN
 from checkpointd.native import DigestKey
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.disk.capture import DiskCapture
@@ -15,8 +17,8 @@ from checkpointd.primary.disk.scrub import Findings, Region
 from checkpointd.primary.machine import events as e
 from checkpointd.util.errors import SplitBrainError, StateError
 from checkpointd.util.problem import Problem
-from checkpointd.wire.frames import RESYNC_ENTRY, Kind
-from tests.support.fakes.disks import FakeDisks, records
+from checkpointd.wire.frames import Kind
+from tests.support.fakes.disks import FakeComparison, FakeDisks, records
 
 
 @pytest.mark.parametrize("buffering", [False, True])
@@ -73,7 +75,22 @@ def test_checkpoint_includes_disk_writes_with_or_without_output(disks: FakeDisks
     assert records([frame.payload for frame in checkpointer.part(0) if frame.kind is Kind.WRITES]) == [
         (0, 0, b"x" * 4096)
     ]
-    assert staged.writes == 4096 + 32 + RESYNC_ENTRY.size
+    assert staged.writes == 4096 + 32 + PACKED_MIN + 1
+
+
+def test_sync_size_is_reported_only_after_the_holes_are_found() -> None:
+    """A larger size would charge the holes to the rate limit. After a smaller one, the sync would count as stalled."""
+    with closing(FakeDisks([8 << 20])) as disks:
+        disks.write(0, 0, b"x" * 4096)
+        memory = Mock(key=DigestKey(bytes(32)))
+        comparison = FakeComparison(disks, memory.key, sparse=True)
+        checkpointer = Checkpointer(Mock(), memory, DiskCapture(disks, 1, comparison, Mock()), Mock(), Mock(), Mock())
+        checkpointer.sync = sync = Mock(disk_pause_at=0)
+        for part in range(2):
+            checkpointer.capture_disks(e.CaptureDisks(0, 1, part, start_resync=not part))
+            comparison.answer([bytes(8 << 20)])
+            comparison.read_some()
+    assert {each.args[0] for each in sync.resynced.mock_calls} == {1 << 20}
 
 
 def test_checkpoint_with_write_log_overflow_is_undone(disks: FakeDisks) -> None:

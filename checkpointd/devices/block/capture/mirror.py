@@ -19,13 +19,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final, assert_never
 
-from checkpointd.devices.block import dm, io_stall
+from checkpointd.devices.block import dm, io_stall, loop, open_volume, sparse
 from checkpointd.devices.block.capture import dm_mirror_log
 from checkpointd.devices.block.capture.mirror_machine import HEALTHY, MirrorMachine, MirrorState, MirrorStep
 from checkpointd.devices.block.capture.nbd_server import LOCK_TIMEOUT, NbdServer, WriteLogClient
 from checkpointd.devices.block.dm import Device
 from checkpointd.devices.block.io_stall import DeviceProgress, Stall, longest
 from checkpointd.devices.block.nbd_device import MARGIN
+from checkpointd.devices.block.regions import RegionBitmap, RegionSet
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.devices.block.tracking.tracker import Tracker
@@ -99,7 +100,7 @@ class MirroredDisks:
         # Guards `_requested` and the published progress. A table swap holds `_lock` until the writes in flight
         # complete, and under backpressure these wait for the thread that calls copy().
         self._requesting = threading.Lock()
-        self._requested: list[tuple[int, Sequence[int]]] = []  # the arguments of copy() that no disk has yet
+        self._requested: list[RegionSet] = []  # the arguments of copy() that no disk has yet
         self._orphaned = False  # see WriteLogClient.is_orphaned()
         self._stopping = False
         self._wake = Wake()  # wakes the thread for a new copy, or for `_stopping`
@@ -132,15 +133,18 @@ class MirroredDisks:
             self._update_copy()
         self._wake.set()
 
-    def copy(self, disk: int, regions: Sequence[int]) -> None:
+    def copy(self, regions: RegionSet) -> None:
         """Have the kernel copy these regions to the NBD server."""
         with self._requesting:
-            self._requested.append((disk, regions))
-            self.write_log.copy_left += len(regions) * REGION_BYTES
+            self._requested.append(regions)
+            self.write_log.copy_left += regions.bitmap.count(1) * REGION_BYTES
         self._wake.set()
 
     def read(self, disk: int, region: int) -> bytes:
         return self._disks[disk].read(region)
+
+    def data_regions(self, disk: int, first: int, count: int) -> bytes:
+        return self._disks[disk].data_regions(first, count)
 
     def stall(self) -> Stall | None:
         return longest(disk.stall() for disk in self._disks)
@@ -272,8 +276,8 @@ class MirroredDisks:
     def _update_copy(self) -> None:
         """Pass the requested regions to their disks, and store the remaining bytes of the copy in the write log."""
         with self._requesting:
-            for number, regions in self._requested:
-                self._disks[number].copy(regions)
+            for regions in self._requested:
+                self._disks[regions.disk].copy(regions)
             self._requested.clear()
             self.write_log.copy_left = sum(disk.left for disk in self._disks)
 
@@ -295,7 +299,7 @@ class _Disk:
         self.name = name
         self.nbd = nbd
         self.left = 0  # bytes that are still to be copied
-        self._pending: list[int] = []  # regions to copy that were not passed to the kernel yet
+        self._pending = RegionBitmap(number)  # regions to copy that were not passed to the kernel yet
         self._submitted: list[int] = []  # regions of the last copy step
         self._step_end: int | None = None  # the write log's head after that step; None: it is in progress
         self._device = dm.device_name(uuid, name)
@@ -357,9 +361,9 @@ class _Disk:
         try:
             mirror = self.read_status()
             copying = mirror.regions - mirror.in_sync if mirror else 0
-            self.left = (len(self._pending) + copying) * REGION_BYTES
+            self.left = (self._pending.count + copying) * REGION_BYTES
             may_copy = not (copying or hold_copy) and self._is_step_due()
-            steps = self.machine.poll(mirror, pending=bool(self._pending), may_copy=may_copy)
+            steps = self.machine.poll(mirror, pending=self._pending.count > 0, may_copy=may_copy)
             if mirror and MirrorStep.TO_LINEAR in steps:
                 log.error(
                     "The mirror of disk %s has failed: its status is %s (volume, NBD server; A is healthy). "
@@ -395,9 +399,9 @@ class _Disk:
         """See MirroredDisks.watch(). Raises OSError."""
         mirror = dm.mirror(self._device)
         if mirror is None:  # all regions are marked, and the engine determines which of them to copy
-            self._pending = []
+            self._pending = RegionBitmap(self._number)
         elif self.machine.state is MirrorState.COPYING:  # the last copy step may be incomplete
-            self.copy(self._submitted)
+            self._copy_again(self._submitted)
         self._submitted = []
         self._perform(self.machine.watch(mirror))
 
@@ -410,10 +414,21 @@ class _Disk:
             raise OSError(errno.EAGAIN, f"disk {self.name} is not in sync")
         self._load_mirror(None)
 
-    def copy(self, regions: Sequence[int]) -> None:
+    def copy(self, regions: RegionSet) -> None:
         """See MirroredDisks.copy()."""
-        self._pending = sorted({*self._pending, *regions})
-        self.left = len(self._pending) * REGION_BYTES
+        self._pending.add(regions)
+        self.left = self._pending.count * REGION_BYTES
+
+    def _copy_again(self, regions: Sequence[int]) -> None:
+        for region in regions:
+            self.copy(RegionSet.only(self._number, region))
+
+    def data_regions(self, first: int, count: int) -> bytes:
+        """See Disks.data_regions()."""
+        device, file = Path(dm.path_of(self._storage)), loop.backing_file(self._storage)
+        # Only the file shows the holes of a loop device.
+        with open_volume.of_device(device, file if file and not loop.offset(self._storage) else device) as volume:
+            return sparse.data_regions(volume.source, first, count)
 
     def read(self, region: int) -> bytes:
         """Read a region of the volume. Raises OSError."""
@@ -456,12 +471,16 @@ class _Disk:
 
     def _copy_some(self, count: int) -> None:
         """Have the kernel copy the next `count` pending regions."""
-        some, rest = self._pending[:count], self._pending[count:]
+        some = [self._pending.pop() for _ in range(min(count, self._pending.count))]
         # Until a region is copied, the kernel writes to the volume alone there. The next engine must resync it.
         self._write_log.mark(self._number, some)
-        with dm_mirror_log.device(dm_mirror_log.render(-(-self._size // REGION_BYTES), some)) as sync_log:
-            self._load_mirror(sync_log)
-        self._submitted, self._pending, self._step_end = some, rest, None
+        try:
+            with dm_mirror_log.device(dm_mirror_log.render(-(-self._size // REGION_BYTES), some)) as sync_log:
+                self._load_mirror(sync_log)
+        except OSError:
+            self._copy_again(some)
+            raise
+        self._submitted, self._step_end = some, None
 
     def _load_mirror(self, sync_log: Device | None) -> None:
         """Swap the table for a mirror. `sync_log`: lists the regions that are in sync; None: all are."""

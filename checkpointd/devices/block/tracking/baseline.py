@@ -13,6 +13,8 @@ from __future__ import annotations
 import zlib
 from typing import Final, NamedTuple
 
+from checkpointd.devices.block.regions import pack_bits, unpack_bits
+
 REGION_BYTES: Final = 1 << 20  # CK_REGION_BYTES of csrc/write_log.h; the hotplug script must not load compiled code
 REGIONS_MAX: Final = 1 << 24  # of one bitmap, which bounds what a peer can make this host allocate: a disk of 16 TiB
 
@@ -61,16 +63,19 @@ def union(a: bytes, b: bytes) -> bytes:
 
 def compress(bitmap: bytes) -> bytes:
     """Return a bitmap in the form in which it is stored and sent."""
-    return zlib.compress(bitmap)
+    # One more bit marks the end. zlib's default search for matches is slow on scattered bits, and gains nothing.
+    stream = zlib.compressobj(strategy=zlib.Z_RLE)
+    return stream.compress(pack_bits(bitmap + b"\1")) + stream.flush()
 
 
 def decompress(data: bytes) -> bytes:
     """Reverse compress(). Raises ValueError."""
     stream = zlib.decompressobj()
     try:
-        bitmap = stream.decompress(data, REGIONS_MAX)
+        bitmap = unpack_bits(stream.decompress(data, REGIONS_MAX // 8 + 1))
     except zlib.error as error:
         raise ValueError(str(error)) from error
-    if not stream.eof or stream.unused_data or bitmap.translate(None, b"\0\1"):
+    end = bitmap.rfind(1)
+    if not stream.eof or stream.unused_data or not 0 <= end <= REGIONS_MAX:
         raise ValueError("not a bitmap")
-    return bitmap
+    return bitmap[:end]

@@ -13,7 +13,6 @@ volume's integrity is unknown: the guest does not boot from it, and no resync ov
 from __future__ import annotations
 
 import fcntl
-import heapq
 import logging
 import os
 import time
@@ -178,7 +177,7 @@ class ChangeLog:
 
         def closed(record: ChangeRecord) -> ChangeRecord:
             eras = era_map.read(era_file, record.map_format)
-            recent = heapq.nlargest(FINGERPRINT_REGIONS, filter(eras.__getitem__, range(len(eras))), eras.__getitem__)
+            recent = era_map.latest(eras, FINGERPRINT_REGIONS)
             offsets = [region * REGION_BYTES for region in recent] + [each.offset for each in record.fingerprint]
             write_evidence.flush(volume)
             extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:FINGERPRINT_REGIONS]
@@ -452,7 +451,7 @@ def _clean(size: int) -> bytes:
 
 def _merged(record: ChangeRecord, eras: Sequence[int]) -> bytes:
     """Return the bitmap of a record together with its era map."""
-    written = bytes(era >= record.era for era in eras)
+    written = era_map.written_since(eras, record.era)
     return bitmaps.union(bitmaps.resized(record.dirty, len(written)), written)
 
 

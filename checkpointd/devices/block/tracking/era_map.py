@@ -11,13 +11,17 @@ before the write reaches the volume, so a map is complete after a power failure.
 
 from __future__ import annotations
 
+import heapq
 import struct
 from array import array
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import StrEnum
 from functools import cache
+from itertools import chain
 from pathlib import Path
 from typing import BinaryIO, Final
+
+from checkpointd.devices.block.regions import unpack_bits, without
 
 
 class EraMapFormat(StrEnum):
@@ -34,6 +38,9 @@ _ARRAY_BLOCK: Final = struct.Struct("<4x I I I 8x")  # capacity, entries, size o
 _WRITE_SET: Final = struct.Struct("<I Q")  # bits, root
 _MAGIC, _VERSION, _INTERNAL_NODE, _NO_ROOT = 2126579579, 1, 1, 0
 _SUPERBLOCK_XOR, _NODE_XOR, _ARRAY_XOR = 146538381, 121107, 595846735  # each kind of block has its own checksum
+_POLYNOMIAL: Final = 0x82F63B78  # of CRC-32C, with the lowest bit first
+_GROUP: Final = 8192  # regions whose eras are processed at once, or skipped if all are 0
+_UNWRITTEN: Final = bytes(4 * _GROUP)
 
 
 def size_of(kind: EraMapFormat, regions: int) -> int:
@@ -57,6 +64,33 @@ def read(path: Path, kind: EraMapFormat, superblock: int = 0) -> array[int]:
         return array("I", file.read()) if kind is EraMapFormat.FLAT else _read_dm_era(file, superblock)
 
 
+def written_since(eras: Sequence[int], era: int) -> bytes:
+    """Return the bitmap of the regions whose era is at least `era`, which is 1 to 2^31. `eras`: from read()."""
+    # A group is one integer with 32 bits per region. The subtraction leaves the top bit of those with a high era set.
+    ones = int.from_bytes(b"\1\0\0\0" * min(len(eras), _GROUP), "little")
+    tops, limits, bitmap = ones << 31, ones * era, bytearray(len(eras))
+    for first, group in _written_groups(eras):
+        values = int.from_bytes(group, "little")
+        found = (((values | tops) - limits) | values) & tops
+        bitmap[first : first + len(group)] = (found >> 31).to_bytes(4 * len(group), "little")[::4]
+    return bytes(bitmap)
+
+
+def latest(eras: Sequence[int], count: int) -> list[int]:
+    """Return up to `count` written regions with the highest eras, highest first. `eras`: from read()."""
+    groups = sorted(heapq.nlargest(count, _written_groups(eras), lambda each: max(each[1])))
+    regions = chain.from_iterable(range(first, first + len(group)) for first, group in groups)
+    return sorted(filter(eras.__getitem__, regions), key=eras.__getitem__, reverse=True)[:count]
+
+
+def _written_groups(eras: Sequence[int]) -> Iterator[tuple[int, array[int]]]:
+    """Yield the first region and the eras of each group that has a write."""
+    for first in range(0, len(eras), _GROUP):
+        group = array("I", eras[first : first + _GROUP])
+        if not _UNWRITTEN.startswith(group.tobytes()):
+            yield first, group
+
+
 def _read_dm_era(file: BinaryIO, superblock: int) -> array[int]:
     block = _block(file, superblock, _SUPERBLOCK_XOR)
     _, _, magic, version, regions, current, _, current_root, archive, era_root = _SUPERBLOCK.unpack_from(block)
@@ -70,12 +104,20 @@ def _read_dm_era(file: BinaryIO, superblock: int) -> array[int]:
     if not superblock and current_root != _NO_ROOT:  # a snapshot does not own the current write set
         write_sets.append((current, current_root))
     for era, root in write_sets:
-        bits = f"{int.from_bytes(_array(file, root), 'little'):b}"[::-1][:regions]
-        region = bits.find("1")
-        while region >= 0:
-            eras[region] = max(eras[region], era)
-            region = bits.find("1", region + 1)
+        written = unpack_bits(_array(file, root))
+        for first in range(0, regions, _GROUP):
+            if 1 in (some := written[first : min(first + _GROUP, regions)]):
+                eras[first : first + len(some)] = _raised(eras[first : first + len(some)], some, era)
     return eras
+
+
+def _raised(eras: array[int], bitmap: bytes, era: int) -> array[int]:
+    """Return `eras` with at least `era` for the regions in a bitmap."""
+    words = bytearray(4 * len(eras))
+    words[::4] = without(bitmap, written_since(eras, era))
+    ones = int.from_bytes(words, "little")
+    values = int.from_bytes(eras, "little") & ~(ones * 0xFFFFFFFF) | ones * era
+    return array("I", values.to_bytes(len(words), "little"))
 
 
 def _array(file: BinaryIO, root: int) -> bytes:
@@ -105,17 +147,34 @@ def _block(file: BinaryIO, number: int, xor: int) -> bytes:
     """Return a block whose checksum is correct. Raises ValueError."""
     file.seek(number * _BLOCK)
     block = file.read(_BLOCK)
-    table, crc = _crc32c_table(), 0xFFFFFFFF
-    for byte in block[4:]:
-        crc = table[(crc ^ byte) & 0xFF] ^ crc >> 8
-    if len(block) != _BLOCK or crc ^ xor != int.from_bytes(block[:4], "little"):
+    if len(block) != _BLOCK or _crc32c(block[4:]) ^ xor != int.from_bytes(block[:4], "little"):
         raise ValueError(f"block {number} has a wrong checksum")
     return block
 
 
+def _crc32c(data: bytes) -> int:
+    """Return the CRC-32C of a block's content, without the final inversion.
+
+    Python has no such function, and the hotplug script must not load compiled code. A CRC is linear, so each step
+    replaces the first half of the remaining bits by their effect on the rest ("Fast CRC Computation for Generic
+    Polynomials Using PCLMULQDQ Instruction", Intel, 2009).
+    """
+    return _shifted_out(int.from_bytes(data, "little") ^ 0xFFFFFFFF, 8 * len(data))
+
+
+def _shifted_out(value: int, bits: int) -> int:
+    """Return the CRC register after the lowest `bits` of `value` have passed through it."""
+    while bits:
+        half = (bits + 1) // 2
+        passed, value, bits = value, value >> half, bits - half
+        passed ^= value << half
+        for shift in _effect(half):
+            value ^= passed << shift
+    return value
+
+
 @cache
-def _crc32c_table() -> list[int]:
-    table = [*range(256)]
-    for _ in range(8):
-        table = [crc >> 1 ^ (0x82F63B78 if crc & 1 else 0) for crc in table]
-    return table
+def _effect(bits: int) -> list[int]:
+    """Return the positions of the ones in the CRC register after `bits` steps that start with 1."""
+    register = _shifted_out(_POLYNOMIAL, bits - 1)
+    return [position for position in range(32) if register >> position & 1]

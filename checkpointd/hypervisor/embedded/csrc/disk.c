@@ -160,20 +160,17 @@ static uint64_t end_of_region(const struct disk *disk, uint64_t offset)
 /* Update the copy's progress, and continue with the current region or the first requested one. The lock is held. */
 static void find_region(struct disk *disk)
 {
-    uint64_t left = 0, next = size_of(disk);
+    uint64_t done = disk->copied < size_of(disk) ? disk->copied % CK_REGION_BYTES : 0;
 
-    for (uint64_t at = 0, end; at < size_of(disk); at = end) {
-        end = end_of_region(disk, at);
-        if (!disk->wants[at / CK_REGION_BYTES])
-            continue;
-        bool begun = disk->copied > at && disk->copied < end;
-
-        if (begun || left == 0)
-            next = begun ? disk->copied : at;
-        left += end - (begun ? disk->copied : at);
+    if (!disk->wanted_bytes) {
+        disk->copied = size_of(disk);
+        done = 0;
+    } else if (!done) {
+        while (!disk->wants[disk->wanted_from])
+            disk->wanted_from++;
+        disk->copied = disk->wanted_from * CK_REGION_BYTES;
     }
-    disk->copied = next;
-    STORE(ck_write_log_state(disk->wlog)->copy_left, left);
+    STORE(ck_write_log_state(disk->wlog)->copy_left, disk->wanted_bytes - done);
 }
 
 /* A copy leaves a quarter of the ring for the guest's writes. If those keep the ring full, the copy continues whenever
@@ -208,8 +205,10 @@ static int copy_piece(struct disk *disk)
     pthread_mutex_lock(&disk->lock);
     if (rc == 0 && disk->copies == copies) {
         disk->copied = at + bytes;
-        if (disk->copied == end_of_region(disk, at))
+        if (disk->copied == end_of_region(disk, at)) {
             disk->wants[at / CK_REGION_BYTES] = false;
+            disk->wanted_bytes -= disk->copied - at / CK_REGION_BYTES * CK_REGION_BYTES;
+        }
         find_region(disk);
     }
     return rc;
@@ -441,12 +440,19 @@ void disk_watch(struct disk *disk)
     pthread_mutex_unlock(&disk->lock);
 }
 
-void disk_copy(struct disk *disk, const uint64_t *regions, uint64_t nr)
+void disk_copy(struct disk *disk, uint64_t first, const uint8_t *bitmap, uint64_t nr)
 {
     pthread_mutex_lock(&disk->lock);
-    for (uint64_t i = 0; i < nr; i++)
-        if (regions[i] * CK_REGION_BYTES < size_of(disk))
-            disk->wants[regions[i]] = true;
+    if (!disk->wanted_bytes || first < disk->wanted_from)
+        disk->wanted_from = first;
+    for (uint64_t i = 0; i < nr; i++) {
+        uint64_t at = (first + i) * CK_REGION_BYTES;
+
+        if (bitmap[i] && at < size_of(disk) && !disk->wants[first + i]) {
+            disk->wants[first + i] = true;
+            disk->wanted_bytes += end_of_region(disk, at) - at;
+        }
+    }
     find_region(disk);
     pthread_cond_broadcast(&disk->changed);
     pthread_mutex_unlock(&disk->lock);
@@ -460,6 +466,7 @@ void disk_detach(struct disk *disk)
     pthread_mutex_lock(&disk->lock);
     disk->copies++;
     memset(disk->wants, 0, (size_of(disk) / CK_REGION_BYTES + 1) * sizeof *disk->wants);
+    disk->wanted_bytes = 0;
     find_region(disk);
     pthread_mutex_unlock(&disk->lock);
 }

@@ -45,6 +45,8 @@ struct disk {
     uint32_t nr_busy;       /* dequeued, but not yet on the disk */
     uint32_t done[DISK_SLOTS], nr_done;
     bool *wants;            /* for each region: it is still to be copied */
+    uint64_t wanted_bytes;  /* the size of these regions */
+    uint64_t wanted_from;   /* none of them is before this region */
     uint64_t copied;        /* the next byte to copy; the disk's size: nothing to copy */
     uint64_t copy_end;      /* the write log's position after the copy's last record */
     uint64_t copies;        /* generation counter, so that the thread detects a restarted copy */
@@ -80,8 +82,8 @@ int64_t disk_batch(struct disk *disk);
 void disk_watch(struct disk *disk);
 /* Start a new era, and return its number. The batch in progress belongs to an earlier one. */
 uint32_t disk_next_era(struct disk *disk);
-/* Add these regions to the copy, which runs concurrently with the guest's writes. */
-void disk_copy(struct disk *disk, const uint64_t *regions, uint64_t nr);
+/* Add regions to the copy, which runs concurrently with the guest's writes. `bitmap`: a byte for each of `nr`. */
+void disk_copy(struct disk *disk, uint64_t first, const uint8_t *bitmap, uint64_t nr);
 /* The engine has detached: stop logging and copying. */
 void disk_detach(struct disk *disk);
 

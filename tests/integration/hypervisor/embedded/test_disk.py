@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.hypervisor.base import Disks, Domain, EndReason
 from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -21,6 +22,7 @@ from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
+from tests.support.fakes.disks import listed
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until
 from tests.support.rigs.backends import Table
@@ -44,7 +46,7 @@ def copied(domain: Domain, path: Path) -> tuple[Disks, ShadowDisk, int]:
         assert time.monotonic() < deadline, "the write log always overflows"
         disks.write_log.start()
         disks.watch()
-        disks.copy(0, range(disks.write_log.regions(0)))
+        disks.copy(RegionSet(0, 0, b"\1" * disks.write_log.regions(0)))
         with suppress(WriteLogOverflowError):
             while disks.write_log.copy_left:
                 shadow.take(disks.write_log, disks.write_log.close_epoch())
@@ -111,8 +113,8 @@ def test_guest_boots_from_disk_of_killed_host(
     assert client_of(again, transports, "d").request("get", "n").value == "2"
     with closing(primary.hypervisor.attach(again.domid)) as domain:
         assert domain.disks is not None
-        assert len(domain.disks.write_log.written_after(0, 1 << 40)) == 0
-        assert len(domain.disks.write_log.written_after(0, 0)) == 8
+        assert len(listed(domain.disks.write_log.written_after(0, 1 << 40))) == 0
+        assert len(listed(domain.disks.write_log.written_after(0, 0))) == 8
 
 
 def test_promoted_guest_reissues_writes_in_flight(primary: Side, secondary: Side, tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import pytest
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture import nbd_server
 from checkpointd.devices.block.capture.mirror import POLL_INTERVAL, MirroredDisks
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.primary.disk.resync import DiskResync
@@ -123,7 +124,7 @@ class Guest:
         """Start a session: resync the shadow, and return how many bytes were sent. `every`: seconds between parts."""
         self.disks.write_log.start()
         self.disks.watch()
-        self.disks.copy(0, self.disks.write_log.written_after(0, self.has))
+        self.disks.copy(RegionSet(0, 0, self.disks.write_log.written_after(0, self.has)))
         sent = 0
         deadline = time.monotonic() + 60
         while self.disks.write_log.copy_left:
@@ -143,6 +144,7 @@ class Guest:
             comparison.answer([self.shadow.path.read_bytes()])
             comparison.read_some()
             copy.advance()
+            copy.take_skipped()
             self.epoch()
             assert time.monotonic() < deadline
         self.epoch()

@@ -23,6 +23,7 @@ from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
+from tests.support.fakes.disks import listed
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
@@ -132,6 +133,14 @@ def test_metadata_after_a_power_failure_has_every_completed_write(dom0: Dom0, tm
     assert dirty(dom0.log.reopen(dom0.volume)) == [2, 35_000]
 
 
+def test_engine_finds_the_holes_of_a_raw_file_below_the_mirror(dom0: Dom0) -> None:
+    device = dom0.add()
+    with dom0.engine() as disks:
+        write(device, 30_003)
+        assert listed(disks.data_regions(0, 30_000, 100)) == [3]
+    dom0.remove()
+
+
 def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0: Dom0) -> None:
     device = dom0.synced()
     with dom0.engine() as disks:
@@ -143,7 +152,7 @@ def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0:
         )
         closed = disks.write_log.close_epoch()
         write(device, 4)
-        assert (live(tracker), disks.write_log.written_after(0, closed)) == ([4], [4])
+        assert (live(tracker), listed(disks.write_log.written_after(0, closed))) == ([4], [4])
     dom0.remove()
     write(dom0.volume, 4)
     assert dom0.log.inspect(dom0.volume).integrity is Integrity.MODIFIED

@@ -18,6 +18,7 @@ import pytest
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
 from checkpointd.devices.block.nbd_device import TIMEOUT
+from checkpointd.devices.block.regions import RegionSet
 from tests.support.processes import until, wait_stopped
 from tests.system.uml.inside.mirrored_guest import DEVICE, SIZE, Guest
 
@@ -60,7 +61,7 @@ def test_resync_under_backpressure_completes_without_an_overflow(
                     write_log.close_epoch()  # otherwise the same records would be overwritten
                     time.sleep(TIMEOUT / 10)
                 if not part:
-                    guest.disks.copy(0, range(ring >> 21))
+                    guest.disks.copy(RegionSet(0, 0, b"\1" * (ring >> 21)))
                 guest.epoch()
                 if part > 1 and not write_log.copy_left:
                     break

@@ -12,6 +12,7 @@ import pytest
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture import mirror as module
 from checkpointd.devices.block.capture.mirror import POLL_INTERVAL, WRITE_LOG_DELETED
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import until
@@ -61,7 +62,7 @@ def test_copy_pauses_at_the_requested_position(guest: Guest) -> None:
     recorder.pause_copy_at(SIZE // 2)
     with guest.writing():
         guest.disks.watch()
-        guest.disks.copy(0, range(REGIONS))
+        guest.disks.copy(RegionSet(0, 0, b"\1" * REGIONS))
         until(lambda: guest.epoch() >= 0 and recorder.copy_left <= SIZE // 2, "half of the disk is copied")
         time.sleep(10 * module.COPY_POLL_INTERVAL)
         assert recorder.copy_left >= SIZE // 2 - recorder.ring_bytes // module.RING_SHARE, "one piece too many at most"

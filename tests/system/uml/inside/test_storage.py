@@ -98,6 +98,7 @@ class Host:
                 comparison.answer([shadow.path.read_bytes()])
                 comparison.read_some()
                 copy.advance()
+                copy.take_skipped()
                 left = copy.left
                 shadow.take(disks.write_log, disks.write_log.close_epoch())
                 return not left

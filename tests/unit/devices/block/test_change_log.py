@@ -123,7 +123,9 @@ def test_difference_is_the_union_only_with_a_shared_sync_point(theirs: SyncPoint
     assert difference(Baseline((POINTS,), b"\1\0\0\0"), Baseline((theirs,), b"\0\1\0"), 4) == expected
 
 
-@pytest.mark.parametrize("data", [b"", b"junk", zlib.compress(b"\2"), zlib.compress(bytes(REGIONS_MAX + 1))], ids=len)
+@pytest.mark.parametrize(
+    "data", [b"", b"junk", zlib.compress(b"\0"), zlib.compress(b"\1" * (REGIONS_MAX // 8 + 2))], ids=len
+)
 def test_decompress_of_a_hostile_bitmap_raises(data: bytes) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - the text is zlib's
         decompress(data)
@@ -377,9 +379,9 @@ def test_tracking_clears_regions_only_after_a_later_epoch_is_synced(host: Host) 
 def test_narrow_clears_regions_only_for_a_sync_point_with_known_later_writes(
     host: Host, session: str, epoch: int, later: list[int] | None, expected: list[int]
 ) -> None:
-    def written_later(_: int) -> list[int] | None:
+    def written_later(_: int) -> bytes | None:
         host.write(8)  # too late for the result
-        return later
+        return bytes(region in later for region in range(REGIONS)) if later else None
 
     host.write(7)
     ChangeTracking({0: host.tracker()}, lambda call: call()).narrow(session, epoch, written_later)

@@ -145,7 +145,7 @@ def test_identical_regions_are_listed_not_sent(guest: FakeDisks) -> None:
         comparison.read_some()
     assert guest.regions == [(0, 1)]
     disk_capture.take(0, KEY)
-    _, frame, _ = disk_capture.frames(0)
+    *_, frame, _ = disk_capture.frames(0)
     assert frame.kind is Kind.UNCHANGED
     regions = [(0, 0, KEY.digest(peer[0][:REGION_BYTES])), (1, 0, KEY.digest(peer[1]))]
     assert [*UNCHANGED_ENTRY.iter_unpack(frame.payload)] == regions
@@ -222,6 +222,8 @@ def test_resume_point_with_many_interruptions_stays_small_and_overstates_nothing
 class Model(RuleBasedStateMachine):
     """A guest that writes, engines that restart, and a secondary that applies complete epochs to its volumes."""
 
+    sparse = False
+
     def __init__(self) -> None:
         super().__init__()
         self.guest = FakeDisks(SIZES)
@@ -233,7 +235,7 @@ class Model(RuleBasedStateMachine):
 
     def begin(self) -> None:
         self.guest.detach()
-        self.comparison = FakeComparison(self.guest, KEY)
+        self.comparison = FakeComparison(self.guest, KEY, sparse=self.sparse)
         self.disk_capture = DiskCapture(self.guest, 2, self.comparison, Mock())
         self.disk_capture.start_session(self.peer)
         self.copies = True  # start_resync() has to come next
@@ -367,8 +369,17 @@ class Model(RuleBasedStateMachine):
         self.guest.close()
 
 
+class SparseModel(Model):
+    """Each region that has only zeros is a hole, on both hosts."""
+
+    sparse = True
+
+
 TestModel = Model.TestCase
-TestModel.settings = settings(max_examples=100, stateful_step_count=40, deadline=None, derandomize=True)
+TestSparseModel = SparseModel.TestCase
+TestModel.settings = TestSparseModel.settings = settings(
+    max_examples=50, stateful_step_count=40, deadline=None, derandomize=True
+)
 
 
 class Planted(NamedTuple):

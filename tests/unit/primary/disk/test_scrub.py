@@ -12,6 +12,7 @@ import pytest
 from checkpointd.daemon.status import ScrubStatus
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.io_stall import Stall
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.native import DigestKey
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.primary.disk import scrub
@@ -190,6 +191,7 @@ def test_delayed_write_causes_mismatch_without_recheck(hosts: Hosts, monkeypatch
 @pytest.mark.parametrize("waiting", [False, True])
 def test_rate_is_independent_of_epochs_and_output_only_delays(hosts: Hosts, epochs_per_s: int, waiting: bool) -> None:
     comparer = Mock(compare=Mock(side_effect=lambda _disk, _first, _count, done: done([])))
+    comparer.find_holes = lambda disk, first, callback: callback(RegionSet(disk, first, b""))
     paced = Scrub(hosts.guest, comparer)
     for epoch in range(20 * epochs_per_s + 1):
         hosts.sync()

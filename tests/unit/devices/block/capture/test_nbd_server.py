@@ -31,7 +31,7 @@ from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.util import codec
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError
-from tests.support.fakes.disks import records
+from tests.support.fakes.disks import listed, records
 from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FLUSH, READ, TRIM, WRITE, WRITE_ZEROES, FakeKernel
 from tests.support.processes import TIMEOUT, stop_process, until
@@ -102,7 +102,7 @@ def assert_tracked(client: WriteLogClient, closed: int, load: Load) -> None:
     """Check that a resync of the regions written after epoch `closed` reproduces the disks."""
     copied = [bytearray(size) for size in DISKS.values()]
     for disk, content in enumerate(load.content):
-        for region in client.write_log.written_after(disk, closed):
+        for region in listed(client.write_log.written_after(disk, closed)):
             at = slice(region * REGION_BYTES, (region + 1) * REGION_BYTES)
             copied[disk][at] = content[at]
     assert copied == load.content
@@ -308,7 +308,7 @@ def test_next_engine_keeps_server_and_write_log(host: HostWithDisks, old_supervi
     server = host.wait_nbd_pid()
     if old_supervisor == "stopped":
         stop_process(host.supervisors[0])
-    assert host.start_engine().write_log.written_after(0, closed) == [5]
+    assert listed(host.start_engine().write_log.written_after(0, closed)) == [5]
     with suppress(ProcessLookupError):  # it has already exited
         os.kill(host.supervisors[0], signal.SIGCONT)
     host.wait_gone(host.supervisors[0])
