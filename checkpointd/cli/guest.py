@@ -97,8 +97,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=units.parse_size,
         default=0,
         metavar="SIZE",
-        help="disk size, such as 8MiB; a multiple of 4KiB. The disk is a file in the run directory, and the next guest "
-        "with the same --uuid boots from it (default: no disk)",
+        help="disk size, such as 8MiB or 2TiB; a multiple of 4KiB. The disk is a sparse file in the run directory, and "
+        "the next guest with the same --uuid boots from it (default: no disk)",
+    )
+    arguments.other_options(parser).add_argument(
+        "--disk-data",
+        type=units.parse_size,
+        default=0,
+        metavar="SIZE",
+        help="spread this much data over a new disk, so that its sync takes time; a multiple of 1MiB (default: none)",
     )
     parser.add_argument("--name", default="", help="name (default: guest-DOMID)")
     arguments.other_options(parser).add_argument("--uuid", type=UUID, help="UUID (default: random)")
@@ -236,6 +243,7 @@ def _run(args: argparse.Namespace) -> int:
             program=args.program,
             memory=args.memory,
             disk=args.disk,
+            disk_data=args.disk_data,
             domid=args.domid,
             uuid=str(args.uuid) if args.uuid else "",
             name=args.name,

@@ -270,11 +270,20 @@ class CachedState(Request[ClusterState | None]):
 
 
 @dataclass(frozen=True)
+class SparseDisks(Request[dict[str, int]]):
+    """Return the allocated bytes of each disk of a guest whose volume on the host is thin or a sparse file."""
+
+    info: DomainInfo
+    timeout = TOOLSTACK_TIMEOUT
+
+
+@dataclass(frozen=True)
 class PrepareStandby(Request[Problem | None]):
     """Check that the host can be the guest's standby, and create its volumes. Return why it cannot."""
 
     spec: GuestSpec
     owner: Host
+    sparse: Mapping[str, int]  # the owner's reply to SparseDisks
     timeout = PREPARE_TIMEOUT
 
 

@@ -3,6 +3,9 @@
 I/O bypasses the page cache (O_DIRECT). A guest's disk is a device stacked on the volume, so its writes would leave
 stale blocks in that cache. The exception is a raw file whose file system has no direct access to 512-byte sectors; a
 guest's loop device uses the cache of such a file too.
+
+A sparse volume stays sparse: blocks of zeros become holes. They are recognized by their content, because the kernel's
+mirror copies the primary's holes as data.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ import fcntl
 import mmap
 import os
 import stat
+import struct
 import sys
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -35,6 +39,10 @@ STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
 # Bytes that a log leaves free in its file system. A failover has to write its records there.
 RESERVE: Final = 64 << 20
 _PUNCH_HOLE: Final = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+_BLKDISCARD: Final = 0x1277  # <linux/fs.h>
+_FILE_HOLE: Final = 4 << 10  # bytes; the smallest hole of a raw file is one block of its file system
+_THIN_HOLE: Final = 64 << 10  # bytes; the smallest chunk that a thin pool can have
+_ZEROS: Final = bytes(_THIN_HOLE)
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
@@ -114,6 +122,7 @@ class DirectFile:
             self._opened = os.fstat(self._fd)
             self.is_raw_file = stat.S_ISREG(self._opened.st_mode)
             self.size, self.sector = self._measure()
+            self._is_sparse = sparse.is_sparse(Path(f"/proc/self/fd/{self._fd}"))
             # The file's status after the last sync. None while writes are unsynced: NFS dates them when they arrive.
             self._synced: os.stat_result | None = self._opened
             self._foreign_write = False  # the modification time changed while this object had nothing unsynced
@@ -126,6 +135,10 @@ class DirectFile:
         with self._reading:
             if self._fd < 0:
                 raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+            if self._is_sparse:
+                with self._calls.timing(self.name):
+                    if sparse.is_hole(self._fd, offset, length):
+                        return bytes(length)
             if not self._direct:  # a scrub must read the disk, not a cached copy
                 os.posix_fadvise(self._fd, offset, length, os.POSIX_FADV_DONTNEED)
             while done < length:
@@ -140,6 +153,10 @@ class DirectFile:
         return b"".join(pieces)  # does not copy a single piece
 
     def write(self, offset: int, data: BytesLike) -> None:
+        for at, rest in self._make_holes(Runs(memoryview(data), [offset], [len(data)])).each():
+            self._write(at, rest)
+
+    def _write(self, offset: int, data: BytesLike) -> None:
         self._will_write()
         for at in range(0, len(data), STEP):
             step = min(STEP, len(data) - at)
@@ -150,6 +167,7 @@ class DirectFile:
                     done += os.pwritev(self._fd, [self._view[done:step]], offset + at + done)
 
     def write_scattered(self, runs: Runs) -> None:
+        runs = self._make_holes(runs)
         if 1 < len(runs.offsets) <= WRITES_MAX and len(runs.data) <= STEP:
             self._will_write()
             self._view[: len(runs.data)] = runs.data
@@ -157,7 +175,39 @@ class DirectFile:
                 if write_concurrently(self._fd, self._buffer, runs.offsets, runs.lengths):
                     return
         for offset, data in runs.each():  # this also completes short writes, and raises the error of a failed one
-            self.write(offset, data)
+            self._write(offset, data)
+
+    def _make_holes(self, runs: Runs) -> Runs:
+        """Store the blocks of zeros in `runs` as holes, if the volume is sparse. Returns what remains to be written."""
+        if not self._is_sparse:
+            return runs
+        rest: list[tuple[int, memoryview]] = []
+        for offset, data in runs.each():
+            done = 0
+            for start, end in _zero_blocks(offset, data, _FILE_HOLE if self.is_raw_file else _THIN_HOLE):
+                if self._deallocate(offset + start, end - start):
+                    if done < start:
+                        rest.append((offset + done, data[done:start]))
+                    done = end
+            if done < len(data):
+                rest.append((offset + done, data[done:]))
+        lengths = [len(data) for _, data in rest]
+        if lengths == runs.lengths:
+            return runs
+        return Runs(memoryview(b"".join(data for _, data in rest)), [offset for offset, _ in rest], lengths)
+
+    def _deallocate(self, offset: int, length: int) -> bool:
+        """Free the space of a range, and return whether it now reads as zeros."""
+        self._will_write()
+        try:
+            with self._calls.timing(self.name):
+                if self.is_raw_file:
+                    _punch_hole(self._fd, offset, length)
+                    return True
+                fcntl.ioctl(self._fd, _BLKDISCARD, struct.pack("=QQ", offset, length))
+            return self.read(offset, length) == bytes(length)  # a pool ignores the discard of a part of a chunk
+        except OSError:  # it may not be supported. If the storage has failed, so does the write of the zeros
+            return False
 
     def _will_write(self) -> None:
         self._detect_foreign_write()
@@ -170,9 +220,13 @@ class DirectFile:
             self._synced = self._synced or os.fstat(self._fd)
 
     def grow(self, size: int) -> None:
-        """Extend a raw file to `size` bytes with a hole, and sync it."""
+        """Extend a raw file to `size` bytes, and sync it. A thick one stays thick if its file system has the space."""
         with self._calls.timing(self.name):
-            os.ftruncate(self._fd, size)
+            if not self._is_sparse and has_log_space(self._fd, size - self.size):
+                os.posix_fallocate(self._fd, self.size, size - self.size)
+            else:
+                os.ftruncate(self._fd, size)
+                self._is_sparse = True
             os.fsync(self._fd)
         self.size = size
 
@@ -248,6 +302,25 @@ class DirectFile:
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(path))
 
 
+def _zero_blocks(offset: int, data: memoryview, block: int) -> Iterator[tuple[int, int]]:
+    """Yield start and end in `data` of each sequence of whole blocks of zeros. `offset`: of `data` on the volume."""
+    start = end = -offset % block
+    for at in range(start, len(data) - block + 1, block):
+        if _ZEROS.startswith(data[at : at + block]):  # unlike ==, this is a memcmp()
+            end = at + block
+            continue
+        if start < end:
+            yield start, end
+        start = at + block
+    if start < end:
+        yield start, end
+
+
+def _punch_hole(fd: int, offset: int, length: int) -> None:
+    if _LIBC.fallocate(fd, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+
+
 def has_log_space(file: int | Path, length: int = STEP) -> bool:
     """Return whether a log in the file system of `file` may grow by `length` bytes. Raises OSError."""
     space = os.statvfs(file)
@@ -273,6 +346,7 @@ class _GrowingFile(DirectFile):
             raise StateError(
                 f"Cannot open the {self.kind} log {path}: {error.strerror}. Check its file system."
             ) from error
+        self._is_sparse = False  # a hole would not extend the file
 
     def write(self, offset: int, data: BytesLike) -> None:
         """Write to the log. Raises OSError; ENOSPC if too little would remain free."""
@@ -312,8 +386,7 @@ class WriteSpillFile(_GrowingFile):
         super().__init__(journal, sys.maxsize, calls)
 
     def punch_hole(self, offset: int, length: int) -> None:
-        if _LIBC.fallocate(self._fd, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
-            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+        _punch_hole(self._fd, offset, length)
 
 
 def make_journal(path: Path, area: int) -> None:

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import subprocess
 
-LVM_CONF = "activation { udev_sync=0 udev_rules=0 monitoring=0 } devices { obtain_device_list_from_udev=0 }"
+LVM_CONF = """
+activation { udev_sync=0 udev_rules=0 monitoring=0 }
+devices { obtain_device_list_from_udev=0 }
+global { thin_check_executable="" }
+"""
 
 
 def sh(line: str) -> str:

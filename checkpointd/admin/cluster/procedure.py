@@ -66,10 +66,11 @@ class Procedure:
 
     def _admit(self, survey: Survey, spec: GuestSpec, owner: Host, wanted: Host | None) -> Host:
         """Return the first candidate that accepts the guest as its standby, and has created its volumes."""
+        sparse = self._client.rpc.call(owner, requests.SparseDisks(spec.info)) if spec.info.disks else {}
         refusals = []
         for host in [wanted] if wanted else survey.candidates(owner.id, spec.info.uuid):
             try:
-                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner))
+                problem = self._client.rpc.call(host, requests.PrepareStandby(spec, owner, sparse))
                 if problem is None:
                     return host
                 refusals.append(f"{host.name}: {problem}")

@@ -699,7 +699,8 @@ class Agent(Closing):
             case a.Freeze():
                 self._store.freeze(action.reason)
             case a.PrepareStandby(_, spec, host):
-                return self._client.call(host, requests.PrepareStandby(spec, self._host))
+                sparse = self._local.sparse_disks(spec.info)
+                return self._client.call(host, requests.PrepareStandby(spec, self._host, sparse))
             case _:
                 return self._local.execute(action)
         return None

@@ -43,14 +43,18 @@ def require_protectable(info: DomainInfo, environment: Mapping[str, str]) -> Non
 
 
 def prepare(
-    info: DomainInfo, hypervisor: Hypervisor, records: OwnershipStore, readiness: ReadinessCheck
+    info: DomainInfo,
+    sparse: Mapping[str, int],
+    hypervisor: Hypervisor,
+    records: OwnershipStore,
+    readiness: ReadinessCheck,
 ) -> Problem | None:
     """Provide a guest's volumes, and run the readiness check with them. After a refusal, nothing has changed. Takes
-    about a second, and longer if it creates volumes. Raises CheckpointdError.
+    about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks. Raises CheckpointdError.
     """
     if problem := records.load(info.uuid).conflict:
         return problem
-    with suppress(_RefusedError), volumes.provided(hypervisor, records, info):
+    with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse):
         if problem := readiness.problem(info):
             raise _RefusedError
         hypervisor.volumes(info)  # that check omits them during a session, and `configure` may have changed the disks

@@ -691,9 +691,13 @@ class LocalHost:
 
     # ------------------------------------------------------------ requests of other hosts and of commands
 
-    def prepare_standby(self, spec: GuestSpec, owner: Host) -> Problem | None:
+    def sparse_disks(self, info: DomainInfo) -> dict[str, int]:
+        """See requests.SparseDisks."""
+        return volumes.sparse_disks(self.hypervisor, info)
+
+    def prepare_standby(self, spec: GuestSpec, owner: Host, sparse: Mapping[str, int] = {}) -> Problem | None:
         """Check that this host can be the standby of a guest that runs on `owner`, and provide its volumes. Returns the
-        refusal, after which nothing has changed.
+        refusal, after which nothing has changed. `sparse`: the owner's sparse_disks().
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
         from checkpointd.secondary.guest.readiness import ReadinessCheck
@@ -714,7 +718,7 @@ class LocalHost:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
                 if (guest, volumes_then) != (info, self._volumes(info)) or self._now() - checked > CHECK_VALIDITY:
                     checked = self._now()
-                    if problem := admission.prepare(info, self.hypervisor, self.records, readiness):
+                    if problem := admission.prepare(info, sparse, self.hypervisor, self.records, readiness):
                         return problem
                 self._prepared[info.uuid] = checked, info, self._volumes(info)
         except CheckpointdError as error:

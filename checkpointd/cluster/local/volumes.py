@@ -14,6 +14,7 @@ from pathlib import Path
 
 from checkpointd.daemon import paths
 from checkpointd.devices.block import allocation
+from checkpointd.devices.block.sparse import allocated_bytes, is_sparse
 from checkpointd.ha import consent, containment, start_gate
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Ownership, VolumeContent, VolumeRecord
@@ -23,13 +24,26 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 
 
+def sparse_disks(hypervisor: Hypervisor, info: DomainInfo) -> dict[str, int]:
+    """See requests.SparseDisks. A volume that cannot be inspected counts as thick."""
+    # The embedded backend's volumes are always sparse, and that of an added disk is created at the next boot.
+    found = dict.fromkeys(info.disks, 0) if hypervisor.creates_volumes else {}
+    for disk, path in hypervisor.volume_paths(info).items():
+        with suppress(OSError):
+            if disk in found or is_sparse(path):
+                found[disk] = allocated_bytes(path)
+    return found
+
+
 @contextmanager
-def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) -> Iterator[None]:
+def provided(
+    hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo, sparse: Mapping[str, int]
+) -> Iterator[None]:
     """Make sure that each disk of a guest has a volume to which the secondary may write. If this or the `with` block
     raises, the volumes and the record are as before. Raises VolumeError, OwnershipError and StateError.
 
     A volume with unknown data needs a ConsentLease, and enters the record only with its first session. The secondary
-    checks the generations of the guest's own volumes.
+    checks the generations of the guest's own volumes. `sparse`: the owner's sparse_disks().
     """
     consented = {each.path for each in consent.ConsentLease(records, info.uuid).confirm()}
     for volume in _occupied(hypervisor, records, info, WITH_LINEAGE):
@@ -65,7 +79,7 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) 
             temporary = allocation.sibling(path, containment.temporary_name(info.uuid, disk))
             (left,) = start_gate.probe_paths({disk: temporary})  # by an agent that was killed
             allocation.remove(temporary, containment.prove_temporary(info.uuid, left))
-            allocation.create(temporary, info.disks[disk])
+            allocation.create(temporary, info.disks[disk], thin=disk in sparse)
             (created,) = start_gate.probe_paths({disk: temporary})
             proof = containment.prove_temporary(info.uuid, created)
             undo.callback(allocation.remove, temporary, proof)
@@ -77,6 +91,7 @@ def provided(hypervisor: Hypervisor, records: OwnershipStore, info: DomainInfo) 
         for temporary, path, proof in renames:
             allocation.rename(temporary, path, proof)
             undo.callback(allocation.remove, path, proof)
+        allocation.require_space({path: sparse.get(disk, 0) for disk, path in hypervisor.volume_paths(info).items()})
         yield
         undo.pop_all()
 

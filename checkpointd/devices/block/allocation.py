@@ -8,9 +8,12 @@ import os
 import re
 import shutil
 import subprocess
+from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from checkpointd.devices.block import sparse
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import VolumeError
@@ -25,24 +28,31 @@ def sibling(path: Path, name: str) -> Path:
     return path.with_name(name) if lvm is None else Path("/dev", lvm[0], name)
 
 
-def create(path: Path, size: int) -> None:
-    """Create a volume of at least `size` bytes, with all its space allocated. Fails if it exists, and leaves nothing
-    behind on failure. A logical volume may contain the data of deleted ones.
+def create(path: Path, size: int, *, thin: bool = False) -> None:
+    """Create a volume of at least `size` bytes. Fails if it exists, and leaves nothing behind on failure.
+
+    `thin`: create a sparse file, or a thin volume if the volume group has a suitable pool. Otherwise all space is
+    allocated, and a logical volume may contain the data of deleted ones.
     """
     if lvm := _logical_volume(path):
-        _lvm(
-            "lvcreate", "--yes", "--zero", "y", "--wipesignatures", "y", "--size", f"{size}b", "--name", lvm[1], lvm[0]
-        )
+        if thin and (pool := _thin_pool(lvm[0])):
+            layout = ["--thinpool", pool, "--virtualsize", f"{size}b"]
+        else:
+            layout = ["--zero", "y", "--wipesignatures", "y", "--size", f"{size}b"]
+        _lvm("lvcreate", "--yes", *layout, "--name", lvm[1], lvm[0])
         return
     try:
-        if (free := shutil.disk_usage(path.parent).free) < size:
+        if not thin and (free := shutil.disk_usage(path.parent).free) < size:
             raise VolumeError(
                 f"The volume needs {-(-size >> 20)} MiB in {path.parent}, and {free >> 20} MiB are free. Free space "
                 "there, or choose another host."
             )
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
-            os.posix_fallocate(fd, 0, size)
+            if thin:
+                os.ftruncate(fd, size)
+            else:
+                os.posix_fallocate(fd, 0, size)
             os.fsync(fd)
         except OSError:
             path.unlink()
@@ -53,6 +63,26 @@ def create(path: Path, size: int) -> None:
         raise VolumeError(
             f"Cannot create a volume in {path.parent}: {error.strerror}. Check that the directory exists and has space."
         ) from error
+
+
+def require_space(data: Mapping[Path, int]) -> None:
+    """Fail unless the empty sparse ones among these volumes can together receive that many bytes each. Nothing is
+    reserved. A volume with data is not checked: it may be complete, and have holes where its source has zeros.
+    """
+    needed: Counter[str] = Counter()
+    for path, nbytes in data.items():
+        try:
+            if sparse.allocated_bytes(path):
+                continue
+            pool = sparse.pool_of(path)
+        except OSError as error:
+            raise VolumeError(f"Cannot find the free space for {path}: {error.strerror}. Check its storage.") from error
+        needed[pool.device] += nbytes
+        if needed[pool.device] > pool.free:
+            raise VolumeError(
+                f"The guest's data needs {-(-needed[pool.device] >> 20)} MiB in the storage of {path}, and "
+                f"{pool.free >> 20} MiB are free. Free space there, extend its thin pool, or choose another host."
+            )
 
 
 def rename(old: Path, new: Path, proof: LossProof) -> None:
@@ -103,6 +133,14 @@ def _logical_volume(path: Path) -> tuple[str, str] | None:
                 "creating it, run `checkpointd disk assign`."
             )
     return None
+
+
+def _thin_pool(group: str) -> str | None:
+    """Return the largest thin pool of a volume group that zeroes new blocks; None: there is none. In any other, the
+    parts of a block that the guest has not written would differ between the hosts.
+    """
+    selection = ("--select", "segtype=thin-pool && zero=1", "--sort", "-lv_size")
+    return next(iter(_lvm("lvs", "--noheadings", "--options", "lv_name", *selection, group).split()), None)
 
 
 def _lvm(*command: str) -> str:

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 from checkpointd.devices.block.statx import direct_io_alignment
 
 SECTOR: Final = 512  # bytes; the unit of sysfs and device-mapper, and the sector size of every raw file
+REGION_BYTES: Final = 1 << 20  # CK_REGION_BYTES of csrc/write_log.h; the hotplug script must not load compiled code
 ROOT: Final = Path("/")
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from checkpointd.devices.block import dm, geometry
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES
+from checkpointd.devices.block.geometry import REGION_BYTES
 
 _DEVICES: Final = Path("/sys/dev/block")
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from checkpointd.daemon import paths
+from checkpointd.devices.block.geometry import REGION_BYTES
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, HostIdentity
@@ -28,7 +29,7 @@ from checkpointd.util.spawn import module_command, set_process_title
 
 PORT_BASE = 47000  # UDP; by default a guest listens at 127.0.0.1, on the port PORT_BASE + domid
 MEMORY_MAX = 1 << 44  # bytes; frame numbers have 32 bits
-DISK_MAX = 1 << 30  # bytes; at boot the guest reads the entire disk, and the input log stores a copy
+DISK_MAX = 8 << 40  # bytes; the input log counts the blocks in 32 bits
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +49,7 @@ class BootConfig:
     term: int = 0  # the term in which a secondary promoted the guest here, kept across reboots; 0: none
     state_dir: str = ""  # has the guest's ownership record; "": the default state directory
     rebooting: bool = False  # the guest waits for the start gate to open, instead of failing
+    disk_data: int = 0  # bytes of data on the disk, if this boot creates it
 
     def check(self) -> None:
         """Validate program, memory, disk and domid. Raises a UsageError that lists all errors."""
@@ -60,7 +62,9 @@ class BootConfig:
         if self.memory % PAGE_SIZE or not 16 * PAGE_SIZE <= self.memory <= MEMORY_MAX:
             wrong.append(f"--memory must be a multiple of 4KiB, from 64KiB to 16TiB, not {self.memory} bytes")
         if self.disk % volume.BLOCK or not 0 <= self.disk <= DISK_MAX:
-            wrong.append(f"--disk must be a multiple of 4KiB, 1GiB at most, not {self.disk} bytes")
+            wrong.append(f"--disk must be a multiple of 4KiB, 8TiB at most, not {self.disk} bytes")
+        if self.disk_data % REGION_BYTES or self.disk_data > max(0, self.disk):
+            wrong.append(f"--disk-data must be a multiple of 1MiB, --disk at most, not {self.disk_data} bytes")
         if self.domid is not None and not 0 < self.domid <= DOMID_MAX:
             wrong.append(f"--domid must be from 1 to {DOMID_MAX}, not {self.domid}")
         if wrong:
@@ -130,7 +134,7 @@ def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
         info.name,
         identity_of(info),
         disks,
-        prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk) if prepare else None,
+        prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk, guest.disk_data) if prepare else None,
         run_dir=run_dir,
     )
 

@@ -115,7 +115,8 @@ class EmbeddedDisks:
     def read(self, disk: int, region: int) -> bytes:
         assert disk == 0, "an embedded guest has one disk"
         at = region * REGION_BYTES
-        return os.pread(self._file, min(REGION_BYTES, self._size - at), at)
+        length = min(REGION_BYTES, self._size - at)
+        return bytes(length) if sparse.is_hole(self._file, at, length) else os.pread(self._file, length, at)
 
     def stall(self) -> Stall | None:
         steps = self._recorder.io_steps

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from checkpointd.devices.block.volume import data_extents
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
@@ -117,13 +118,13 @@ class ReplayedGuest(Closing):
                 "guest."
             )
         in_flight, zero = self.in_flight(), bytes(BLOCK)
-        different = []
-        with volume.open("rb") as file:
-            for block in range(self.disk_blocks):
-                there = file.read(BLOCK)
-                if there != self.disk.get(block, zero) and (block, there) not in in_flight:
-                    different.append(block)
-        return different
+        different, in_holes = [], set(self.disk)
+        for block, there in _allocated_blocks(volume):
+            in_holes.discard(block)
+            if there != self.disk.get(block, zero) and (block, there) not in in_flight:
+                different.append(block)
+        different += (block for block in in_holes if self.disk[block] != zero and (block, zero) not in in_flight)
+        return sorted(different)
 
     def _request(self, slot: int) -> tuple[int, bytes] | None:
         data = ffi.new("void **")
@@ -191,9 +192,16 @@ def disk_step(paths: Sequence[Path], volume: Path) -> int:
     """
     first = [entry for entry in inputlog.read(paths[0]).entries() if entry.kind == lib.STEP_DISK_READ]
     before = max((_newest(entry.data[_BLOCK_NUMBER.size :]) for entry in first), default=(0, 0))
-    with volume.open("rb") as file:
-        newest = max(map(_newest, iter(lambda: file.read(BLOCK), b"")), default=(0, 0))
+    newest = max((_newest(data) for _, data in _allocated_blocks(volume)), default=(0, 0))
     return newest[1] if newest > before else first[-1].step
+
+
+def _allocated_blocks(volume: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield the number and the content of each block of a disk file that is not in a hole."""
+    with volume.open("rb", buffering=0) as file:
+        for start, end in data_extents(file.fileno()):
+            for at in range(start - start % BLOCK, end, BLOCK):
+                yield at // BLOCK, os.pread(file.fileno(), BLOCK, at)
 
 
 def _newest(data: bytes) -> tuple[int, int]:

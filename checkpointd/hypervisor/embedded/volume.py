@@ -15,11 +15,12 @@ import os
 from pathlib import Path
 
 from checkpointd.devices.block import geometry, open_volume
+from checkpointd.devices.block.geometry import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.embedded.lib import check, lib
+from checkpointd.hypervisor.embedded.lib import check, ffi, lib
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.fs import lock_failed
 
@@ -52,10 +53,12 @@ def make(namespace: Path, uuid: str, size: int) -> Path:
     return path
 
 
-def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
-    """Create or grow the disk of a guest that boots with a disk of `size` bytes. Raises HypervisorError if the file is
-    larger, and DomainBusyError if it would have to grow while it is in use.
+def prepare_boot(namespace: Path, uuid: str, size: int, data: int = 0) -> None:
+    """Create or grow the disk of a guest that boots with a disk of `size` bytes. A new one gets `data` bytes of data.
+    Raises HypervisorError if the file is larger, and DomainBusyError if it would have to grow while it is in use.
     """
+    if data and not path_of(namespace, uuid).exists():
+        _create_with_data(path_of(namespace, uuid), size, data)
     path = make(namespace, uuid, size)
     there = geometry.measure(path).size
     if there > size:
@@ -67,6 +70,24 @@ def prepare_boot(namespace: Path, uuid: str, size: int) -> None:
         with path.open("r+b") as file:
             _lock(file.fileno(), path)
             file.truncate(size)
+
+
+def _create_with_data(path: Path, size: int, data: int) -> None:
+    """Create a sparse file whose data is in whole regions, at equal distances."""
+    count, content = data // REGION_BYTES, bytearray(REGION_BYTES)
+    fd = _open(path, os.O_CREAT | os.O_EXCL)
+    try:
+        with open(fd, "wb") as file:
+            for index in range(count):
+                at = file.seek(size // REGION_BYTES * index // count * REGION_BYTES)
+                lib.guest_disk_fill(at // BLOCK, REGION_BYTES // BLOCK, ffi.from_buffer("uint8_t[]", content))
+                file.write(content)
+    except OSError as error:
+        path.unlink()
+        raise HypervisorError(
+            f"Cannot fill the guest's disk {path}: {error.strerror}. The guest was not started. Free space there, or "
+            "use a smaller --disk-data."
+        ) from error
 
 
 def _open(path: Path, flags: int = 0) -> int:

@@ -17,7 +17,7 @@ def test_any_host_starts_a_drill_and_only_the_standby_a_probe(tmp_path: Path, mo
     use_skipping_clocks(tmp_path, monkeypatch)
     with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), members=1) as rig:
         alpha, beta, gamma = rig.hosts.values()
-        alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
+        alpha.create_guest("web", "--memory", "8MiB", "--disk", "2TiB", "--disk-data", "2MiB")
         alpha.run("protect", "web", "--standby", "beta")
         assert "has passed" in gamma.run("drill", "web", "--buffer", "8MiB")
         assert "passed at" in alpha.run("status", "web")

@@ -46,7 +46,10 @@ class FakeLocalHost:
     def ensure_secondary(self, *, may_restart: bool = False) -> Problem | None:
         return None
 
-    def prepare_standby(self, spec: GuestSpec, owner: Host, overwrite: bool = False) -> Problem | None:
+    def sparse_disks(self, info: object) -> dict[str, int]:
+        return {}
+
+    def prepare_standby(self, spec: GuestSpec, owner: Host, sparse: object) -> Problem | None:
         return None
 
     def execute(self, action: a.Action) -> Problem | None:

@@ -8,8 +8,8 @@ time of the next checkpoint (`Engine.no_epochs`).
 from __future__ import annotations
 
 import queue
-import shutil
 import socket
+import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -394,7 +394,7 @@ class Secondary:
                 snapshot.populated.add(words[0], len(words))
             if volume is not None:
                 driver._worker.disks.sync()
-                shutil.copy(self.volume(guest), volume)
+                subprocess.run(("cp", "--sparse=always", self.volume(guest), volume), check=True)
             snapshot.devices = replica.devices
             return snapshot, GuestContext.parse(replica.context).step
 

@@ -38,9 +38,9 @@ MODE = re.compile(r"(?i)mode|'[rwab+]+'")  # a computed mode, as opposed to the 
 # The destructive calls that need no proof, by reason and by module.
 REVIEWED = {
     "It creates or extends a volume, or opens it for the guest, which the start gate has admitted.": {
-        "devices.block.allocation": "O_WRONLY unlink",
+        "devices.block.allocation": "O_WRONLY ftruncate unlink",
         "devices.block.loop": "O_RDWR O_RDWR O_RDWR",
-        "hypervisor.embedded.volume": "O_RDWR O_RDWR O_RDWR open truncate truncate unlink",
+        "hypervisor.embedded.volume": "O_RDWR O_RDWR O_RDWR open open truncate truncate unlink unlink",
     },
     "It completes or rolls back a volume from its own journal. No epoch is lost.": {
         "admin.ownership_overrides": "recover",

@@ -13,9 +13,9 @@ from __future__ import annotations
 import zlib
 from typing import Final, NamedTuple
 
+from checkpointd.devices.block.geometry import REGION_BYTES as REGION_BYTES
 from checkpointd.devices.block.regions import pack_bits, unpack_bits
 
-REGION_BYTES: Final = 1 << 20  # CK_REGION_BYTES of csrc/write_log.h; the hotplug script must not load compiled code
 REGIONS_MAX: Final = 1 << 24  # of one bitmap, which bounds what a peer can make this host allocate: a disk of 16 TiB
 
 

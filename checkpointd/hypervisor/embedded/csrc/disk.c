@@ -46,6 +46,16 @@ static bool zero(const void *data, uint64_t bytes)
     return true;
 }
 
+/* Return where the hole at `offset` ends; `offset` if none is known to be there. */
+static uint64_t end_of_hole(const struct disk *disk, uint64_t offset)
+{
+    off_t end = lseek(disk->fd, (off_t)offset, SEEK_DATA);
+
+    if (end < 0 && errno == ENXIO)
+        end = lseek(disk->fd, 0, SEEK_END);     /* not the disk's size: the read of a truncated file must fail */
+    return end > (off_t)offset ? (uint64_t)end : offset;
+}
+
 /* Call before and after each access to the storage, so that an engine can detect one that hangs. */
 static void io_step(struct disk *disk)
 {
@@ -196,10 +206,11 @@ static int copy_piece(struct disk *disk)
     pthread_mutex_unlock(&disk->lock);
     fault_pass(disk->faults, FAULT_DISK_COPY);
     io_step(disk);
-    ssize_t n = pread(disk->fd, data, bytes, (off_t)at);
+    bool hole = end_of_hole(disk, at) >= at + bytes;
+    ssize_t n = hole ? (ssize_t)bytes : pread(disk->fd, data, bytes, (off_t)at);
     io_step(disk);
     if (n == (ssize_t)bytes)
-        ck_write_log_put(disk->wlog, 0, at, bytes, zero(data, bytes) ? NULL : data, LOG_TIMEOUT_NS);
+        ck_write_log_put(disk->wlog, 0, at, bytes, hole || zero(data, bytes) ? NULL : data, LOG_TIMEOUT_NS);
     else
         rc = n < 0 ? -errno : -EIO;
     pthread_mutex_lock(&disk->lock);
@@ -399,14 +410,16 @@ bool disk_take_done(struct disk *disk, uint32_t *slot)
 
 int disk_find(const struct disk *disk, struct disk_block *block)
 {
-    for (; block->block < disk->blocks; block->block++) {
+    while ((block->block = end_of_hole(disk, block->block * DISK_BLOCK) / DISK_BLOCK) < disk->blocks) {
         ssize_t n = pread(disk->fd, block->data, DISK_BLOCK, (off_t)(block->block * DISK_BLOCK));
 
         if (n != DISK_BLOCK)
             return n < 0 ? -errno : -EIO;
         if (!zero(block->data, DISK_BLOCK))
-            break;
+            return 0;
+        block->block++;
     }
+    block->block = disk->blocks;
     return 0;
 }
 

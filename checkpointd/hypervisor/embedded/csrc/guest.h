@@ -92,6 +92,8 @@ struct disk_block {
     uint8_t data[DISK_BLOCK];
 };
 
+/* Generate `count` blocks from `first` on for a new disk. They hardly compress, and every program boots with them. */
+void guest_disk_fill(uint64_t first, uint64_t count, uint8_t *data);
 /* The next block that the guest must read at boot; the disk's number of blocks when it has finished. */
 uint64_t guest_disk_unread(const struct machine *m);
 /* The request in this slot; NULL: none is in flight there. `*data` is its block, and does not move. */

@@ -110,6 +110,17 @@ void disk_tick(struct machine *m, const struct guest_header *header, uint64_t st
     disk_write(m, (struct disk_request){ .block = block }, data, result);
 }
 
+void guest_disk_fill(uint64_t first, uint64_t count, uint8_t *data)
+{
+    const struct disk_stamp no_request = { 0, 0 };
+    uint64_t words[WORDS];
+
+    for (uint64_t i = 0; i < count * (DISK_BLOCK / SECTOR); i++) {
+        fill_sector(words, &no_request, first * (DISK_BLOCK / SECTOR) + i);
+        memcpy(data + i * SECTOR, words, SECTOR);
+    }
+}
+
 /* Whether each sector is one that this program has written there, or was never written to. */
 static bool is_valid_block(const struct disk_block *block)
 {
@@ -155,7 +166,7 @@ int disk_read_step(struct machine *m, const void *input, uint32_t bytes, struct 
     if (block.block < header->disk_read || block.block > header->disk_blocks
         || bytes != (end ? sizeof block.block : sizeof block))
         return -EINVAL;
-    if (!end && header->disk_table && !(header->client_pages ? kv_read(m, &block) : is_valid_block(&block)))
+    if (!end && header->disk_table && !is_valid_block(&block) && !(header->client_pages && kv_read(m, &block)))
         result->end = END_CRASH;    /* like a guest with a corrupt file system */
     if (!end && newest(&block) > header->disk_number)
         GUEST_SET(m, disk_number, newest(&block));

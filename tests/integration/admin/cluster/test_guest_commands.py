@@ -90,6 +90,7 @@ class FakeAgent:
             ],
             requests.CachedState: lambda: cluster.state,
             requests.DescribeGuest: self.describe_guest,
+            requests.SparseDisks: lambda info: {},
             requests.PrepareStandby: self.prepare_standby,
             requests.Redefine: lambda spec, edit: self.redefine(spec),
             requests.CheckAddedDisks: lambda old, new: requests.AddedDisks({}, {}),
@@ -123,7 +124,7 @@ class FakeAgent:
     def redefine(self, spec: GuestSpec) -> Definition:
         return Definition(CHANGED, () if lifecycle.to_boot(spec) == CHANGED else ("memory",))
 
-    def prepare_standby(self, spec: object, owner: object) -> Problem | None:
+    def prepare_standby(self, spec: object, owner: object, sparse: object) -> Problem | None:
         self.prepared.append(bool(self.lease))
         return self.refusal
 

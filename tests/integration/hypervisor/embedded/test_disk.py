@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import resource
 import select
 import shutil
@@ -15,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.devices.block.regions import RegionSet
+from checkpointd.devices.block.sparse import allocated_bytes, data_regions
 from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.hypervisor.base import Disks, Domain, EndReason
 from checkpointd.hypervisor.embedded.kv import UdpTransport
@@ -80,6 +82,35 @@ def test_reboot_keeps_saved_values_and_sync_point(
         baseline = tracker.log.baseline(tracker.era_file, tracker.read)
         assert baseline is not None
         assert (baseline.points, sum(baseline.dirty)) == ((POINTS,), 1)
+
+
+def test_disk_of_tebibytes_is_booted_copied_and_replayed_without_its_holes(
+    primary: Side, transports: list[UdpTransport], tmp_path: Path
+) -> None:
+    size = 2 << 40  # bytes; reading them would outlast every timeout
+    info = primary.guest(disk=size, disk_data=3 << 20)
+    client, volume = client_of(info, transports), primary.hypervisor.volumes(info)["disk"]
+    client.request("set", "key", "value")
+    client.request("save", "key")
+    wait_exit(info.host.pid, signal.SIGKILL)
+    info = primary.guest(disk=size, disk_data=3 << 20, uuid=info.uuid)
+    assert client_of(info, transports, "after").request("get", "key").value == "value"
+    regions = [found.start() for found in re.finditer(b"\1", data_regions(volume))]
+    assert (len(regions), allocated_bytes(volume) >> 20) == (4, 3)
+    shadow, logs = ShadowDisk(tmp_path / "shadow", 0), [primary.log(info)]
+    os.truncate(shadow.path, size)
+    with closing(primary.hypervisor.attach(info.domid)) as domain, replay(logs, disk_step(logs, volume)) as memory:
+        assert len(memory.diff_disk(shadow.path)) == 3 * 256 + 1, "data that is missing in a hole is found"
+        disks = domain.disks
+        assert disks is not None
+        disks.write_log.start()
+        disks.watch()
+        for region in reversed(regions):
+            disks.copy(RegionSet.only(0, region))
+        while disks.write_log.copy_left:
+            shadow.take(disks.write_log, disks.write_log.close_epoch())
+        shadow.take(disks.write_log, disks.write_log.close_epoch())
+        assert memory.diff_disk(volume) == memory.diff_disk(shadow.path) == []
 
 
 def test_volume_on_new_host_with_the_primarys_namespace_is_created(primary: Side) -> None:

@@ -22,6 +22,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import VolumeError
 from tests.support.fakes.scripts import script
 from tests.support.rigs.consent import overwriting
+from tests.support.rigs.small_file_system import filled, small_file_system
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"
@@ -42,12 +43,16 @@ class Standby:
         ]
         config = {"xl": json.dumps({"disks": disks})}
         self.info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), config, {"a": SIZE, "b": SIZE})
+        self.sparse: dict[str, int] = {}  # of the owner
 
     def provide(self, info: DomainInfo | None = None, *, overwrite: bool = False) -> None:
         """Provide the volumes, and check that the secondary would write to them."""
         info = info or self.info
         consents = volumes.required_consent(self.hypervisor, self.records, info, None) if overwrite else []
-        with overwriting(self.records, info.uuid, consents), volumes.provided(self.hypervisor, self.records, info):
+        with (
+            overwriting(self.records, info.uuid, consents),
+            volumes.provided(self.hypervisor, self.records, info, self.sparse),
+        ):
             OverwriteCheck(self.records, self.hypervisor, info.uuid).check(info, Lineage(("g",)), None)
 
     def label(self, *contents: VolumeContent, copy: Copy = Copy.STALE) -> None:
@@ -69,8 +74,8 @@ def test_missing_volumes_are_allocated_and_may_be_overwritten(
 ) -> None:
     create = allocation.create
 
-    def create_with_old_data(path: Path, size: int) -> None:  # as a new logical volume may contain
-        create(path, size)
+    def create_with_old_data(path: Path, size: int, *, thin: bool) -> None:  # as a new logical volume may contain
+        create(path, size, thin=thin)
         with path.open("r+b") as file:
             file.write(b"old")
 
@@ -85,6 +90,32 @@ def test_missing_volumes_are_allocated_and_may_be_overwritten(
     standby.a.write_bytes(b"x" * SIZE)
     with pytest.raises(VolumeError, match="unknown origin"):
         standby.provide()
+
+
+def test_volume_is_sparse_only_if_the_owners_is(standby: Standby, tmp_path_factory: pytest.TempPathFactory) -> None:
+    owner = Standby(tmp_path_factory.mktemp("owner"))
+    owner.a.write_bytes(b"x")
+    os.truncate(owner.a, SIZE)
+    allocation.create(owner.b, SIZE)
+    standby.sparse = volumes.sparse_disks(owner.hypervisor, owner.info)
+    assert standby.sparse == {"a": owner.a.stat().st_blocks * 512}
+    standby.provide()
+    assert standby.a.stat().st_blocks * 512 < standby.a.stat().st_size == SIZE <= standby.b.stat().st_blocks * 512
+
+
+def test_sparse_volumes_need_space_for_the_data_of_all_disks_until_they_have_some(standby: Standby) -> None:
+    info = replace(standby.info, disks={"a": 2 << 40, "b": 2 << 40})
+    with small_file_system(standby.images, 3 << 20):
+        standby.sparse = {"a": 2 << 20, "b": 2 << 20}
+        with pytest.raises(VolumeError, match=r"needs 4 MiB .* 3 MiB are free"):
+            standby.provide(info)
+        assert not [*standby.images.iterdir(), *standby.records.records()]
+        standby.sparse = {"a": 2 << 20, "b": 1 << 20}
+        standby.provide(info)
+        with filled(standby.images), pytest.raises(VolumeError, match="0 MiB are free"):
+            standby.provide(info)
+        standby.a.write_bytes(b"x" * (2 << 20))
+        allocation.require_space({standby.a: 2 << 20, standby.b: 1 << 20})
 
 
 @pytest.mark.parametrize("content", [b"x", b"\0"])
@@ -148,7 +179,7 @@ def test_insufficient_space_leaves_nothing(standby: Standby) -> None:
 
 def test_later_refusal_undoes_creation_and_assignment(standby: Standby) -> None:
     before = standby.snapshot()
-    with pytest.raises(LookupError), volumes.provided(standby.hypervisor, standby.records, standby.info):
+    with pytest.raises(LookupError), volumes.provided(standby.hypervisor, standby.records, standby.info, {}):
         raise LookupError
     assert standby.snapshot() == before
 
@@ -159,8 +190,8 @@ def test_killed_agent_leaves_nothing_that_needs_overwrite(standby: Standby, step
     if (child := os.fork()) == 0:
         real, calls = getattr(allocation, step), []
 
-        def killed(*arguments: object) -> None:
-            real(*arguments)
+        def killed(*arguments: object, **options: object) -> None:
+            real(*arguments, **options)
             calls.append(arguments)
             if len(calls) == call:
                 os._exit(0)

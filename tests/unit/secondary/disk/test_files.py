@@ -1,4 +1,6 @@
-"""Scattered writes have the same result as consecutive ones, with and without the kernel's asynchronous I/O."""
+"""Scattered writes have the same result as consecutive ones, with and without the kernel's asynchronous I/O. A sparse
+volume stays sparse, and a thick one thick.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +17,7 @@ import pytest
 
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.io_stall import PendingCalls
+from checkpointd.devices.block.sparse import allocated_bytes
 from checkpointd.native import async_write
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs
@@ -108,3 +111,55 @@ def test_write_scattered_many_calls_share_one_queue(path: Path, monkeypatch: pyt
 def test_write_concurrently_beyond_its_buffers_raises_value_error(offsets: list[int], lengths: list[int]) -> None:
     with pytest.raises(ValueError, match="offsets"):
         write_concurrently(-1, bytes(SECTOR), offsets, lengths)
+
+
+@pytest.mark.parametrize("can_punch", [True, False])
+def test_write_of_data_and_zeros_at_any_sector_is_exact(
+    path: Path, can_punch: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not can_punch:
+        monkeypatch.setattr(files, "_punch_hole", Mock(side_effect=OSError(errno.EOPNOTSUPP, "not supported")))
+    random, slot = Random(0), 128 * SECTOR
+    expected = bytearray(3 * slot)
+    with closing(DirectFile(path)) as volume:
+        for _ in range(50):
+            offsets = [at + random.randrange(16) * SECTOR for at in range(0, len(expected), slot)]
+            pieces = [
+                b"".join(random.choice([b"\0", random.randbytes(1)]) * random.randint(1, 20) * SECTOR for _ in range(4))
+                for _ in offsets
+            ]
+            runs = Runs(memoryview(b"".join(pieces)), offsets, [*map(len, pieces)])
+            volume.write(offsets[0], pieces[0])
+            volume.write_scattered(runs.without_first())
+            for offset, data in runs.each():
+                expected[offset : offset + len(data)] = data
+            assert volume.read(0, len(expected)) == expected
+
+
+def test_zeros_become_holes_of_a_sparse_volume_which_are_not_read(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(DirectFile(path)) as volume:
+        volume.write(0, b"x" * STEP)
+        volume.write_scattered(Runs(memoryview(b"x".ljust(SIZE, b"\0")), [0, STEP], [STEP, STEP]))
+        assert allocated_bytes(path) == 4096
+        volume.sync()
+        volume.write(0, bytes(4096))
+        volume.sync()
+        assert (allocated_bytes(path), volume.refresh()) == (0, False)
+        monkeypatch.setattr(os, "preadv", Mock(side_effect=AssertionError))
+        assert volume.read(0, SIZE) == bytes(SIZE)
+
+
+def test_thick_volume_stays_thick_after_growth_and_zeros(path: Path) -> None:
+    path.write_bytes(b"x" * STEP)
+    with closing(DirectFile(path)) as volume:
+        volume.grow(SIZE)
+    with closing(DirectFile(path)) as volume:
+        volume.write(0, bytes(SIZE))
+    assert (allocated_bytes(path), path.read_bytes()) == (SIZE, bytes(SIZE))
+
+
+def test_log_with_holes_is_extended_by_zeros(path: Path) -> None:
+    path.rename(path.with_suffix(".spill"))
+    with closing(files.WriteSpillFile(path)) as log:
+        log.write(SIZE, bytes(STEP))
+        assert log.read(SIZE, STEP) == bytes(STEP)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +27,7 @@ from checkpointd.util.errors import StateError
 from checkpointd.wire.resync_state import ResumePoint, Span
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
+from tests.support.rigs.small_file_system import filled, small_file_system
 
 UUID = "12345678-1234-4234-8234-123456789abc"
 AREA = 64 << 10  # bytes
@@ -314,3 +316,39 @@ def test_interrupted_resync_reports_a_baseline_for_a_restarted_guest(secondary: 
     secondary.disks.begin(info, 1, 3, ANY_VOLUME)
     assert secondary.disks.synced_disks is not None
     assert secondary.disks.synced_disks.baselines == {0: (points, b"\0\1\0\1")}
+
+
+@pytest.fixture
+def sparse(secondary: Secondary) -> Iterator[Secondary]:
+    """Its epoch 1 is an empty sparse volume, on a separate file system."""
+    with small_file_system(secondary.directory / "small", 2 * SIZE):
+        secondary.volume = secondary.directory / "small/xvda"
+        secondary.volume.touch()
+        os.truncate(secondary.volume, SIZE)
+        secondary.begin()
+        secondary.send(0, bytes(SIZE), final=True)
+        secondary.restart()
+        secondary.begin()
+        yield secondary
+
+
+def test_resync_that_fills_the_file_system_is_rolled_back_to_holes(sparse: Secondary) -> None:
+    sparse.send(0, noise(1))
+    assert 0 < sparse.log.stat().st_size < PIECE // 8, "holes are logged without data"
+    with filled(sparse.volume.parent):
+        with pytest.raises(AssertionError, match="no space left"):
+            sparse.send(PIECE, noise(2, 2 * PIECE))
+        sparse.recover()
+    assert sparse.contains(bytes(SIZE))
+    assert sparse.volume.stat().st_blocks == 0
+
+
+def test_epoch_acknowledged_on_a_full_file_system_is_recovered_once_there_is_space(sparse: Secondary) -> None:
+    with filled(sparse.volume.parent):
+        sparse.disks.admit(2, [written(0, 0, b"x" * 512, 2)], resync=IN_SYNC, final=True, no_replica=False)
+        sparse.disks.commit(2)
+        assert not sparse.disks.sync()
+        with pytest.raises(StateError, match="no space left"):
+            sparse.recover()
+    sparse.recover()
+    assert sparse.contains((b"x" * 512).ljust(SIZE, b"\0"))

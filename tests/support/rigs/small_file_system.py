@@ -1,0 +1,34 @@
+"""A real file system that a test can fill."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+
+@contextmanager
+def small_file_system(path: Path, size: int) -> Iterator[None]:
+    """Mount a tmpfs of `size` bytes during a `with` block."""
+    mount = ("mount", "--mkdir", "-t", "tmpfs", "-o", f"size={size},mode=700", "small", path)
+    if subprocess.run(mount, check=False).returncode:
+        pytest.skip("needs root, to mount a file system")
+    try:
+        yield
+    finally:
+        subprocess.run(("umount", "--lazy", path), check=True)
+
+
+@contextmanager
+def filled(path: Path) -> Iterator[None]:
+    """Leave no free block in the small_file_system() at `path` during a `with` block."""
+    assert path.is_mount()
+    (path / "filler").write_bytes(bytes(shutil.disk_usage(path).free))
+    try:
+        yield
+    finally:
+        (path / "filler").unlink()
