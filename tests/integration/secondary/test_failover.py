@@ -602,7 +602,9 @@ def test_guest_ended_after_engine_loss_is_invalidated(lab: SecondaryLab) -> None
 
 
 @pytest.mark.parametrize("message", [m.Invalidate("stopped"), m.End(EndReason.POWEROFF)])
-def test_invalidated_replica_is_never_promoted(lab: SecondaryLab, message: m.Invalidate | m.End) -> None:
+def test_invalidated_replica_is_never_promoted(
+    lab: SecondaryLab, caplog: pytest.LogCaptureFixture, message: m.Invalidate | m.End
+) -> None:
     engine = lab.engine().protect()
     assert engine.control.send(message)
     engine.wait(m.Invalidated)
@@ -610,5 +612,6 @@ def test_invalidated_replica_is_never_promoted(lab: SecondaryLab, message: m.Inv
     lab.secondary.outlast_timeout()
     assert lab.secondary.domain()["state"] == SecondaryState.INVALIDATED
     assert lab.secondary.fence.calls == []
-    kept = sorted(path.name for path in (lab.directory / "keep").iterdir())
-    assert kept == []  # the static records are empty here, so the export fails, which is only logged
+    # The replica thread exports the image after the reply. That fails here, because the static records are empty.
+    until(lambda: "Cannot export the image" in caplog.text, "the end of the export")
+    assert not any((lab.directory / "keep").iterdir())
