@@ -22,7 +22,6 @@ EPOCH_PROBES: Final = 10
 EPOCH_BYTES: Final = 2048  # the headers of an empty epoch, and the registers of a vCPU
 SECONDARY_COPIES: Final = 2  # verifying a page, and committing it, each take about as long as capturing it
 RUN_STEP: Final = 1.02  # the ratio of two consecutive run times that are tried
-DELTA_DECODE_COST = 1.0  # the secondary's time for deltas, relative to the primary's
 
 
 @dataclass(frozen=True, slots=True)
