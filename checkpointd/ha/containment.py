@@ -27,6 +27,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     ContentReport,
     Extents,
     Integrity,
+    Reading,
     VolumeEvidence,
 )
 from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, origin_of
@@ -184,11 +185,17 @@ def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, 
             yield Reason.NOT_COMPARED
         elif reading.crc is None:
             yield Reason.SOURCE_UNREADABLE
-        elif reading.crc != sample.crc:
-            # A sync with a third host has cleared the source's bitmap, so any region may have been written before it.
-            cleared = report.since != "" and not report.since.startswith(evidence.sessions)
-            if final or not (reading.written or cleared):
-                yield Reason.WRITES_MISSING
+        elif reading.crc != sample.crc and (final or _is_unwritten(reading, report, evidence.sessions)):
+            yield Reason.WRITES_MISSING
+
+
+def _is_unwritten(reading: Reading, report: ContentReport, sessions: tuple[str, ...]) -> bool:
+    """Return whether a region is clean in a bitmap of the source that reaches back to one of this host's `sessions`.
+    One that a sync with a third host has cleared does not show what was written before.
+    """
+    if not reading.written and (report.since == "" or report.since.startswith(sessions)):
+        return True
+    return any(since.startswith(sessions) and reading.offset in clean for since, clean in report.peers)
 
 
 # -------------------------------------------------------------------- generations

@@ -119,6 +119,7 @@ class Kind(IntEnum):
     MIRROR = 0x8D
     RESYNC = 0x8E
     DELTAS = 0x90
+    BITMAPS = 0x91
     HOLES = 0x9F
 
     DIGESTS = 0xC1
@@ -240,6 +241,7 @@ _SHAPES: Final = {
     Kind.RESYNC: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),
     Kind.HOLES: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),
     Kind.PROGRESS: _shape(_IN_PART, low=24, high=72, unit=16, offset=8),
+    Kind.BITMAPS: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.MIRROR: _shape("flags sequence", low=24, high=BULK_PAYLOAD_MAX),
     Kind.DIGESTS: _shape("sequence flags digest", low=8, high=BULK_PAYLOAD_MAX, unit=16, offset=8),
     Kind.BULK_ACK: _shape("epoch part sequence"),

@@ -17,6 +17,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 from checkpointd.devices.block import regions
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
+from checkpointd.devices.block.tracking.peer_bitmaps import PEERS_MAX
 from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ContentReport, Reading
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, Verdict
@@ -157,9 +158,16 @@ _Extents: TypeAlias = Annotated[
     Mapping[Identifier, Annotated[tuple[tuple[_Offset, _Length], ...], Length(0, EXTENTS_MAX)]], Length(0, DISKS_MAX)
 ]
 _Readings: TypeAlias = Annotated[tuple[tuple[_Offset, _Length, _U32 | None, bool], ...], Length(0, EXTENTS_MAX)]
+_CleanOffsets: TypeAlias = Annotated[
+    tuple[tuple[_SessionId, Annotated[tuple[_Offset, ...], Length(0, EXTENTS_MAX)]], ...], Length(0, PEERS_MAX)
+]
 _ContentReport: TypeAlias = Annotated[
     ContentReport,
-    EncodedAs(tuple[_Readings, _ShortText], tuple, lambda it: ContentReport(tuple(map(Reading._make, it[0])), it[1])),
+    EncodedAs(
+        tuple[_Readings, _ShortText, _CleanOffsets],
+        tuple,
+        lambda it: ContentReport(tuple(map(Reading._make, it[0])), *it[1:]),
+    ),
 ]
 _Content: TypeAlias = Annotated[Mapping[Identifier, _ContentReport], Length(0, DISKS_MAX)]
 _Ranges: TypeAlias = Annotated[

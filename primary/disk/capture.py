@@ -15,6 +15,7 @@ from checkpointd.native import DigestKey
 from checkpointd.native.write_log import SyncedEpoch, extents
 from checkpointd.primary.disk import scrub
 from checkpointd.primary.disk.checksums import RegionComparer
+from checkpointd.primary.disk.inheritance import InheritanceSender
 from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.primary.disk.tracking import ChangeTracking
 from checkpointd.primary.memory.capture import Frame
@@ -49,6 +50,7 @@ class DiskCapture:
         clock: Clock = MONOTONIC,
     ) -> None:
         """`run`: see ChangeTracking."""
+        self._inheritance = InheritanceSender(disks.trackers, run)
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
         self._write_log = disks.write_log
@@ -146,6 +148,7 @@ class DiskCapture:
         are discarded. Raises NativeError or HypervisorError; the call can be retried.
         """
         self._write_log.start()
+        self._inheritance.restart(self._session.hex())
         self._unsynced.clear()
         self._scrub.cancel()
         self._announcement = self._resync.start(self._since) or [RegionSet(0, 0, b"")]  # also if nothing differs
@@ -182,6 +185,9 @@ class DiskCapture:
                 frames.append(Frame(Kind.PROGRESS, point, key.digest(point)))
                 self._point_due_ns = 0 if resyncing else now + PROGRESS_INTERVAL_NS
             self._point = self._point.advanced(self._unsent.first, closed)
+        if idle and not resyncing:
+            for payload in self._inheritance.take(now):
+                frames.append(Frame(Kind.BITMAPS, memoryview(payload), key.digest(payload)))
         # Without new writes, the mark covers records of an earlier part, which may still be in flight.
         self._parts[arena] = (frames, mark if pieces else 0)
         self._changed |= bool(pieces)

@@ -64,6 +64,8 @@ class ChangeTracking:
         self._eras: Future[_Eras] | None = None  # step 1 of the current round; None: there is no round
         self._started = False  # step 1 was seen complete, so the next epoch is closed after it
         self._awaited = 0  # the epoch of step 3; 0: not known yet
+        if session and self._trackers:
+            self._submit(lambda disk, tracker: tracker.log.follow(tracker.era_file, session, remote.get(disk)))
 
     def dirty(self, disk: int) -> bytes | None:
         """Return the bitmap of the regions in which the secondary's volume can differ from a disk; None: unknown. Call
@@ -73,8 +75,9 @@ class ChangeTracking:
         if tracker is None or remote is None:
             return None
         try:
-            return difference(tracker.log.baseline(tracker.era_file, tracker.read), remote, region_count(tracker.size))
-        except (OSError, CheckpointdError) as error:
+            ours = tracker.log.changes(tracker.era_file, tracker.read).baseline_for(remote)
+            return difference(ours, remote, region_count(tracker.size))
+        except (OSError, ValueError, CheckpointdError) as error:
             log.warning(
                 "Cannot read the change log of disk %d: %s. The entire disk is compared. The resync takes longer; no "
                 "action is needed.",

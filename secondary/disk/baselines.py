@@ -6,7 +6,8 @@ the file UUID.sessions beside it translates that into the session's identifier. 
 it has a valid change log, as the old primary's has after a failover, and as a replica has during a resync.
 
 After a disk overlay was merged, the journal still names the same epoch. The merged regions are recorded in the same
-file as the sessions, so no process can find the sync point without them.
+file as the sessions, so no process can find the sync point without them. The file also has the inherited bitmaps
+(inheritance.py) of closed volumes.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple, TypeAlias
+from typing import Annotated, NamedTuple, TypeAlias
 
 from checkpointd.devices.block import geometry
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, UndoState, journal_of
@@ -31,17 +32,17 @@ from checkpointd.devices.block.tracking.baseline import (
     resized,
 )
 from checkpointd.devices.block.tracking.change_log import ChangeLog, clean_samples
+from checkpointd.devices.block.tracking.peer_bitmaps import PeerBitmap, peer_of
 from checkpointd.devices.block.tracking.write_evidence import INTACT, MODIFIED, NO_EVIDENCE, Integrity, VolumeEvidence
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.errors import DiskFailedError
+from checkpointd.secondary.disk.inheritance import Inheritance
 from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.disk.stored_state import StoredDiskState
 from checkpointd.util import atomic, codec, state_file
 
 log = logging.getLogger(__name__)
-
-_PREFIX: Final = 16  # hexadecimal digits of a journal's name that begin the identifier of each of its sessions
 
 
 class SessionRange(NamedTuple):
@@ -67,10 +68,18 @@ class _Merge:
 
 @codec.serializable
 @dataclass(frozen=True, slots=True)
+class _Inherited:
+    synced: EpochId  # valid while the journal names this epoch
+    bitmaps: dict[str, tuple[PeerBitmap, ...]]  # by disk; without the regions of a later merge
+
+
+@codec.serializable
+@dataclass(frozen=True, slots=True)
 class _SessionsFile:
     store: str  # DiskStore.name
     sessions: list[SessionRange]  # newest first
     merge: _Merge | None = None
+    inherited: _Inherited | None = None
 
     def merged(self, synced: EpochId, disk: str, size: int) -> bytes:
         """Return the bitmap of the regions in which a disk of `size` bytes may differ from the epoch `synced`."""
@@ -102,7 +111,7 @@ def _session_of(sessions: Iterable[SessionRange], epoch: EpochId) -> SessionRang
 
 def _new_session(store: DiskStore) -> str:
     """Return a random session identifier, by which a later process recognizes the session as one of this journal."""
-    return store.name[:_PREFIX] + os.urandom(16).hex()[_PREFIX:]
+    return peer_of(store.name) + os.urandom(8).hex()
 
 
 class Baselines:
@@ -112,6 +121,7 @@ class Baselines:
 
     def __init__(self, state_dir: Path, uuid: str) -> None:
         self.session = ""  # the identifier of the current session, set by begin()
+        self.inheritance = Inheritance()
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
         self._path = self._journal.with_suffix(".sessions")
@@ -127,7 +137,8 @@ class Baselines:
         with self._errors():
             old = self._load(store)
             sessions = with_session(old.sessions, SessionRange(self.session, *first), (store.synced, store.committed))
-            self._store(replace(old, sessions=sessions))
+            self._store(replace(old, sessions=sessions, inherited=None))
+            self.inheritance.begin(sizes)
             for number, (disk, size) in enumerate(sizes.items()):
                 if store.state is DiskState.CONSISTENT or store.mismatch:
                     self._log(disk).remove()
@@ -173,6 +184,31 @@ class Baselines:
             for disk in changed:
                 self._log(disk).mark(bytes(self._dirty[disk]))
 
+    def store_baseline(self, disk: str, volume: Path, baseline: Baseline) -> None:
+        """Replace the baseline of an inconsistent volume: see ChangeLog.rebase(). Raises DiskFailedError."""
+        self.inheritance.clear()
+        with self._errors():
+            self._log(disk).rebase(volume, baseline)
+        dirty = resized(baseline.dirty, region_count(self._sizes[disk]))
+        self._reported = {**self._reported, [*self._sizes].index(disk): baseline._replace(dirty=dirty)}
+        self._dirty[disk] = bytearray(dirty)
+
+    def store_inheritance(self, store: DiskStore) -> None:
+        """Store the inherited bitmaps of synced, consistent volumes that are about to be closed. An error is only
+        logged.
+        """
+        bitmaps = {disk: self.inheritance.bitmaps(disk) for disk in self._sizes}
+        try:
+            if any(bitmaps.values()):
+                self._store(replace(self._stored, inherited=_Inherited(store.synced, bitmaps)))
+        except OSError as error:
+            log.warning(
+                "Cannot update %s: %s. If the guest starts on this host, a resync to a third host compares the entire "
+                "disk. Check the free space of --state-dir.",
+                self._path,
+                error.strerror,
+            )
+
     def will_merge(self, store: DiskStore, checkpoint: int, layers: Iterable[WriteSet]) -> None:
         """Record the regions of a disk overlay, before it is merged into synced volumes that belong to the epoch
         `checkpoint` of the guest's memory. Needs no free space. Raises DiskFailedError.
@@ -181,6 +217,7 @@ class Baselines:
             old = self._stored if self.session else self._load(store)
         dirty = {disk: bytearray(old.merged(store.synced, disk, size)) for disk, size in store.sizes.items()}
         for layer in layers:
+            self.inheritance.will_write(layer)
             for disk, start, end in layer.spans():
                 first, last = start // REGION_BYTES, region_count(end)
                 dirty[disk][first:last] = b"\1" * (last - first)
@@ -215,10 +252,12 @@ class Baselines:
             points = (point or SyncPoints(_new_session(store), 0, 0),)  # no other volume shares the latter
             for disk, path in paths.items():
                 size = store.sizes[disk]
+                merged = stored.merged(store.synced, disk, size)
                 # A short last region is left out, and so is dirty: it changes if the disk grows.
-                baseline = Baseline(points, stored.merged(store.synced, disk, size)[: size // REGION_BYTES])
+                baseline = Baseline(points, merged[: size // REGION_BYTES])
+                peers = self._inherited(store, stored, disk, merged) if point else ()
                 samples = store.stored.samples.of(disk)
-                self._log(disk).reset(path, baseline, samples, closed=store.state is DiskState.IN_USE)
+                self._log(disk).reset(path, baseline, samples, peers, closed=store.state is DiskState.IN_USE)
         except OSError as error:
             log.warning(
                 "Cannot start a change log: %s. The next resync compares the entire disk, and a boot from it may be "
@@ -226,13 +265,33 @@ class Baselines:
                 error,
             )
 
+    def _inherited(self, store: DiskStore, stored: _SessionsFile, disk: str, merged: bytes) -> tuple[PeerBitmap, ...]:
+        if store.has_pending_writes:
+            return ()
+        if stored.inherited and stored.inherited.synced == store.synced:
+            bitmaps = stored.inherited.bitmaps.get(disk, ())
+        else:
+            bitmaps = self.inheritance.bitmaps(disk)
+        try:  # also without a merge, because the file has no checksum of its own
+            return tuple(each.including(merged) for each in bitmaps)
+        except ValueError:
+            return ()
+
+    def dirty_regions(self, journal: StoredDiskState, disk: str, size: int, *, in_session: bool) -> dict[str, int]:
+        """Return by session in how many regions a consistent replica differs from its sync point. `in_session`: the
+        journal may have advanced to any later session. Raises NewerStateError and OSError.
+        """
+        stored = self._load(journal)
+        sessions = stored.sessions if in_session else filter(None, [_session_of(stored.sessions, journal.epoch)])
+        return dict.fromkeys((each.identifier for each in sessions), stored.merged(journal.epoch, disk, size).count(1))
+
     def evidence(self, journal: StoredDiskState | None, disk: str, volume: Path) -> VolumeEvidence:
         """Return the evidence for the volume of a replica whose journal is in this state; None: it is unreadable."""
         if (journal is not None and journal.mismatch) or ReplicaStamps(self._journal).is_modified(volume):
             return MODIFIED
         if journal is None or journal.state is DiskState.UNKNOWN:
             return NO_EVIDENCE
-        ours = (journal.name[:_PREFIX],)
+        ours = (peer_of(journal.name),)
         if journal.undo is not UndoState.NONE:  # the journal has samples of old and new data, the change log only old
             before = self._log(disk).inspect(volume)
             return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions)

@@ -101,6 +101,7 @@ class GuestDisks:
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
         self._baselines = Baselines(state_dir, uuid)
+        self.inheritance = self._baselines.inheritance
         self._area = area
         self._undo_limit = undo_limit
         self._undo_lost = ""  # the last value of DiskStore.undo_lost that was logged
@@ -552,6 +553,7 @@ class GuestDisks:
         """Add the admitted writes to the replica. sync() flushes them to the volumes."""
         if self._store is not None:
             self._store.commit(EpochId(self._term, epoch))
+            self.inheritance.commit()
             self._replica, self._closed, self._merged = epoch, self._seen, False
             self._committed_point, self.retained_overlay = self._point, None
             self._large_resync = False
@@ -608,6 +610,7 @@ class GuestDisks:
         DiskError if a final part leaves a region missing.
         """
         spans = [*writes.spans()] if self._regions.missing_bytes else []
+        self.inheritance.will_write(writes)
         accept(writes)
         self._regions.written(spans)
         if final and self._regions.missing_bytes:
@@ -768,6 +771,7 @@ class GuestDisks:
             store.sync(final=True)
             if store.state is DiskState.CONSISTENT:
                 ReplicaStamps(self._journal).store(self._volumes.values())
+                self._baselines.store_inheritance(store)
             final, self._final_pending = self._final_pending not in (None, EndReason.MOVED), None
         finally:
             if self._final_pending is None:
@@ -784,6 +788,7 @@ class GuestDisks:
         with self._sizing:
             self._memory.release()
         self._replica = self.retained_overlay = None
+        self.inheritance.clear()
         self._accepting = False
         self.sync_problem = None
 

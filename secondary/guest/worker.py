@@ -36,7 +36,7 @@ from checkpointd.secondary.machine.events import (
 )
 from checkpointd.secondary.machine.problems import vm_lost_in_promotion
 from checkpointd.secondary.receive.budget import ReceiveBuffer
-from checkpointd.secondary.receive.content import CONTEXT, HOLES, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
+from checkpointd.secondary.receive.content import BITMAPS, CONTEXT, HOLES, PROGRESS, RESYNC, UNCHANGED, WRITES, Part
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.secondary.replica.replica import Replica
@@ -149,6 +149,7 @@ class ReplicaWorker:
             and not part[RESYNC]
             and not part[HOLES]
             and not part[UNCHANGED]
+            and not part[BITMAPS]
             and self.disks.reserve_in_memory(part[WRITES])
         )
 
@@ -224,6 +225,8 @@ class ReplicaWorker:
             final=part.final,
             no_replica=replica.epoch is None,
         )
+        if bitmaps := part[BITMAPS]:
+            self.disks.inheritance.admit(bitmaps)
         replica.admit(part, self._key)
         if not part.final:  # otherwise the commit does this, after the ack
             self.nbytes = replica.size

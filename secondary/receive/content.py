@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from checkpointd import native
 from checkpointd.devices.block.regions import RegionSet
+from checkpointd.devices.block.tracking import peer_bitmaps
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.native.write_log import check_records
 from checkpointd.secondary.receive import disk_records
@@ -61,6 +62,14 @@ def _audit_fault(payload: BytesLike, info: DomainInfo) -> str | None:
         if pfn >= info.nr_pfns:
             return f"names pfn {pfn:#x} of {info.nr_pfns:#x}"
     return None
+
+
+def _bitmap_fault(payload: BytesLike, info: DomainInfo) -> str | None:
+    try:
+        disk = 0 if payload == peer_bitmaps.MARKER else peer_bitmaps.unpack(bytes(payload))[0]
+    except ValueError as error:
+        return str(error)
+    return None if disk < len(info.disks) else f"names disk {disk}, which does not exist"
 
 
 def _records(frames: list[BytesLike]) -> bytes:
@@ -123,6 +132,9 @@ PROGRESS: Section[ResumePoint | None] = Section(  # the position of the disk res
     lambda frames: ResumePoint.unpack(bytes(frames[-1])) if frames else None,
     lambda payload, _: None if ResumePoint.unpack(bytes(payload)) else "is not a resume point",
 )
+BITMAPS: Section[list[bytes]] = Section(  # the dirty bitmaps of the owner's other peers, or the marker before them
+    Kind.BITMAPS, lambda frames: [*map(bytes, frames)], _bitmap_fault
+)
 
 SECTIONS: dict[Kind, Section[Any]] = {
     section.kind: section
@@ -139,6 +151,7 @@ SECTIONS: dict[Kind, Section[Any]] = {
         RESYNC,
         HOLES,
         PROGRESS,
+        BITMAPS,
     )
 }
 

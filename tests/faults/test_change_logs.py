@@ -86,8 +86,8 @@ class Hosts:
 
         def is_clean() -> bool:
             client.request("ping")
-            baseline = tracker.log.baseline(era_file, tracker.read)
-            return baseline is not None and 1 not in baseline.dirty
+            baseline = tracker.log.changes(era_file, tracker.read).baseline()
+            return bool(baseline.points) and 1 not in baseline.dirty
 
         until(is_clean, "a change log without dirty regions")
 

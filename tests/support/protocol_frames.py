@@ -65,7 +65,7 @@ CONTROL: list[m.Message] = [
     m.EngineLost(_UUID, m.GuestCondition.STRANDED, "killed"),
     m.RegionsRequest(1, 0, 2, 2),
     m.HolesRequest(1, 0, 2),
-    m.ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)}),
+    m.ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32, (("b" * 32, (512,)),))}),
     m.SwitchoverRequest(),
     m.Handover(12, _UUID),
     m.ColoRequest(2),
@@ -118,6 +118,7 @@ BULK: dict[Kind, bytes] = {
     Kind.HOLES: RegionSet(0, 1, b"\1\0\1").pack(),
     Kind.RESYNC: RegionSet(0, 1, b"\1\1").pack(),
     Kind.PROGRESS: _POINT.pack(),
+    Kind.BITMAPS: struct.pack("<HH8s16s16sQQB", 0, 1, b"p" * 8, b"s" * 16, b"s" * 16, 1, 2, 0),
 }
 
 

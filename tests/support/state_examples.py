@@ -16,6 +16,7 @@ from checkpointd.daemon.drill import DrillOutcome, DrillResult
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.devices.block.tracking import change_log
 from checkpointd.devices.block.tracking.baseline import SyncPoints
+from checkpointd.devices.block.tracking.peer_bitmaps import PeerBitmap
 from checkpointd.devices.block.tracking.write_evidence import ContentId, ExtentSample, Stamp
 from checkpointd.ha import ownership as o
 from checkpointd.ha import store
@@ -66,6 +67,7 @@ MEMBERSHIP = Membership(
     cluster_id="1f",
     fingerprint=_MACHINE,
 )
+_PEERS = (PeerBitmap("b" * 16, (SyncPoints("b" * 32, 1, 9),), b"compressed", "b" * 32, 2),)
 _CHANGES = change_log.ChangeRecord(
     "/dev/vg/web",
     "volume",
@@ -73,9 +75,13 @@ _CHANGES = change_log.ChangeRecord(
     points=(SyncPoints(_SESSION, 1, 70),),
     dirty=b"\0\1",
     samples=(ExtentSample(0, 4096, 9),),
+    peers=_PEERS,
 )
 _SESSIONS = baselines._SessionsFile(
-    "store", [baselines.SessionRange(_SESSION, 3, 1)], baselines._Merge(_EPOCH, 71, {"xvda": b"\1\0"})
+    "store",
+    [baselines.SessionRange(_SESSION, 3, 1)],
+    baselines._Merge(_EPOCH, 71, {"xvda": b"\1\0"}),
+    baselines._Inherited(_EPOCH, {"xvda": _PEERS}),
 )
 # The type and the value of the other files' JSON.
 DOCUMENTS: dict[str, tuple[type[object], object]] = {

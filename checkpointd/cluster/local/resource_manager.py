@@ -23,6 +23,7 @@ from checkpointd.cluster.local.reconfiguration import replacing
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
 from checkpointd.cluster.local.settings import Drift, drift
 from checkpointd.cluster.local.volume_check import VolumeCheck
+from checkpointd.cluster.local.volume_reports import VolumeReports
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
@@ -192,6 +193,7 @@ class LocalHost:
             STATUS_TIMEOUT * timeout_factor, wake
         )
         self._volume_tests: Probes[str, bool] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
+        self._volume_reports = VolumeReports(self.records, timeout_factor, wake)
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
@@ -246,6 +248,8 @@ class LocalHost:
                 guests[uuid] = report
             for uuid in self._suspect_storage(guests):
                 guests[uuid] = replace(guests[uuid], storage_suspect=True)
+            for uuid, measured in self._volume_reports.observe(guests, self._now()).items():
+                guests[uuid] = replace(guests[uuid], volumes=measured)
             for (uuid, _), info in self._describe(wanted).items():
                 # The guest controls `nr_pfns`. With an invalid value, the other hosts would reject the entire report.
                 if info.nr_pfns and not info.p2m_problem:

@@ -33,6 +33,11 @@ def read(crc: int | None, *, written: bool = False, since: str = "ours-1", at: i
     return {"xvda": ContentReport((Reading(at, 512, crc, written),), since)}
 
 
+def after_third_host(since: str, *clean: int) -> dict[str, ContentReport]:
+    """The sample differs, and the source has kept a bitmap that begins in the session `since`."""
+    return {"xvda": read(8, since="third-1")["xvda"]._replace(peers=((since, clean),))}
+
+
 def labelled(content: VolumeContent) -> Ownership:
     return replace(RECORD, volumes=(replace(ENTRY, content=content),))
 
@@ -69,6 +74,9 @@ CONTENTS = {
     "equal": (read(7), CONTAINED),
     "overwritten by the guest": (read(8, written=True), CONTAINED),
     "synced with a third host": (read(8, since="third-1"), CONTAINED),
+    "overwritten before a third host's sync": (after_third_host("ours-1"), CONTAINED),
+    "clean only for a fourth host": (after_third_host("fourth-1", 4096), CONTAINED),
+    "stale, and synced with a third host": (after_third_host("ours-1", 4096), DIVERGED),
     "missing": ({}, UNKNOWN),
     "of other extents": (read(7, at=0), UNKNOWN),
     "unreadable": (read(None, written=True), UNKNOWN),

@@ -102,6 +102,7 @@ def test_kind_values_match_specification() -> None:
         "PROGRESS": 0x8C,
         "RESYNC": 0x8E,
         "DELTAS": 0x90,
+        "BITMAPS": 0x91,
         "DIGESTS": 0xC1,
         "BULK_ACK": 0xC2,
         "COLO_REQUEST": 0x0A,

@@ -34,15 +34,18 @@ class Baseline(NamedTuple):
     dirty: bytes  # bitmap; regions beyond its end are dirty
 
 
+def overlap(ours: tuple[SyncPoints, ...], theirs: tuple[SyncPoints, ...]) -> bool:
+    """Return whether two baselines with these `points` share one."""
+    return any(a.session == b.session and a.first <= b.last and b.first <= a.last for a in ours for b in theirs)
+
+
 def difference(ours: Baseline | None, theirs: Baseline | None, regions: int) -> bytes | None:
     """Return the bitmap of the regions in which two volumes of `regions` regions can differ. None: the baselines share
     no sync point, so the volumes can differ anywhere.
     """
     if ours is None or theirs is None:
         return None
-    shared = any(
-        a.session == b.session and a.first <= b.last and b.first <= a.last for a in ours.points for b in theirs.points
-    )
+    shared = overlap(ours.points, theirs.points)
     return union(resized(ours.dirty, regions), resized(theirs.dirty, regions)) if shared else None
 
 

@@ -1,10 +1,13 @@
-"""Stores the persistent dirty-region bitmap of one volume, with the sync points that it refers to (baseline.py).
+"""Stores the persistent dirty bitmaps of one volume, with the sync points that they refer to (baseline.py).
 
     UUID.DISK.changes   the record: sync points, dirty regions, and evidence by which the volume is recognized
     UUID.DISK.ID.eras   the era map (era_map.py) of the guest's last run on this host. ID is random for each run
 
 The dirty regions are those in the record, and those that the map shows as written in the record's era or later. Each
 run starts with an empty map, and the previous one is merged into the record, so the kernel never loads old metadata.
+
+The record's own bitmap follows the standby. When that changes, a copy is kept for the previous one (peer_bitmaps.py).
+All bitmaps share the map, and each has its own first era, so a further peer adds no cost to a write.
 
 The log is also the evidence that a volume still has what its guest wrote. If it is missing, damaged or outdated, the
 volume's integrity is unknown: the guest does not boot from it, and no resync overwrites it (ha/containment.py).
@@ -22,14 +25,15 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from itertools import dropwhile
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, NamedTuple
 
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.tracking import baseline as bitmaps
-from checkpointd.devices.block.tracking import era_map, write_evidence
+from checkpointd.devices.block.tracking import era_map, peer_bitmaps, write_evidence
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
+from checkpointd.devices.block.tracking.peer_bitmaps import FORMER_OWNER, SESSIONS_MAX, PeerBitmap, peer_of
 from checkpointd.devices.block.tracking.write_evidence import (
     SAMPLE_BYTES,
     ContentReport,
@@ -46,7 +50,8 @@ log = logging.getLogger(__name__)
 
 FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint; they are read at each stop and start
 SAMPLES_MAX: Final = 16  # regions with a sample; enough that some are outside the guest's working set
-SESSIONS_MAX: Final = 8  # ranges of sync points in a record; a session that stays up for one era replaces them all
+# s before each read of an era map that is in use. Between two calls of its writer, a flat one counts as overwritten.
+READ_DELAYS: Final = (0, 0.002, 0.02, 0.1)
 
 _COMPRESSED: Final = codec.EncodedAs(bytes, bitmaps.compress, bitmaps.decompress)
 
@@ -71,6 +76,50 @@ class ChangeRecord:
     era: int = 1  # the first era of the map that counts as dirty
     samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
     fingerprint: tuple[ExtentSample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
+    peer: str = FORMER_OWNER  # the standby that `points` and `dirty` follow
+    peers: tuple[PeerBitmap, ...] = ()  # newest first
+
+    def all_bitmaps(self) -> tuple[PeerBitmap, ...]:
+        """Return a copy of the record's own bitmap for its `peer`, followed by `peers`."""
+        points = tuple(each for each in self.points if self.peer in (peer_of(each.session), FORMER_OWNER))
+        own = PeerBitmap(self.peer, points, bitmaps.compress(self.dirty), self.since, self.era)
+        return peer_bitmaps.newest((own, *self.peers))
+
+    def bitmaps_except(self, peer: str) -> tuple[PeerBitmap, ...]:
+        """Return the bitmaps for all other peers."""
+        return tuple(each for each in (self.peers if peer == self.peer else self.all_bitmaps()) if each.peer != peer)
+
+
+class Changes(NamedTuple):
+    """A record with the content of its era map. The methods raise ValueError if a bitmap is damaged."""
+
+    record: ChangeRecord
+    eras: Sequence[int] | None  # None: it has no map
+
+    def baseline(self, bitmap: PeerBitmap | None = None) -> Baseline:
+        """Return the baseline of one of the record's `peers`, or else its own."""
+        record, eras = self
+        if bitmap:
+            return bitmap.baseline(None if eras is None else era_map.written_since(eras, bitmap.era))
+        return Baseline(record.points, record.dirty if eras is None else _merged(record, eras))
+
+    def baseline_for(self, theirs: Baseline) -> Baseline | None:
+        """Return the baseline with the most clean regions among those that share a sync point with a peer's."""
+        shared = [self.baseline(each) for each in self.record.peers if bitmaps.overlap(each.points, theirs.points)]
+        if bitmaps.overlap(self.record.points, theirs.points):
+            shared.append(self.baseline())
+        return max(shared, key=lambda each: each.dirty.count(0), default=None)
+
+    def detached(self, peers: Iterable[PeerBitmap]) -> tuple[PeerBitmap, ...]:
+        """Return bitmaps of the record with the map merged into them, for use with another map."""
+        if (eras := self.eras) is None:
+            return tuple(replace(each, era=1) for each in peers)
+        return tuple(replace(each.including(era_map.written_since(eras, each.era)), era=1) for each in peers)
+
+    def without_map(self) -> ChangeRecord:
+        """Return the record with the map merged into all of its bitmaps."""
+        peers = self.detached(self.record.peers)
+        return replace(self.record, dirty=self.baseline().dirty, peers=peers, era=1, map_name="", map_id="")
 
 
 @codec.serializable
@@ -104,32 +153,47 @@ class ChangeLog:
         last sync. Reads up to FINGERPRINT_REGIONS MiB. Changes and raises nothing.
         """
         with suppress(OSError, ValueError, state_file.NewerStateError):
-            if record := self.load():
-                # A guest that reboots under protection keeps its device, so the volume has not been released.
-                return write_evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
+            for _ in range(2):  # close() may remove the map after the record was read
+                with suppress(FileNotFoundError):
+                    if record := self.load():
+                        # A guest that reboots under protection keeps its device, so the volume has not been released.
+                        return write_evidence.INTACT if self._is_open(record) else self._inspect(record, volume)
         return write_evidence.NO_EVIDENCE
 
     def report(
         self, volume: Path, extents: Sequence[tuple[int, int]], read: Callable[[], Sequence[int]] | None = None
     ) -> ContentReport:
-        """Read extents (offset and length, in bytes) of a volume for another host. `read`: see baseline().
+        """Read extents (offset and length, in bytes) of a volume for another host. `read`: see changes().
         Without a valid log, no region counts as written. Raises no OSError.
         """
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
             found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
-        since, dirty = "", None
+        since, dirty, peers = "", None, []
         with suppress(OSError, ValueError, state_file.NewerStateError):
             if record := self.load():
-                dirty = (
-                    _merged(record, read()) if read else b"" if self._is_open(record) else self.dirty_regions(record)
-                )
+                if read is None and self._is_open(record):
+                    dirty = b""
+                else:
+                    changes = Changes(record, read()) if read else self._with_map(record)
+                    dirty = changes.baseline().dirty
+                    peers = [(each.since, changes.baseline(each).dirty) for each in record.peers if each.since]
                 since = record.since
         readings = (
             Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
             for offset, length in extents
         )
-        return ContentReport(tuple(readings), since)
+        clean = ((session, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for session, bitmap in peers)
+        return ContentReport(tuple(readings), since, tuple(clean))
+
+    def stored_changes(self, volume: Path) -> Changes | None:
+        """Return the log of a volume without a running guest; None: start() and reopen() would drop its sync points.
+        Changes nothing, and takes no lock. Raises ValueError.
+        """
+        record = self.load()
+        if record and not self._is_open(record) and self._is_unchanged(record, volume, self._inspect(record, volume)):
+            return self._with_map(record)
+        return None
 
     def _inspect(self, record: ChangeRecord, volume: Path) -> VolumeEvidence:
         samples = clean_samples(record.samples, self.dirty_regions(record))
@@ -182,8 +246,10 @@ class ChangeLog:
             write_evidence.flush(volume)
             extents = [(offset, REGION_BYTES) for offset in dict.fromkeys(offsets)][:FINGERPRINT_REGIONS]
             fingerprint = tuple(write_evidence.sample(volume, extents))
-            points = () if self._map_overwritten(record) else record.points
-            record = replace(record, points=points, dirty=_merged(record, eras))  # the map has no checksum
+            if self._map_overwritten(record):
+                record = replace(record, points=(), peers=())
+            peers = tuple(each.including(era_map.written_since(eras, each.era)) for each in record.peers)
+            record = replace(record, dirty=_merged(record, eras), peers=peers)  # the map has no checksum
             return replace(record, closed=True, stamp=write_evidence.stamp(volume), fingerprint=fingerprint)
 
         self._update(era_file, closed)
@@ -199,33 +265,42 @@ class ChangeLog:
         except (OSError, ValueError):
             self.remove()
 
-    def baseline(self, era_file: Path, read: Callable[[], Sequence[int]]) -> Baseline | None:
-        """Return the sync points of a running guest's volume, and which regions it has written since.
+    def changes(self, era_file: Path | None, read: Callable[[], Sequence[int]] | None) -> Changes:
+        """Return the sync points of a guest's volume, and which regions it has written since. Takes no lock.
 
-        `era_file`: the era map that start() has returned. `read` returns its content, and may raise ValueError.
-        Returns None if there is no sync point, the log is damaged, or the volume has another era map by now.
+        `era_file`: the era map that start() has returned. `read` returns its content. Both are None after close().
+        Raises ValueError if the log is damaged, or the volume has another era map by now.
         """
-        with self._locked(), self._ignoring_damage():
-            record = self.load()
-            if record is not None and record.map_name == era_file.name and record.points:
-                dirty = _merged(record, read())
-                return None if self._map_overwritten(record) else Baseline(record.points, dirty)
-        return None
+        for delay in READ_DELAYS:
+            time.sleep(delay)
+            record = self.load()  # first: the map only grows, so it is complete for any earlier record
+            if record is None or record.map_name != (era_file.name if era_file else "") or not (read or record.closed):
+                raise ValueError("the change log is missing, or belongs to another run of the guest")
+            changes = Changes(record, read() if read else None)
+            if not self._map_overwritten(record):
+                return changes
+        raise ValueError("another program has written to the era map")
+
+    def follow(self, era_file: Path, session: str, theirs: Baseline | None) -> None:
+        """Make the secondary of a new session the standby, and keep a bitmap for the previous one. `theirs`: the
+        baseline that it has reported.
+        """
+        peer = peer_of(session)
+
+        def following(record: ChangeRecord) -> ChangeRecord:
+            peers = record.peers if peer == record.peer else record.all_bitmaps()
+            return replace(record, peer=peer, peers=peer_bitmaps.confirmed(peers, peer, theirs))
+
+        self._update(era_file, following)
 
     def extend(self, era_file: Path, points: SyncPoints) -> None:
         """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
         last epoch changes.
         """
-
-        def extended(record: ChangeRecord) -> ChangeRecord:
-            first = next((known.first for known in record.points if known.session == points.session), points.first)
-            others = [known for known in record.points if known.session != points.session]
-            return replace(record, points=(*others[1 - SESSIONS_MAX :], points._replace(first=first)))
-
-        self._update(era_file, extended)
+        self._update(era_file, lambda record: _extended(record, points))
 
     def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: Sequence[ExtentSample]) -> None:
-        """Replace the sync points, and clear all regions that were not written in `era` or later.
+        """Replace the standby's sync points, and clear all its regions that were not written in `era` or later.
 
         Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
         disk, in bytes. `samples`: read from the volume during `era`.
@@ -233,7 +308,9 @@ class ChangeLog:
 
         def advanced(record: ChangeRecord) -> ChangeRecord:
             cleared = replace(record, dirty=_clean(size), since=points.session, era=era)
-            return replace(cleared, points=(points,), samples=tuple(samples))
+            peer = peer_of(points.session)
+            others = record.bitmaps_except(peer)
+            return replace(cleared, points=(points,), samples=tuple(samples), peer=peer, peers=others)
 
         self._update(era_file, advanced)
 
@@ -261,6 +338,41 @@ class ChangeLog:
                 return _sample(volume, [*offsets, *(each.offset for each in record.samples)])
         return []
 
+    # ------------------------------------------------------------ outside the epoch stream
+
+    def close(self, volume: Path) -> None:
+        """Merge the era map into the record, and store the stamp of a volume that no guest is using. Any later write
+        counts as a modification, even if the last run has crashed. Raises ValueError unless the volume is intact.
+        """
+        with self._locked():
+            self._close(self.load(), volume)
+
+    def _close(self, record: ChangeRecord | None, volume: Path) -> None:
+        if record is None or self._is_open(record):
+            raise ValueError("the volume is in use, or has no change log")
+        write_evidence.flush(volume)  # the stamp would count cached writes later
+        verified = self._verified(volume)  # takes the stamp, so a concurrent write is found below or later
+        if verified is None or self._inspect(record, volume).integrity is not Integrity.INTACT:
+            raise ValueError("the volume was modified by another program, or cannot be verified")
+        self._store(replace(verified, closed=True, fingerprint=record.fingerprint if record.closed else ()))
+
+    def add_point(self, era_file: Path | None, point: SyncPoints, era: int, size: int, theirs: Baseline | None) -> None:
+        """Start a bitmap for the content at the start of `era`, which must be on stable storage. For `era_file` see
+        changes(), and for the rest SyncSource.start().
+        """
+        peer = peer_of(point.session)
+
+        def added(record: ChangeRecord) -> ChangeRecord:
+            new = PeerBitmap(peer, (point,), bitmaps.compress(_clean(size)), era=era)
+            peers = peer_bitmaps.newest((new, *peer_bitmaps.confirmed(record.peers, peer, theirs)))
+            if era_file is None:  # the guest may boot from the copy, and this host then reports its own baseline
+                if not record.points:  # `since` is no host's session, because the peer does not have this content yet
+                    record = replace(record, dirty=_clean(size), since=os.urandom(16).hex(), peer=peer)
+                record = _extended(record, point)
+            return replace(record, peers=peers)
+
+        self._update(era_file, lambda record: added(record) if era_file or record.closed else record)
+
     # ------------------------------------------------------------ while this host is the secondary
 
     def reopen(self, volume: Path) -> Baseline | None:
@@ -272,21 +384,41 @@ class ChangeLog:
             if record is None or not record.points:
                 self._remove()
                 return None
-            self._store(replace(record, fingerprint=()))
+            self._store(replace(record, fingerprint=(), peers=()))
             return Baseline(record.points, record.dirty)
 
     def mark(self, dirty: bytes) -> None:
         """Replace the bitmap that reopen() returned by a superset."""
         self._update(None, lambda record: replace(record, dirty=dirty))
 
-    def reset(self, volume: Path, baseline: Baseline, samples: Sequence[ExtentSample], *, closed: bool) -> None:
-        """Start the log of a replica from what its journal has. `baseline`: with one sync point. `closed`: the
-        secondary will not write to the volume again.
+    def rebase(self, volume: Path, baseline: Baseline) -> None:
+        """Replace or create the baseline of a volume that is being overwritten. Its clean regions must be on stable
+        storage, and every region that was written since the last call must have been dirty then.
+        """
+        with self._locked():
+            samples: tuple[ExtentSample, ...] = ()
+            with suppress(ValueError):
+                if old := self.load():
+                    samples = clean_samples(old.samples, old.dirty)
+            points, dirty = baseline
+            self._store(replace(_new(volume), points=points, dirty=dirty, since=points[0].session, samples=samples))
+
+    def reset(
+        self,
+        volume: Path,
+        baseline: Baseline,
+        samples: Sequence[ExtentSample],
+        peers: Iterable[PeerBitmap] = (),
+        *,
+        closed: bool,
+    ) -> None:
+        """Start the log of a replica from what its journal has. `baseline`: with one sync point. `peers`: the bitmaps
+        that it has inherited. `closed`: the secondary will not write to the volume again.
         """
         points, dirty = baseline
         with self._locked():
             record = replace(_new(volume), points=points, dirty=dirty, since=points[0].session)
-            self._store(replace(record, closed=closed, samples=tuple(samples)))
+            self._store(replace(record, closed=closed, samples=tuple(samples), peers=tuple(peers)))
 
     def detach(self, volume: Path, extents: Sequence[tuple[int, int]]) -> None:
         """Start the log of a replica that leaves the journal, because its disk was removed. It has no sync point, and
@@ -302,7 +434,7 @@ class ChangeLog:
             saved = None
             with self._ignoring_damage():
                 if (record := self.load()) and record.closed:
-                    saved = replace(record, dirty=self.dirty_regions(record), map_name="", map_id="")
+                    saved = self._with_map(record).without_map()
         self.remove()
         return saved
 
@@ -343,9 +475,15 @@ class ChangeLog:
 
     def dirty_regions(self, record: ChangeRecord) -> bytes:
         """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
-        if not record.map_name:
-            return record.dirty
-        return _merged(record, era_map.read(self._directory / record.map_name, record.map_format))
+        return self._with_map(record).baseline().dirty
+
+    def era_file(self, record: ChangeRecord) -> Path | None:
+        """Return the era map of a record, if it has one."""
+        return self._directory / record.map_name if record.map_name else None
+
+    def _with_map(self, record: ChangeRecord) -> Changes:
+        path = self.era_file(record)
+        return Changes(record, era_map.read(path, record.map_format) if path else None)
 
     def written_since(self, record: ChangeRecord, volume: Path) -> bool:
         """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
@@ -377,21 +515,27 @@ class ChangeLog:
             record = self.load()
             if record is None:
                 return None
-            merged = replace(_new(volume), dirty=self.dirty_regions(record), since=record.since)
+            whole = self._with_map(record).without_map()
+            merged = replace(_new(volume), dirty=whole.dirty, since=record.since)
             found = self._inspect(record, volume)
-            same = merged.identity == record.identity and found.integrity is Integrity.INTACT
-            if same and not (self.written_since(record, volume) or self._map_overwritten(record)):
-                return replace(merged, points=record.points, samples=found.samples, fingerprint=record.fingerprint)
+            if self._is_unchanged(record, volume, found):
+                return replace(whole, volume=merged.volume, stamp=merged.stamp, closed=False, samples=found.samples)
             log.info("%s has changed outside checkpointd. The next resync compares the entire disk.", volume)
             return merged
         return None
+
+    def _is_unchanged(self, record: ChangeRecord, volume: Path, found: VolumeEvidence) -> bool:
+        same = identity(volume) == record.identity and found.integrity is Integrity.INTACT
+        return same and not (self.written_since(record, volume) or self._map_overwritten(record))
 
     def _update(self, era_file: Path | None, change: Callable[[ChangeRecord], ChangeRecord]) -> None:
         """Change the record if it belongs to this era map, and not to a later run."""
         with self._locked(), self._ignoring_damage():
             record = self.load()
             if record is not None and record.map_name == (era_file.name if era_file else ""):
-                self._store(change(record))
+                changed = change(record)
+                if changed != record:
+                    self._store(changed)
 
     def _store(self, record: ChangeRecord) -> None:
         """Replace the record atomically, and delete the era maps of earlier runs. The record names its own file, so
@@ -440,6 +584,12 @@ class ChangeLog:
 
 def _new(volume: Path) -> ChangeRecord:
     return ChangeRecord(str(volume), identity(volume), write_evidence.stamp(volume))
+
+
+def _extended(record: ChangeRecord, points: SyncPoints) -> ChangeRecord:
+    first = next((known.first for known in record.points if known.session == points.session), points.first)
+    others = [known for known in record.points if known.session != points.session]
+    return replace(record, points=(*others[1 - SESSIONS_MAX :], points._replace(first=first)))
 
 
 def _clean(size: int) -> bytes:

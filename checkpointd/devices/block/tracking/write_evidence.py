@@ -66,6 +66,8 @@ class ContentReport(NamedTuple):
 
     readings: tuple[Reading, ...]
     since: str = ""  # see ChangeRecord.since
+    # Of the bitmap for each other peer: its `since`, and the offsets of the readings whose regions are clean in it.
+    peers: tuple[tuple[str, tuple[int, ...]], ...] = ()
 
 
 class Stamp(NamedTuple):

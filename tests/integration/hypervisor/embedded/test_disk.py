@@ -79,8 +79,7 @@ def test_reboot_keeps_saved_values_and_sync_point(
     with closing(primary.hypervisor.attach(again.domid)) as domain:
         assert domain.disks is not None
         tracker = domain.disks.trackers[0]
-        baseline = tracker.log.baseline(tracker.era_file, tracker.read)
-        assert baseline is not None
+        baseline = tracker.log.changes(tracker.era_file, tracker.read).baseline()
         assert (baseline.points, sum(baseline.dirty)) == ((POINTS,), 1)
 
 

@@ -48,7 +48,8 @@ def dirty(baseline: Baseline | None) -> list[int] | None:
 
 
 def live(tracker: Tracker) -> list[int] | None:
-    return dirty(tracker.log.baseline(tracker.era_file, tracker.read))
+    baseline = tracker.log.changes(tracker.era_file, tracker.read).baseline()
+    return dirty(baseline) if baseline.points else None
 
 
 class Dom0:

@@ -86,7 +86,11 @@ class Host:
         )
 
     def baseline(self) -> Baseline | None:
-        return self.log.baseline(self.era_file, self.tracker().read)
+        try:
+            baseline = self.log.changes(self.era_file, self.tracker().read).baseline()
+        except ValueError:
+            return None
+        return baseline if baseline.points else None
 
     def modified(self) -> bool:
         integrity = self.log.inspect(self.volume).integrity
@@ -177,7 +181,7 @@ def restore_record_in_place(host: Host) -> None:
     (record,) = host.state.glob("disks/*.changes")
     saved = record.read_bytes()
     record.with_suffix(".kept").hardlink_to(record)  # without birth times, a reused inode would pass
-    host.log.extend(host.era_file, POINTS)
+    host.log.extend(host.era_file, POINTS._replace(last=21))
     record.write_bytes(saved)
 
 

@@ -1,0 +1,99 @@
+"""Sends the bitmaps of a guest's other peers to its secondary, so that they survive a change of the owner.
+
+1  The change logs are polled, because a learner's sender adds sync points to them too.
+2  If the sync points have changed, a part gets a marker. The secondary tracks the writes of all later parts.
+3  The bitmaps for those points are read. They have all writes of the earlier parts.
+4  A later part gets them. They hold from its commit, because that epoch was closed after each of the points.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+
+from checkpointd.devices.block.tracking import peer_bitmaps
+from checkpointd.devices.block.tracking.baseline import SyncPoints
+from checkpointd.util.errors import CheckpointdError
+
+if TYPE_CHECKING:
+    from checkpointd.devices.block.tracking.tracker import Tracker
+
+log = logging.getLogger(__name__)
+
+POLL_INTERVAL_NS: Final = 5_000_000_000  # each poll reads one file for each disk
+BYTES_MAX: Final = 4 << 20  # of all bitmaps in a part; they delay its ack by at most 35 ms at 1 Gb/s
+
+_Points: TypeAlias = frozenset[tuple[int, tuple[SyncPoints, ...]]]  # disk number and sync points of each bitmap
+_Result = TypeVar("_Result")
+
+
+class InheritanceSender:
+    """Creates the BITMAPS payloads of one guest. Only the epoch loop's thread may call the methods."""
+
+    def __init__(self, trackers: Mapping[int, Tracker], run: Callable[[Callable[[], None]], None]) -> None:
+        """For the arguments see ChangeTracking."""
+        self._trackers = trackers
+        self._run = run
+        self.restart("")
+
+    def restart(self, session: str) -> None:
+        """Start again at step 1, because a session begins or parts were discarded. "": send nothing."""
+        self._peer = peer_bitmaps.peer_of(session) if self._trackers else ""
+        self._due_ns = 0  # of the next poll
+        self._marked: _Points = frozenset()  # as of the last marker
+        self._polling: Future[_Points | None] | None = None
+        self._reading: Future[list[bytes] | None] | None = None
+
+    def take(self, now_ns: int) -> list[bytes]:
+        """Return the payloads for a part whose writes were just taken. No resync may be in progress."""
+        if self._reading is not None:
+            if self._reading.done():
+                payloads, self._reading = self._reading.result(), None
+                if payloads is not None:
+                    return payloads
+                self._marked = frozenset()  # the next poll retries
+        elif self._polling is not None:
+            if self._polling.done():
+                points, self._polling = self._polling.result(), None
+                if points and points != self._marked:
+                    self._marked, self._reading = points, self._submit(partial(self._read, self._peer, points))
+                    return [peer_bitmaps.MARKER]
+        elif self._peer and now_ns >= self._due_ns:
+            self._due_ns, self._polling = now_ns + POLL_INTERVAL_NS, self._submit(partial(self._poll, self._peer))
+        return []
+
+    def _submit(self, step: Callable[[], _Result]) -> Future[_Result | None]:
+        result: Future[_Result | None] = Future()
+
+        def call() -> None:
+            try:
+                result.set_result(step())
+            except (OSError, ValueError, CheckpointdError) as error:  # ChangeTracking warns of the same errors
+                log.debug("Cannot read the bitmaps of the guest's other peers: %s", error)
+                result.set_result(None)
+
+        self._run(call)
+        return result
+
+    # ------------------------------------------------------------ on the other thread
+
+    def _poll(self, peer: str) -> _Points:
+        records = ((disk, tracker.log.load()) for disk, tracker in self._trackers.items())
+        return frozenset(
+            (disk, each.points) for disk, record in records if record for each in record.bitmaps_except(peer)
+        )
+
+    def _read(self, peer: str, points: _Points) -> list[bytes]:
+        payloads, available = [], BYTES_MAX
+        for disk, tracker in self._trackers.items():
+            tracker.next_era()  # a write in flight can be in a part before it is in the era map
+            changes = tracker.log.changes(tracker.era_file, tracker.read)
+            polled = (each for each in changes.record.bitmaps_except(peer) if (disk, each.points) in points)
+            for bitmap in changes.detached(polled):
+                if (payload := peer_bitmaps.pack(disk, bitmap)) and len(payload) <= available:
+                    payloads.append(payload)
+                    available -= len(payload)
+        return payloads
