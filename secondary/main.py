@@ -9,9 +9,11 @@ from functools import partial
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.history import DRILL_ROLE, HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
+from checkpointd.devices.block.tracking.change_log import close_after_host_crash
 from checkpointd.ha import requests
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import UnsafeOptions
@@ -46,6 +48,9 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
         if not failover_log.unfinished():
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
+        BackgroundCall("change-logs").start(
+            partial(close_after_host_crash, hypervisor.records(options.state_dir).host_dir)
+        )
         hypervisor.destroy_orphaned_vms(failover_log)
         if not failover_log.unfinished():  # which must not wait for this; the next drill also removes them
             hypervisor.drills.remove_orphans()

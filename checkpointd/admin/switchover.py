@@ -189,7 +189,7 @@ class _DirectMove:
                 f"the guest to {to} first."
             )
         self._status, self._state_dir, self._output = status, Path(primary.state_dir), output
-        self._began = time.time()
+        self._began, self._began_monotonic = time.time(), time.monotonic()
         self._handover = _hand_over(primary, self.name, output)
 
     def poll(self) -> _Moved | str | None:
@@ -198,7 +198,8 @@ class _DirectMove:
                 self._status = self._handover.status()
             return str(self._status.reason) if self._status.reason else None
         last = history.last_of("primary", self._state_dir).get(self._status.uuid)
-        if last is None or last.time < self._began or last.code != problems.switched_over(None).code:
+        began = min(self._began, time.time() - (time.monotonic() - self._began_monotonic))  # the clock may be set back
+        if last is None or last.time < began or last.code != problems.switched_over(None).code:
             raise _PrimaryExitedError(
                 f"The primary of {self.name} has exited during the switchover. Run `checkpointd status` on "
                 f"{self._peer}. If the guest is still on this host, start its primary again, which completes or "

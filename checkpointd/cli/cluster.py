@@ -286,7 +286,7 @@ def _join(args: argparse.Namespace) -> int:
 def _agent_is_current(state_dir: Path) -> bool:
     """Return whether the agent has started after the last change of the membership, which it reads only once."""
     agent, membership = registry.agent(paths.run_dir()), Membership.require(state_dir)
-    return agent is not None and Path(agent.control_socket).stat().st_mtime > membership.path.stat().st_mtime
+    return agent is not None and membership.is_loaded(paths.run_dir())
 
 
 def _report_rebuild(args: argparse.Namespace, plan: rebuild.Plan | None) -> int:

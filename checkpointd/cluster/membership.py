@@ -10,6 +10,7 @@ This module imports no optional library, so any command can check whether the ho
 from __future__ import annotations
 
 import shutil
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -27,6 +28,7 @@ CLIENT_FILES: Final = (CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY)
 
 _DIRECTORY: Final = "cluster"
 _FILE: Final = "membership.json"
+_LOADED: Final = "agent.membership"  # in the run directory
 
 
 class CorruptMembershipError(StateError):
@@ -83,6 +85,20 @@ class Membership:
         if membership := cls.load(state_dir):
             return membership
         raise UsageError("This host is not a member of a cluster. Run `checkpointd cluster join --etcd URLS` first.")
+
+    def mark_loaded(self, run_dir: Path) -> None:
+        """Record which version of the file the agent has read. After an error, `cluster join` merely restarts it."""
+        with suppress(OSError):
+            atomic.put(run_dir, _LOADED, self._version())
+
+    def is_loaded(self, run_dir: Path) -> bool:
+        """Return whether the file is unchanged since mark_loaded()."""
+        with suppress(OSError):
+            return (run_dir / _LOADED).read_bytes() == self._version()
+        return False
+
+    def _version(self) -> bytes:
+        return b"%d" % self.path.stat().st_mtime_ns
 
     def clone_problem(self) -> Problem | None:
         """Return why this machine may not act as the member; None: it is the one that has joined."""

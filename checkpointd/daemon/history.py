@@ -156,12 +156,12 @@ def _append_and_exit(state_dir: Path, event: StateChange, reply: int) -> NoRetur
 
 
 def read(state_dir: Path) -> list[StateChange]:
-    """Return the most recent events of all daemons, oldest first. Raises OSError if a file cannot be read."""
+    """Return the most recent events of all daemons, in the order of writing. Raises OSError if one cannot be read."""
     return _latest(_events(_current(state_dir)))
 
 
 def read_with_commands(state_dir: Path) -> list[StateChange]:
-    """Like read(), with the most recent commands."""
+    """Like read(), with the most recent commands, and sorted by time."""
     commands = {each.time: each for each in _events(state_dir / _COMMANDS)}
     return sorted([*read(state_dir), *_latest(commands.values())], key=lambda change: change.time)
 
@@ -173,7 +173,8 @@ def _events(current: Path) -> Iterator[StateChange]:
 
 
 def _latest(events: Iterable[StateChange]) -> list[StateChange]:
-    return sorted(events, key=lambda change: change.time)[-KEPT:]
+    """Return the events that were written last. After a step of the clock, they do not have the highest times."""
+    return [*events][-KEPT:]
 
 
 def last_of(role: str, state_dir: Path) -> dict[str, StateChange]:

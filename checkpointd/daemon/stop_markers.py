@@ -29,6 +29,6 @@ def recent(run_dir: Path, now: float) -> list[str]:
     uuids = []
     for path in run_dir.glob(f"*{_SUFFIX}"):
         with suppress(OSError):  # a primary has just removed it
-            if now - path.stat().st_mtime < VALID_FOR:
+            if abs(now - path.stat().st_mtime) < VALID_FOR:  # a clock that is set back must not suppress the alert
                 uuids.append(path.stem)
     return uuids

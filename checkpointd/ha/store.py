@@ -184,8 +184,8 @@ class OwnershipStore:
                 self._put(path, Ownership(_canonical(uuid), copy=Copy.UNKNOWN))
 
     def _put(self, path: Path, record: Ownership) -> None:
-        # At least the time, so that the count also grows after the lock file was lost.
-        update = max(_updates(path) + 1, time.time_ns())
+        # The count has to grow even after the lock file was lost. The time matters only if the record was lost too.
+        update = max((_updates(path) or _stored_update(path)) + 1, time.time_ns())
         put(self.directory, path.name, lambda fd: _encode(record, self._identify(fd), update), files=self._files)
         HighWaterMark(path.with_suffix(".lock")).write(path.stem, update)
 
@@ -342,6 +342,14 @@ def _decode(data: bytes, path: Path) -> _RecordFile:
     if stored.record.uuid != path.stem:
         raise ValueError(f"it is the record of {stored.record.uuid}")
     return stored
+
+
+def _stored_update(record: Path) -> int:
+    """Return the _RecordFile.update of a record; 0: it is missing or damaged."""
+    try:
+        return _decode(record.read_bytes(), record).update
+    except (OSError, ValueError):
+        return 0
 
 
 def _updates(record: Path) -> int:

@@ -24,7 +24,7 @@ except ImportError as error:
 
 # An expired certificate prevents failovers, and etcd has no automatic renewal.
 LIFETIME: Final = timedelta(days=20 * 365)
-_BACKDATING: Final = timedelta(days=1)  # for hosts whose clocks are behind
+_VALID_FROM: Final = datetime(1970, 1, 1, tzinfo=UTC)  # a host with a flat RTC battery must still reach etcd
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +120,7 @@ def _builder(subject: x509.Name, key: ec.EllipticCurvePrivateKey, *, authority: 
         .subject_name(subject)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _BACKDATING)
+        .not_valid_before(_VALID_FROM)
         .add_extension(x509.BasicConstraints(ca=authority, path_length=0 if authority else None), critical=True)
         .add_extension(usage, critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)

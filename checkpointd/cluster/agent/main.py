@@ -13,8 +13,10 @@ from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import logs, stop_markers, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
+from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
+from checkpointd.devices.block.tracking.change_log import close_after_host_crash
 from checkpointd.ha import requests
 from checkpointd.ha.schema import ClusterState
 from checkpointd.ha.store import DaemonLock
@@ -88,6 +90,8 @@ class _Process:
         return [*map(str, summary.problems), *guests]
 
     def run(self) -> None:
+        # The owner of a pair may run no secondary, which does the same.
+        BackgroundCall("change-logs").start(partial(close_after_host_crash, self._options.state_dir))
         membership = Membership.load(self._options.state_dir)
         if membership is None:
             log.info("This host is not a member of a cluster. Only its metrics are served.")
@@ -98,6 +102,7 @@ class _Process:
             if not self._wait():
                 return
             membership = Membership.load(self._options.state_dir)
+        membership.mark_loaded(self._options.run_dir)
         self.metrics.host, self.metrics.cluster = membership.name, membership.cluster_id
         self._waiting = "The agent waits for etcd."
         self._run_member(membership)

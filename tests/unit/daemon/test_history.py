@@ -28,9 +28,9 @@ def write(directory: Path, *events: StateChange) -> None:
             writer.add(event)
 
 
-def test_read_returns_events_sorted_without_repetitions(tmp_path: Path) -> None:
-    later = replace(EVENT, time=EVENT.time + 9, state="ended", guest="ünï\ncode")
-    write(tmp_path / "new" / "directory", later, EVENT, replace(EVENT, recorded=False))
+def test_read_after_a_step_of_the_clock_keeps_the_order_without_repetitions(tmp_path: Path) -> None:
+    later = replace(EVENT, time=EVENT.time - 9, state="ended", guest="ünï\ncode")
+    write(tmp_path / "new" / "directory", EVENT, later, replace(EVENT, recorded=False))
     assert history.read(tmp_path / "new" / "directory") == [EVENT, later]
     assert history.last_of("secondary", tmp_path / "new" / "directory") == {UUID: later}
     assert history.read(tmp_path / "nowhere") == []

@@ -14,3 +14,4 @@ def test_marker_is_valid_until_removed_or_expired(tmp_path: Path) -> None:
     stop_markers.remove(tmp_path, "a")
     assert stop_markers.recent(tmp_path, time.time()) == ["b"]
     assert stop_markers.recent(tmp_path, time.time() + stop_markers.VALID_FOR + 1) == []
+    assert stop_markers.recent(tmp_path, 0) == []

@@ -198,6 +198,19 @@ def test_update_decreasing_term_or_epoch_is_refused(store: OwnershipStore, back:
     assert store.load(UUID) == OLD
 
 
+def test_restore_after_a_lost_lock_file_is_detected_with_the_clock_behind(
+    store: OwnershipStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(store, OLD)
+    path = store.path(UUID)
+    path.with_suffix(".saved").hardlink_to(path)
+    path.with_suffix(".lock").unlink()
+    monkeypatch.setattr("time.time_ns", lambda: 1)
+    store.reserve_epochs(UUID)
+    path.with_suffix(".saved").replace(path)
+    assert store.load(UUID) == OLD.restored()
+
+
 def test_reserve_epochs_blocks_never_overlap(store: OwnershipStore) -> None:
     blocks = [store.reserve_epochs(UUID) for _ in range(3)]
     assert [len(block) for block in blocks] == [EPOCH_BLOCK] * 3

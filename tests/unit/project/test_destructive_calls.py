@@ -74,7 +74,7 @@ REVIEWED = {
         "cluster.local.purge": "unlink",
         "cluster.local.resource_manager": "put put unlink unlink",
         "cluster.local.services": "rename rename unlink unlink unlink write_bytes write_text",
-        "cluster.membership": "put remove rmtree",
+        "cluster.membership": "put put remove rmtree",
         "cluster.store": "open replace",
         "daemon.agent_wake": "unlink unlink",
         "daemon.control": "rename unlink unlink",

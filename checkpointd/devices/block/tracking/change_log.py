@@ -347,6 +347,22 @@ class ChangeLog:
         with self._locked():
             self._close(self.load(), volume)
 
+    def close_if_host_crashed(self) -> None:
+        """Call close() if the volume's last writer was still running when an earlier boot of this host ended. Raises
+        ValueError.
+        """
+
+        def interrupted() -> ChangeRecord | None:
+            record = self.load()
+            if record is None or record.closed or identity(Path(record.volume)) != record.identity:
+                return None
+            return record if write_evidence.stamp(Path(record.volume)).boot != record.stamp.boot else None
+
+        if interrupted():  # first without the lock, which a failover may need
+            with self._locked():
+                if record := interrupted():
+                    self._close(record, Path(record.volume))
+
     def _close(self, record: ChangeRecord | None, volume: Path) -> None:
         if record is None or self._is_open(record):
             raise ValueError("the volume is in use, or has no change log")
@@ -489,17 +505,20 @@ class ChangeLog:
         """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
         if record.closed or not record.map_name or record.map_format is not EraMapFormat.FLAT:
             return write_evidence.written_since(volume, record.stamp, closed=record.closed)
-        # A power failure may have lost the map's latest modification time, but the crash came before this boot.
-        last_write_ns = max((self._directory / record.map_name).stat().st_mtime_ns, write_evidence.booted_ns())
-        return volume.stat().st_ctime_ns > last_write_ns
+        # The map's modification time is evidence only in its own boot, and only against times that were set during the
+        # run. A power failure may have lost the latest one.
+        now = write_evidence.stamp(volume)
+        if now.boot != record.stamp.boot or now == record.stamp:
+            return False
+        return now.counter > (self._directory / record.map_name).stat().st_mtime_ns
 
     def _map_overwritten(self, record: ChangeRecord) -> bool:
-        """Return whether another program may have written to the era map, so that dirty regions are missing from it."""
-        if record.closed or not record.map_name:
+        """Return whether another program may have written to a flat era map, so that dirty regions are missing from it.
+        The blocks of dm-era's map have checksums instead.
+        """
+        if record.closed or not record.map_name or record.map_format is EraMapFormat.DM_ERA:
             return False
         path = self._directory / record.map_name
-        if record.map_format is EraMapFormat.DM_ERA:
-            return write_evidence.written_since(path, record.stamp, closed=False)
         written_ns = 0
         with suppress(FileNotFoundError):
             written_ns = os.stat(record.volume).st_mtime_ns
@@ -580,6 +599,17 @@ class ChangeLog:
                 self._path,
                 error,
             )
+
+
+def close_after_host_crash(host_dir: Path) -> None:
+    """Close the change logs that an earlier boot has left open. Call this early in each boot: until then, only samples
+    can detect a write to a raw file. Blocks while the storage does. Raises nothing.
+    """
+    with suppress(OSError):
+        for path in sorted(journal_of(host_dir, "").parent.glob("*.changes")):
+            uuid, _, disk = path.stem.partition(".")
+            with suppress(OSError, ValueError, state_file.NewerStateError):  # the start gate reports it
+                ChangeLog(host_dir, uuid, disk).close_if_host_crashed()
 
 
 def _new(volume: Path) -> ChangeRecord:

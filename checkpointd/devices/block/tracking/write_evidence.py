@@ -6,7 +6,6 @@ import errno
 import mmap
 import os
 import stat
-import time
 import zlib
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -138,14 +137,15 @@ def written_since(volume: Path, then: Stamp, *, closed: bool) -> bool:
     """Return whether the kernel shows writes to a volume after its last tracked writer stopped. Raises OSError.
 
     `closed`: `then` was taken after the last tracked write. Otherwise the writer crashed at an unknown time, and only
-    writes after a reboot can be distinguished from its own.
+    writes to a block device after a reboot can be distinguished from its own. A file's times are only tested for
+    equality, because the clock of this boot may be behind or ahead of the one that has set them.
     """
     now = stamp(volume)
     if now.boot == then.boot:
         return closed and now != then
     if volume.is_block_device():
         return now.counter > 0
-    return now.counter != then.counter if closed else now.counter > booted_ns()
+    return closed and now.counter != then.counter
 
 
 def only_metadata_changed(volume: Path, then: Stamp) -> bool:
@@ -185,8 +185,3 @@ def _content_crc(volume: Path) -> int:
             for each in sample(volume, [extent]):
                 crc = zlib.crc32(each.crc.to_bytes(4), crc)
     return crc
-
-
-def booted_ns() -> int:
-    """Return when this host booted, in ns since the Unix epoch."""
-    return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME)

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -34,6 +34,11 @@ class _LastDomain:
     end: EndReason | None = None
     missing_since: float | None = None  # monotonic s, which all processes share; None: it was not missed yet
     name: str = ""  # of the domain, if it was observed
+    # The modification times of xl's logs at that moment. The logs outlast a reboot, so only equality is meaningful.
+    logs: tuple[float, ...] = field(default=(), compare=False)
+
+    def logged_end(self) -> EndReason | None:
+        return xl_log.last_end(self.name, lambda modified: modified not in self.logs)
 
 
 class LastDomains:
@@ -66,11 +71,13 @@ class LastDomains:
                     continue
                 current = replace(known[uuid], missing_since=None)
             if known.get(uuid) != current:
+                if guest.state is not DomainState.UNKNOWN:
+                    current = replace(current, logs=xl_log.modification_times(current.name))
                 self._write(uuid, current)
         for uuid in known.keys() - present.keys():
             last, now = known[uuid], self._clock()
             if last.missing_since is None:
-                end = last.end or xl_log.last_end(last.name, self._written_at(uuid))
+                end = last.end or last.logged_end()
                 if end is None and xl_log.is_truncated(last.name):  # nothing shows that an operator has requested it
                     end = EndReason.CRASH
                 self._write(uuid, replace(last, end=end, missing_since=now))
@@ -85,7 +92,10 @@ class LastDomains:
         last = self._read_all().get(uuid)
         if last and last.end and self._written_at(uuid) >= since:
             return last.end is EndReason.CRASH
-        return xl_log.last_end(name, since) is EndReason.CRASH
+        if last and last.name and not last.end:
+            return last.logged_end() is EndReason.CRASH
+        # No agent has observed the domain. A log with a future time is from an earlier boot.
+        return xl_log.last_end(name, lambda modified: since <= modified <= time.time()) is EndReason.CRASH
 
     def _written_at(self, uuid: str) -> float:
         """Return the Unix time of the guest's file, or the present if it was just removed."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -23,13 +24,22 @@ def _paths(name: str) -> tuple[Path, Path]:
     return DIRECTORY / f"xl-{name}.log", DIRECTORY / f"xl-{name}--incoming.log"
 
 
-def last_end(name: str, since: float) -> EndReason | None:
-    """Return why the guest `name` has shut down, if that is its last event and was logged after the Unix time `since`.
-    REBOOT thus means that xl has not created the next domain.
+def modification_times(name: str) -> tuple[float, ...]:
+    """Return the Unix time of each log that the guest `name` has."""
+    times = []
+    for path in _paths(name):
+        with suppress(OSError):
+            times.append(path.stat().st_mtime)
+    return tuple(times)
+
+
+def last_end(name: str, is_current: Callable[[float], bool]) -> EndReason | None:
+    """Return why the guest `name` has shut down, if that is the last event of a log whose modification time
+    `is_current`. REBOOT thus means that xl has not created the next domain.
     """
     for path in _paths(name):
         with suppress(OSError):
-            codes = _EVENT.findall(path.read_bytes()) if path.stat().st_mtime >= since else []
+            codes = _EVENT.findall(path.read_bytes()) if is_current(path.stat().st_mtime) else []
             if codes and codes[-1] and (reason := shutdown_reason(int(codes[-1]))):
                 return reason
     return None

@@ -169,9 +169,13 @@ def test_join_and_leave_control_unit_under_systemd(site: Site, monkeypatch: pyte
         socket_path = site.directory / "agent.sock"
         socket_path.touch()
         with Registration(paths.run_dir(), "agent", "host", domid=None, http=None, control_socket=str(socket_path)):
-            for started in (0, 2**32):  # before and after the membership was stored
-                os.utime(socket_path, (started, started))
-                site.run("beta", "join", "--etcd", site.server.endpoints)
+            membership = Membership.require(site.directory / "beta")
+            membership.mark_loaded(paths.run_dir())
+            os.utime(membership.path, (0, 0))  # changed after a step of the clock
+            site.run("beta", "join", "--etcd", site.server.endpoints)
+            os.utime(membership.path, (2**32, 2**32))  # stored in a boot whose clock was ahead
+            membership.mark_loaded(paths.run_dir())
+            site.run("beta", "join", "--etcd", site.server.endpoints)
         site.run("beta", "leave")
     calls = (site.directory / "calls").read_text().replace(" checkpointd.service", "").splitlines()
     assert calls == ["enable", "restart"] * 2 + ["enable", "start", "disable --now"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 import zlib
 from collections.abc import Callable
 from contextlib import nullcontext
@@ -23,7 +24,7 @@ from checkpointd.devices.block.tracking.baseline import (
     decompress,
     difference,
 )
-from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.change_log import ChangeLog, close_after_host_crash
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.block.tracking.write_evidence import NO_EVIDENCE, Integrity
@@ -265,8 +266,53 @@ def test_crash_before_the_kernel_has_formatted_the_era_map_keeps_the_evidence(
     assert dirty(host.log.reopen(host.volume)) == [5]
 
 
-def test_written_since_a_crash_in_an_earlier_boot_is_true_for_a_file_changed_in_this_boot(host: Host) -> None:
-    assert write_evidence.written_since(host.volume, write_evidence.Stamp("earlier boot", 0), closed=False)
+def step_clock(monkeypatch: pytest.MonkeyPatch, days: int) -> None:
+    now_ns = time.time_ns() + days * 86400 * 10**9
+    monkeypatch.setattr(time, "time_ns", lambda: now_ns)
+
+
+@pytest.mark.parametrize("days", [-9000, 0, 9000], ids=["behind", "correct", "ahead"])
+@pytest.mark.parametrize("writer", [*EraMapFormat, "secondary"])
+@pytest.mark.parametrize("steps", ["", "daemon", "daemon write", "daemon write reboot daemon"])
+def test_baseline_after_a_power_failure_does_not_depend_on_the_clock(
+    host: Host, monkeypatch: pytest.MonkeyPatch, days: int, writer: str, steps: str
+) -> None:
+    if writer is EraMapFormat.DM_ERA:
+        host.log.start(host.volume, SIZE, EraMapFormat.DM_ERA)
+        monkeypatch.setattr(era_map, "read", lambda *_: [0] * REGIONS)
+    elif writer == "secondary":
+        host.log.reopen(host.volume)
+    actions: dict[str, Callable[[], None]] = {
+        "daemon": lambda: close_after_host_crash(host.state),
+        "write": lambda: host.write_offline(9),
+        "reboot": lambda: reboot(monkeypatch),
+    }
+    reboot(monkeypatch)
+    step_clock(monkeypatch, days)
+    for step in steps.split():
+        actions[step]()
+    assert host.modified() == ("write" in steps)
+    assert dirty(host.log.reopen(host.volume)) == (None if "write" in steps else [5])
+
+
+def test_crash_of_a_run_without_writes_keeps_the_baseline_with_the_clock_behind(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.log.stop(host.era_file, host.volume)
+    reboot(monkeypatch)
+    step_clock(monkeypatch, -1)
+    host.start()
+    assert not host.modified()
+
+
+@pytest.mark.parametrize("fault", ["guest is running", "volume replaced", "volume restored in place", "era map lost"])
+def test_close_after_host_crash_changes_no_other_log(host: Host, monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
+    if fault in FAULTS:
+        FAULTS[fault](host)
+        reboot(monkeypatch)
+    before = host.log.load()
+    close_after_host_crash(host.state)
+    assert host.log.load() == before
 
 
 @pytest.mark.parametrize(
@@ -325,7 +371,8 @@ def test_inspect_after_a_crash_is_modified_if_only_a_dirty_region_has_changed(
     host: Host, monkeypatch: pytest.MonkeyPatch, rebooted: bool
 ) -> None:
     if rebooted:
-        reboot_after_last_write(host, monkeypatch)
+        reboot(monkeypatch)
+        close_after_host_crash(host.state)
     assert not host.modified()
     host.write_offline(5)
     assert host.modified()
@@ -335,14 +382,12 @@ def test_inspect_before_the_host_booted_is_modified_if_a_clean_region_has_change
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shutil.copyfile(host.backup, host.volume)
-    reboot_after_last_write(host, monkeypatch)
+    reboot(monkeypatch)
     assert host.modified()
 
 
-def reboot_after_last_write(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    booted_ns = host.volume.stat().st_ctime_ns
-    monkeypatch.setattr(write_evidence, "booted_ns", lambda: booted_ns)
-    monkeypatch.setattr(write_evidence, "machine_boot", lambda: "a later boot")
+def reboot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(write_evidence, "machine_boot", Mock(return_value=os.urandom(8).hex()))
 
 
 def test_tracking_clears_regions_only_after_a_later_epoch_is_synced(host: Host) -> None:

@@ -210,14 +210,14 @@ XL_CRASH = f"{XL_WAITS}Domain 4 has shut down, reason code 3 0x3\nAction for shu
     ("text", "written", "end"),
     [
         (XL_CRASH, None, EndReason.CRASH),
-        (XL_CRASH, (0, 0), EndReason.DESTROYED),
+        (XL_CRASH, (0, 0), EndReason.CRASH),
         (XL_CRASH.replace("3", "0"), None, EndReason.POWEROFF),
         (XL_CRASH.replace("3", "1") + "Done. Rebooting now\n", None, EndReason.REBOOT),
         (XL_CRASH.replace("3", "2"), None, EndReason.DESTROYED),
         (XL_CRASH.replace("3", "9"), None, EndReason.CRASH),
         (f"{XL_CRASH}{XL_WAITS}Domain 4 has been destroyed.\n", None, EndReason.DESTROYED),
     ],
-    ids=["crash", "earlier domain", "poweroff", "failed reboot", "checkpoint", "unknown", "restarted, then destroyed"],
+    ids=["crash", "clock set back", "poweroff", "failed reboot", "checkpoint", "unknown", "restarted, then destroyed"],
 )
 def test_end_that_only_xl_has_handled_is_read_from_its_log(
     dom0: Dom0,
@@ -268,6 +268,25 @@ def test_end_that_xl_had_no_space_to_log_counts_as_a_crash(
     (tmp_path / "xl-web.log").write_text(text)
     dom0.guest.gone = True
     assert settled(hypervisor, clock) == LocalGuest(end=end)
+
+
+@pytest.mark.parametrize("written", [0, 2**32], ids=["clock ahead", "clock behind"])
+def test_log_of_an_earlier_boot_is_not_the_end_of_this_domain(
+    dom0: Dom0,
+    hypervisor: XenHypervisor,
+    clock: SimpleNamespace,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    written: int,
+) -> None:
+    monkeypatch.setattr(xl_log, "DIRECTORY", tmp_path)
+    (tmp_path / "xl-web.log").write_text(XL_CRASH)
+    os.utime(tmp_path / "xl-web.log", (written, written))
+    dom0.put(NAME, "web")
+    assert not hypervisor.has_crashed(UUID, "web", since=1)
+    hypervisor.guests()
+    dom0.guest.gone = True
+    assert settled(hypervisor, clock) == LocalGuest(end=EndReason.DESTROYED)
 
 
 def test_next_domain_resets_end(dom0: Dom0, hypervisor: XenHypervisor, clock: SimpleNamespace) -> None:
