@@ -170,3 +170,26 @@ def test_resync_after_a_restart_of_guest_and_daemons_reads_only_changed_regions(
     _, _, traffic = hosts.protect("primary", "secondary")
     until(hosts.volumes_are_equal, "equal volumes")
     assert 0 < traffic["read"] < 5 * REGION_BYTES
+
+
+@pytest.mark.slow
+def test_resync_of_a_former_standby_after_a_failover_to_a_third_host_reads_only_changed_regions(hosts: Hosts) -> None:
+    guest = hosts.boot(SMALL)
+    primary, secondary, _ = hosts.protect("primary", "former")
+    hosts.save("old", SAVES)
+    hosts.await_clean_bitmap("primary")
+    primary.stop()
+    secondary.stop()
+    hosts.save("unprotected", 1)
+    primary, secondary, _ = hosts.protect("primary", "secondary")
+    for prefix in ("before", "after"):  # the second round of the change log ends after the inheritance
+        hosts.save(prefix, 1)
+        hosts.await_clean_bitmap("primary")
+    primary.kill()
+    guest.kill()
+    expire(secondary, "active")
+    secondary.stop()
+    hosts.save("promoted", 1)
+    _, _, traffic = hosts.protect("secondary", "former")
+    until(lambda: hosts.volume("former").read_bytes() == hosts.volume("secondary").read_bytes(), "equal volumes")
+    assert 0 < traffic["read"] < 8 * REGION_BYTES
