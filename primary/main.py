@@ -30,6 +30,7 @@ from checkpointd.hypervisor.lookup import locate_guest
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Reloader
+from checkpointd.primary.switchover_client import retain_memory
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
@@ -313,6 +314,8 @@ def _protect(
             with suppress(StateError):
                 record.store.update(info.uuid, lambda old: replace(old, peer=before.peer))
         if isinstance(status.decision, SwitchedOver):
+            if not stop.requested:
+                retain_memory(options.run_dir, domain.info, lambda: stop.requested)
             _destroy_obsolete(hypervisor, domain)
         return status
 

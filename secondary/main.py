@@ -75,6 +75,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
                 requests.Metrics: metrics.text,
                 requests.Status: service.status,
                 requests.AgentPoll: service.agent_poll,
+                requests.RetainMemory: service.retentions.retain,
                 requests.ReloadSyncRate: partial(reload.reload, load, service.syncs),
                 **service.commands.handlers(),
             },

@@ -52,6 +52,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import supervisor_refusal
 from checkpointd.secondary.receive.budget import ReceiveBuffer
+from checkpointd.secondary.replica.retention import Retentions
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError, StateError
@@ -129,7 +130,8 @@ class SecondaryService:
         self._buffer = ReceiveBuffer.of_host(options, total_memory())
         self.syncs = SyncQueue(options.sync_rate)
         self._domains = LocalDomains(hypervisor, clock)
-        self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses)
+        self.retentions = Retentions(hypervisor, hypervisor.records(options.state_dir), clock)
+        self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses, self.retentions.sizes)
         self._agent = AgentContact(clock)
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
         self._start_checks: list[tuple[str, BackgroundCall]] = []  # each with its guest's UUID
@@ -162,6 +164,7 @@ class SecondaryService:
             hypervisor=hypervisor,
             domains=self._domains,
             readiness=self._readiness,
+            retentions=self.retentions,
             agent=self._agent,
             records=self._records,
             state_directory=self._state_probe.evidence,
@@ -207,6 +210,7 @@ class SecondaryService:
             stack.callback(self._state_probe.close)
             stack.callback(self._records.close)
             stack.callback(self._guests.close)
+            stack.callback(self.retentions.close)
             stack.callback(self._drills.close)
             stack.callback(self._server.close)
 
@@ -219,6 +223,7 @@ class SecondaryService:
             unsafe=unsafe_settings(self._options.unsafe),
             receive_buffer=self._buffer.maximum(len(self._guests.drivers)),
             receive_buffer_used=self._buffer.used,
+            retained_bytes=self.retentions.sizes(),
             dropped=dict(self._dropped),
             stopping=self._stopping,
             state_problem=self._state_probe.evidence().problem,
@@ -468,6 +473,8 @@ class SecondaryService:
         return not self.commands.busy and self._guests.may_exit(self._stop_requested_ns)
 
     def _tick(self) -> None:
+        if self._stopping:
+            self.retentions.cancel()
         if self._stopping and self._may_exit():  # first, so that no driver starts a fence
             self._server.stop()
             return

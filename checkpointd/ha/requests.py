@@ -163,6 +163,17 @@ class DropReplica(Request[None]):
 
 
 @dataclass(frozen=True)
+class RetainMemory(Request[bool]):
+    """Begin to retain the memory of a stale domain for the guest's next replica. Return whether that has completed or
+    failed, so that the domain can be destroyed. Idempotent.
+    """
+
+    guest: str
+    domain: str  # see identity_of()
+    timeout_ns: int  # after which the memory is freed, unless a replica has it
+
+
+@dataclass(frozen=True)
 class Quiesce(Request[dict[str, Any]]):
     """Hold the volumes at one epoch. Return the "token" of the lease, that "epoch", and its "time"."""
 

@@ -12,7 +12,7 @@ marked `embedded_only`.
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -579,6 +579,12 @@ class Hypervisor(Protocol):
         """Return whether this host starts the guest at boot, which could cause a split brain after a failover."""
         ...
 
+    def retain_memory(self, info: DomainInfo, cancelled: Callable[[], bool]) -> RetainedMemory:
+        """Take a read-only reference to the memory of one of domains(), which does not affect the domain. May take a
+        second per GiB. Once `cancelled`, returns the pages so far. Raises HypervisorError and OSError.
+        """
+        ...
+
     def restorer(self, failover_log: FailoverLog) -> Restorer:
         """Create the Restorer of one guest, which records its progress in the failover log. Raises HypervisorError."""
         ...
@@ -625,6 +631,28 @@ class ReplicaMemory(Protocol):
         """Unmap the memory, and free it with its domain unless the guest was started in it. Called without `lock`. May
         block. Idempotent. Logs errors.
         """
+        ...
+
+
+class RetainedMemory(Protocol):
+    """The pages of a domain, which stay allocated after the domain is destroyed. Not thread-safe."""
+
+    @property
+    def size(self) -> int:
+        """Its bytes, before move_to()."""
+        ...
+
+    def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[Sequence[range]]:
+        """Move the pages into a new `memory` of `nr_pfns` pages, with at most one extent allocated twice. Never changes
+        a domain that still exists. Each step yields the pfns that it has filled, as ranges within one extent each.
+        Those extents are then reserved, and their other pages are zero. The caller may stop after any step.
+
+        Raises HypervisorError and OSError, after which `memory` must be closed.
+        """
+        ...
+
+    def close(self) -> None:
+        """Drop the reference to the pages that were not moved. Call it once. May block. Never raises."""
         ...
 
 

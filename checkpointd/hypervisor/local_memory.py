@@ -32,6 +32,13 @@ class LocalMemory:
             ) from error
         self.address = native.address_of(self._map)
 
+    def replace_file(self, fd: int) -> None:
+        """Use another file of the same size, at the same address and descriptor. The caller closes `fd`. Raises
+        OSError.
+        """
+        os.dup2(fd, self.fd, inheritable=False)
+        native.map_file(self.address, len(self._map), self.fd)
+
     def allocate(self, first: int, count: int) -> None:
         """Allocate `count` pages from pfn `first`, so that a write to them cannot fail. Raises OSError."""
         os.posix_fallocate(self.fd, first * PAGE_SIZE, count * PAGE_SIZE)

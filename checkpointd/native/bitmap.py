@@ -49,11 +49,6 @@ class Bitmap:
         """Return the bits as little endian u64 words, with bit p in word p // 64."""
         return bytes(ffi.buffer(self._memory, self._nbytes))
 
-    def window(self, first: int, end: int) -> Bitmap:
-        """Return a copy of the bits from `first`, a multiple of 64, up to `end`. Bit `first` is bit 0 of the copy."""
-        raw = ffi.buffer(self._memory, self._nbytes)[first // 8 : -(-end // 64) * 8]
-        return Bitmap.from_bytes(end - first, raw)
-
     def count(self) -> int:
         return lib.ck_bitmap_count(self.handle)
 

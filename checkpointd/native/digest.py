@@ -37,9 +37,3 @@ class DigestKey:
         view = ffi.from_buffer("uint8_t[]", data)
         lib.ck_digest(self.key, view, len(view), digest)
         return bytes(ffi.buffer(digest))
-
-    def digest_pages(self, address: int, nr: int) -> bytes:
-        """Return the digests, 16 bytes each, of `nr` pages of 4096 bytes that begin at `address`."""
-        digests = ffi.new("uint8_t[]", nr * DIGEST_SIZE)
-        lib.ck_digest_pages(self.key, ffi.cast("uint8_t *", address), nr, digests)
-        return bytes(ffi.buffer(digests))

@@ -6,6 +6,7 @@ After that, writing them cannot fail, so the secondary can acknowledge an epoch 
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
 from checkpointd.native.bitmap import handle_of
@@ -119,6 +120,24 @@ def audit(entries: bytes, image_address: int, populated: Bitmap, key: DigestKey)
     differing = ffi.new("uint64_t[]", count)
     found = lib.ck_audit(ffi.cast("uint8_t *", image_address), populated.handle, key.key, entries, count, differing)
     return count, tuple(differing[0:found])
+
+
+def digest_image(
+    image_address: int, populated: Bitmap, key: DigestKey, pfns: range, checksums: PageChecksums | None
+) -> bytes:
+    """Return the digests of consecutive `pfns`, 16 bytes each, up to the last populated page. Unpopulated pages before
+    it have zeros. Stores the `checksums` of the populated pages too.
+    """
+    image, digests = ffi.cast("uint8_t *", image_address), ffi.new("uint8_t[]", len(pfns) * lib.CK_DIGEST_SIZE)
+    sums = checksums.handle if checksums else ffi.NULL
+    used = lib.ck_digest_image(image, populated.handle, sums, key.key, pfns.start, len(pfns), digests)
+    return bytes(ffi.buffer(digests, used * lib.CK_DIGEST_SIZE))
+
+
+def map_file(image_address: int, length: int, fd: int) -> None:
+    """Replace `length` bytes of an image with a shared, writable mapping of a file. Raises OSError."""
+    if status := lib.ck_map_file(ffi.cast("uint8_t *", image_address), length, fd):
+        raise OSError(-status, os.strerror(-status))
 
 
 def prefault(image_address: int, length: int) -> bool:

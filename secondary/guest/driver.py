@@ -56,6 +56,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.states import READY_STATES, REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
+from checkpointd.secondary.replica.retention import Retention
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fitness import OK, Evidence, Fault
@@ -680,7 +681,9 @@ class GuestDriver:
         self._liveness.start_session(hello.info.host)
         self._content_request = None
         self._failover.execute(ev.ClearFailoverRecord())  # the guest runs, so an interrupted failover is obsolete
-        self._jobs.replica.submit(self._open_session, hello, peer.address)
+        retention = self._host.retentions.get(self.uuid)
+        self._receiver.has_pages |= retention is not None
+        self._jobs.replica.submit(self._open_session, hello, peer.address, retention)
         self._monitor.start_session(hello.info, peer.address, needs_fence=self.machine.arbiter.needs_fence)
 
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
@@ -722,8 +725,8 @@ class GuestDriver:
 
     # ------------------------------------------------------------ jobs, on the guest's threads
 
-    def _open_session(self, hello: messages.Hello, address: str) -> GuestEvent:
-        return _opened(hello.session, self._worker.start_session(hello, address))
+    def _open_session(self, hello: messages.Hello, address: str, retention: Retention | None) -> GuestEvent:
+        return _opened(hello.session, self._worker.start_session(hello, address, retention))
 
     def _open_disks(self, hello: messages.Hello, address: str, content: Mapping[str, ContentReport]) -> GuestEvent:
         return _opened(hello.session, self._worker.open_disks(hello, address, content))

@@ -21,6 +21,7 @@ from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.secondary.guest.record_writer import RecordWriter
 from checkpointd.secondary.receive.budget import ReceiveBuffer
+from checkpointd.secondary.replica.retention import Retentions
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
@@ -36,6 +37,7 @@ class Host:
     hypervisor: Hypervisor
     domains: LocalDomains
     readiness: ReadinessCheck
+    retentions: Retentions
     agent: AgentContact
     records: RecordWriter
     state_directory: EvidenceSource

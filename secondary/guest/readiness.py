@@ -54,6 +54,7 @@ class HostFacts:
     obstacle: Problem | None = None  # a setting that is denied, or a file, device or program that is unusable
     capacity: Capacity | None = None
     replicas: Mapping[str, ReplicaStatus] = field(default_factory=dict)  # of the admitted guests, by UUID
+    retained: Mapping[str, int] = field(default_factory=dict)  # see SecondaryStatus.retained_bytes
     # Gathering the following may block.
     emulator: str | None = None  # the version of QEMU; "": unknown
     journal_dir_free: int | None = None  # None also if no journal has to be created
@@ -100,7 +101,9 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     """
     options, ram, own = host.options, guest.ram_pages * PAGE_SIZE, host.replicas.get(guest.uuid)
     others = [each for uuid, each in host.replicas.items() if uuid != guest.uuid]
-    needed = _replica_cost(ram - (own.replica_bytes if own else 0), capacity)
+    growth = ram - (own.replica_bytes if own else 0)
+    # Xen's share of retained memory is in `capacity.domains`, because the destroyed domain still has it.
+    needed = _replica_cost(growth, capacity) - _local_cost(min(growth, host.retained.get(guest.uuid, 0)), capacity)
     needed += 0 if own else PER_PFN * guest.nr_pfns
     reserved = _reserved(others, capacity)
     free = max(0, capacity.memory_free - reserved)
@@ -123,6 +126,7 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
             hint = "Stop a guest on that host, reduce its dom0_mem, or add memory to it."
             return _refused("memory", Problem("insufficient-memory", message, hint))
     mapped = ram + sum(each.reserved_bytes for each in others)
+    mapped += sum(size for uuid, size in host.retained.items() if uuid != guest.uuid and uuid not in host.replicas)
     if capacity.mappable is not None and mapped > capacity.mappable and not is_startable:
         message = f"The secondary can map {mib(capacity.mappable)}, and its replicas would have {mib(mapped)}."
         count = 1 << (2 * mapped // (EXTENT_PAGES * PAGE_SIZE)).bit_length()  # see capacity.mappable()
@@ -272,12 +276,19 @@ class ReadinessCheck:
     """Gathers the facts of this host, and applies assess(). Thread-safe."""
 
     def __init__(
-        self, options: SecondaryOptions, hypervisor: Hypervisor, replicas: Callable[[], Iterable[ReplicaStatus]]
+        self,
+        options: SecondaryOptions,
+        hypervisor: Hypervisor,
+        replicas: Callable[[], Iterable[ReplicaStatus]],
+        retained: Callable[[], Mapping[str, int]] = dict,
     ) -> None:
-        """`replicas` returns the status of each guest of this host's secondary, in any thread."""
+        """`replicas` returns the status of each guest of this host's secondary, and `retained` its
+        SecondaryStatus.retained_bytes, in any thread.
+        """
         self._options = options
         self._hypervisor = hypervisor
         self._replicas = replicas
+        self._retained = retained
         self._memory_total = total_memory()
         self._most_available = available_memory()
         self._spill_warning_logged = False
@@ -351,7 +362,8 @@ class ReadinessCheck:
     def _measured(self, facts: HostFacts) -> HostFacts:
         """Add what the kernel and the hypervisor report without blocking. Raises HypervisorError."""
         capacity = self._hypervisor.capacity()  # first, so that a replica that grows meanwhile is not counted twice
-        return replace(facts, capacity=capacity, replicas=self._admitted())
+        retained = self._retained()  # before the replicas, for the same reason
+        return replace(facts, capacity=capacity, replicas=self._admitted(), retained=retained)
 
     def _admitted(self) -> dict[str, ReplicaStatus]:
         return {each.uuid: each for each in self._replicas() if each.reserved_bytes}

@@ -40,6 +40,7 @@ from checkpointd.secondary.receive.content import BITMAPS, CONTEXT, HOLES, PROGR
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.secondary.replica.replica import Replica
+from checkpointd.secondary.replica.retention import Retention
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import (
@@ -99,6 +100,7 @@ class ReplicaWorker:
         self._key: DigestKey | None = None  # the session's
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # from the start of a session
+        self._retention: Retention | None = None  # until the session creates the replica
         self._promoted: Replica | None = None  # between start() and unmap_promoted()
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._snapshot: ReplicaSnapshot | None = None  # of the last drill
@@ -155,12 +157,15 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ jobs
 
-    def start_session(self, hello: Hello, address: str) -> OpenResult:
+    def start_session(self, hello: Hello, address: str, retention: Retention | None = None) -> OpenResult:
         """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
         its description once the replica has no epoch of an earlier session.
+
+        `retention`: the initial content of a new replica. HELLO_ACK must then report an image, or the primary would
+        not remove the pages that the guest no longer has.
         """
         self._detach_snapshot()
-        self._session, self._memory_lost = hello.session, None
+        self._session, self._memory_lost, self._retention = hello.session, None, retention
         self._described = GuestDescription(hello.info, hello.static_records)
         # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
@@ -196,13 +201,39 @@ class ReplicaWorker:
 
     def _open_replica(self, description: GuestDescription) -> None:
         """Create the replica unless there is one. That may take seconds, but no epoch or failover can be waiting."""
-        info = description.info
+        retention, self._retention = self._retention, None
+        if self._replica is None and retention is not None:
+            self._create_from(retention, description)
         if self._replica is None:
-            memory = self._restorer.open_memory(info, description.static_records)
-            self._replica, self._committed = Replica(self._uuid, info.nr_pfns, self._space, memory), description
-            self._replica.max_pages = info.max_pages
+            self._create_replica(description)
         elif self._replica.epoch is None:
             self._describe(description)
+
+    def _create_replica(self, description: GuestDescription) -> Replica:
+        info = description.info
+        memory = self._restorer.open_memory(info, description.static_records)
+        self._replica, self._committed = Replica(self._uuid, info.nr_pfns, self._space, memory), description
+        self._replica.max_pages = info.max_pages
+        return self._replica
+
+    def _create_from(self, retention: Retention, description: GuestDescription) -> None:
+        """Create the replica with retained pages. After a failure, neither they nor a replica take memory."""
+        with retention.take() as retained:
+            if retained is None:
+                return
+            try:
+                replica = self._create_replica(description)
+                replica.fill(retained, retention.is_cancelled)
+            except (CheckpointdError, OSError) as error:
+                log.warning(
+                    "%s: Cannot use the retained memory, so the full sync sends every page. No action is needed. %s",
+                    self._uuid,
+                    error,
+                )
+                self._close_replica()
+                return
+            self.nbytes = replica.size
+            log.info("%s: The replica starts with %d MiB of retained memory.", self._uuid, self.nbytes >> 20)
 
     def admit(self, part: Part) -> None:
         """Admit a complete part to the disks and the replica. Raises DeltaBaseError, and
@@ -309,7 +340,7 @@ class ReplicaWorker:
             snapshot.detach("The replica is being resynced, dropped or promoted, which takes precedence.")
 
     def digests(self, first: int, count: int) -> bytes:
-        """See Image.digests()."""
+        """See Replica.digests()."""
         assert self._key is not None, "a session has started"
         return self._replica.digests(self._key, first, count) if self._replica else b""
 
@@ -321,6 +352,7 @@ class ReplicaWorker:
             if self._replica is not None:
                 self._replica.invalidate_epoch()
             return
+        self._retention = None
         problem = self.close_disks(ended)  # first, because the engine may be waiting for this
         if problem and ended is None:  # otherwise FlushDisks retries it
             log.error(

@@ -11,7 +11,7 @@ from checkpointd.wire.frames import FLAG, Header, Kind, seal
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.server import Peer, ReplicationServer, SendResult
 
-# 64 MiB of pages, a multiple of 64. A primary waits 30 s for each frame, and all primaries may request digests at once.
+# 64 MiB of pages. A primary waits 30 s for each frame, and all primaries may request digests at once.
 PAGES_PER_FRAME = 16384
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import ctypes
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 
 from checkpointd import native
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError, ReplicaMemory
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError, ReplicaMemory, RetainedMemory
 from checkpointd.secondary.receive.content import DELTAS, PAGES, UNPOPULATED, ZERO, Part
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import BytesLike
@@ -64,19 +64,6 @@ class Image:
                     contents = ctypes.string_at(self.address + at * PAGE_SIZE, count * PAGE_SIZE)
                 yield list(range(at, at + count)), contents
 
-    def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
-        """Return the digests of `count` pages, 16 bytes each, from pfn `first`, a multiple of 64. They end at the last
-        populated page. Unpopulated pages before it have zeros.
-        """
-        here = [(first + at, length) for at, length in runs(self.populated.window(first, first + count))]
-        found = bytearray((sum(here[-1]) - first if here else 0) * native.DIGEST_SIZE)
-        for start, length in here:
-            at = (start - first) * native.DIGEST_SIZE
-            with self.lock:
-                digests = key.digest_pages(self.address + start * PAGE_SIZE, length)
-            found[at : at + length * native.DIGEST_SIZE] = digests
-        return bytes(found)
-
     def _apply(self, part: Part) -> None:
         """Write a part whose space is reserved and whose bases are verified. The caller holds the lock."""
         for deltas in part[DELTAS]:  # first, because an invalid part may also drop their pages
@@ -114,6 +101,18 @@ class Image:
                 ) from error
             self._reserved.add(extent)
             self._may_have_unused = True
+
+    def fill(self, retained: RetainedMemory, cancelled: Callable[[], bool]) -> None:
+        """Move retained pages into this empty image, until `cancelled`. They have no checksums yet. Raises
+        HypervisorError and OSError, after which the image must be closed.
+        """
+        assert not self._reserved, "it is empty"
+        for step in retained.move_to(self._memory, self.nr_pfns):
+            for pfns in step:
+                self._reserved.add(pfns.start // EXTENT_PAGES)
+                self.populated.add(pfns.start, len(pfns))
+            if cancelled():
+                return
 
     def _release_unused(self) -> None:
         """Free some extents without a populated page. Only directly after a commit does no part depend on them."""

@@ -60,6 +60,15 @@ class Replica(Image):
         """Whether the image is exactly one committed epoch."""
         return self.state is ImageState.COMPLETE
 
+    def digests(self, key: native.DigestKey, first: int, count: int) -> bytes:
+        """Return the digests of `count` pages from pfn `first`, as native.digest_image() does.
+
+        Without an epoch, this also stores their checksums: a full sync keeps a page only if it has this digest.
+        """
+        with self.lock:
+            checksums = self.checksums if self.state is ImageState.SYNCING else None
+            return native.digest_image(self.address, self.populated, key, range(first, first + count), checksums)
+
     # ------------------------------------------------------------ parts
 
     def can_block(self, part: Part) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import filecmp
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,12 +13,14 @@ from checkpointd.devices.block.tracking.baseline import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
+from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import OwnershipError, UsageError, WrongHostError
 from checkpointd.util.proc import boot_id
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
-from tests.support.rigs.daemon_clocks import clock_of
-from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, interrupt, two_hosts
+from tests.support.rigs.daemon_clocks import clock_of, expire
+from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, UUID, interrupt, two_hosts
 
 METER = Path(__file__).parents[1] / "support" / "disk_meter"
 DISK = 64 << 20  # bytes
@@ -67,6 +70,47 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
         assert client.get("n").value == "3"
         assert read[0] >= 2 * DISK, "the meter detects a full comparison"
         assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
+
+
+@pytest.mark.slow
+def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_path: Path) -> None:
+    pages = 6000  # of 8192
+    with two_hosts(tmp_path) as (alpha, beta, address, client):
+        alpha.boot(address, 1 << 20, "--memory", "32MiB")
+        secondary, first = alpha.serve(), alpha.hypervisor.find(uuid=UUID)
+        beta.serve()
+        loaded = client.request("load", f"{pages}@10").step + pages
+        until(lambda: toolstack.query(first).step > loaded, "the load")
+        client.request("load", "0")
+        # These pages get other frames, and so are retained at the wrong pfns.
+        assert toolstack.balloon_out(first, range(7000, 7040)) == 40
+        assert toolstack.balloon_in(first, range(7000, 7020)) == 20
+        primary = alpha.protect(beta, "--compression", "off")
+        primary.state("protected")
+        assert alpha.status("primary")["sent_bytes"] > (pages - 40) * 4096
+        secondary.ready()
+        assert (alpha.command("switchover", NAME)[0], primary.wait()) == (0, 0)
+
+        # The retained pages become outdated in each way: written, removed, and zeroed.
+        second = beta.hypervisor.find(uuid=UUID)
+        client.incr("n")
+        assert toolstack.balloon_out(second, range(4000, 5200)) == 1200
+        assert toolstack.balloon_in(second, range(4000, 4020)) == 20
+        beta.protect(alpha, "--compression", "off").state("protected")
+        secondary.state("standby")
+        status = beta.status("primary")
+        assert status["sent_bytes"] - status["disks"]["sent_bytes"] < 50 * 4096
+
+        client.incr("n")
+        beta.power_off()
+        expire(secondary, "active")
+        assert client.incr("n").value == "3"
+        third = alpha.hypervisor.find(uuid=UUID)
+        assert third.ram_pages == 8192 - 1200
+        logs = toolstack.input_logs([alpha.run_dir, beta.run_dir], UUID)
+        with closing(replay(logs)) as expected, open(toolstack.open_memory(third), "rb") as memory:
+            difference = expected.diff(memory.read())
+        assert (difference.extra, difference.changed) == ([], [])
 
 
 @pytest.mark.parametrize("mode", ["remus", pytest.param("colo", marks=pytest.mark.slow)])

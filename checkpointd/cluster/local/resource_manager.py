@@ -54,7 +54,7 @@ from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
-from checkpointd.primary.switchover_client import Handover
+from checkpointd.primary.switchover_client import Handover, retain_memory
 from checkpointd.util import codec, selector
 from checkpointd.util.atomic import put
 from checkpointd.util.clock import MONOTONIC, Clock
@@ -81,6 +81,7 @@ PEER_TIMEOUT: Final = "2500ms"
 START_TIMEOUT: Final = 10.0  # s to wait for a new engine's control socket; after that it is merely UNRESPONSIVE
 START_POLL: Final = 0.02  # s; a daemon's registration raises no event
 DETACH_GRACE: Final = 10.0  # s for an engine to undo its changes to the domain and exit, before it is killed
+RETAIN_WAIT: Final = 3.0  # s that one action waits for memory to be retained, so that it is not reported as overdue
 RESTART_DELAY: Final = 1.0  # s between two starts of a secondary that keeps exiting
 CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirements is not repeated
 MEMORY_STEP: Final = 64 << 20  # bytes; see HostReport.free_memory
@@ -111,6 +112,7 @@ class _Daemons:
     entries: dict[str, DaemonEntry] = field(default_factory=dict)  # of the primaries, by UUID
     state_problem: Problem | None = None
     replicas: dict[str, ReplicaStatus] = field(default_factory=dict)  # by UUID
+    retained: Mapping[str, int] = field(default_factory=dict)  # see SecondaryStatus.retained_bytes
 
     def engine(self, uuid: str) -> EngineReport | None:
         if (status := self.primaries.get(uuid)) is None:
@@ -205,6 +207,7 @@ class LocalHost:
         self._volume_check = VolumeCheck(timeout_factor)
         self._preparing = threading.Lock()  # protects the next one, and the volumes
         self._replicas: Mapping[str, ReplicaStatus] = {}  # by UUID, as last observed
+        self._retained: Mapping[str, int] = {}  # SecondaryStatus.retained_bytes, as last observed
         self._prepared: dict[str, tuple[float, DomainInfo, Hashable]] = {}  # by UUID: the last passed check
 
     def _now(self) -> float:
@@ -225,7 +228,7 @@ class LocalHost:
             self._host = state.hosts.get(self._host.id, self._host)
             uuids = sorted({*state.guests, *self.records.uuids()})
             daemons = self._query_daemons(uuids, poll)
-            self._replicas = daemons.replicas
+            self._replicas, self._retained = daemons.replicas, daemons.retained
             domains, free_memory = self._query_hypervisor()
             guests: dict[str, GuestReport] = {}
             wanted: dict[_DescriptionKey, DomainInfo] = {}
@@ -278,6 +281,7 @@ class LocalHost:
                 found.is_secondary_unresponsive = False
                 found.secondary_ready = not (self._secondary_drift(entry).names or status.stopping)
                 self._restartable = entry if _is_restartable(status) else None
+                found.retained = status.retained_bytes
                 found.state_problem = status.state_problem
                 found.replicas = {each.uuid: each for each in status.domains}
             elif entry.role == "secondary":
@@ -557,8 +561,9 @@ class LocalHost:
                 self._hold(info)
                 self.hypervisor.pause(info)
             case a.DestroyGuest():
-                self.hypervisor.remove(uuid)
-                self._hold_file(uuid).unlink(missing_ok=True)
+                if not action.retain_memory or self._retain_memory(uuid):
+                    self.hypervisor.remove(uuid)
+                    self._hold_file(uuid).unlink(missing_ok=True)
             case a.CompareAndSwap() | a.UpdateSpec() | a.Freeze() | a.PrepareStandby():
                 raise TypeError(f"{type(action).__name__} is not a local action")
             case _:
@@ -663,6 +668,11 @@ class LocalHost:
                 return True
         return domain.abandoned
 
+    def _retain_memory(self, uuid: str) -> bool:
+        """Return whether the secondary no longer needs the guest's domain."""
+        info, deadline = self.hypervisor.guests().get(uuid, _NO_DOMAIN).info, self._now() + RETAIN_WAIT * self._factor
+        return info is None or retain_memory(self._run_dir, info, lambda: self._now() >= deadline, self._factor)
+
     def _boot(self, spec: GuestSpec) -> None:
         info = lifecycle.to_boot(spec)
         if self.hypervisor.guests().get(info.uuid, _NO_DOMAIN).state is not DomainState.ABSENT:
@@ -712,7 +722,9 @@ class LocalHost:
         try:
             if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
-            readiness = ReadinessCheck(self._secondary_configuration(), self.hypervisor, self._replicas.values)
+            readiness = ReadinessCheck(
+                self._secondary_configuration(), self.hypervisor, self._replicas.values, lambda: self._retained
+            )
             if problem := readiness.problem_without_blocking(info):
                 return problem
             # Before the lock, so that a hung volume does not block the other guests.

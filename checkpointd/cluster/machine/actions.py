@@ -249,6 +249,8 @@ class DestroyGuest:
     """Destroy a stale domain, or the owner's on request. The volumes stay, as the basis of a resync."""
 
     uuid: str
+    # The secondary first retains its pages for the next replica. While that lasts, the action has no effect.
+    retain_memory: bool = False
 
 
 Action: TypeAlias = (

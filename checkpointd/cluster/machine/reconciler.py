@@ -393,7 +393,10 @@ class _GuestStep:
             memory.switching, memory.move_failure, memory.switchover = False, None, _Backoff()
             return None
         if self._owner_has_run_guest():
-            return a.DestroyGuest(self.uuid)
+            is_shutting_down = self.step.member is None or self.drain is Drain.SHUTDOWN
+            return a.DestroyGuest(
+                self.uuid, retain_memory=self.record.cause is Cause.SWITCHOVER and not is_shutting_down
+            )
         return a.PauseGuest(self.uuid) if local.domain is DomainState.RUNNING and not local.held else None
 
     def _owner_has_run_guest(self) -> bool:

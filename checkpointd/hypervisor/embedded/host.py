@@ -296,6 +296,10 @@ class GuestHost:
                 with open(_read_only(self._pointer.disk.fd), "rb", buffering=0) as file:
                     self._answer(connection, {}, (file.fileno(),))
                 return
+            case "open-memory":
+                with open(_read_only(self._pointer.machine.fd), "rb", buffering=0) as file:
+                    self._answer(connection, {}, (file.fileno(),))
+                return
             case "detach":
                 self._require_engine(connection)
                 self._detach()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -43,6 +43,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
 from checkpointd.hypervisor.embedded.drill import EmbeddedDrills
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
+from checkpointd.hypervisor.embedded.retained_memory import RetainedFile
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util import codec
@@ -440,6 +441,9 @@ class EmbeddedHypervisor:
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         """Return False: no host starts an embedded guest when it boots."""
         return False
+
+    def retain_memory(self, info: DomainInfo, cancelled: Callable[[], bool]) -> RetainedFile:
+        return RetainedFile(info)
 
     def restorer(self, failover_log: FailoverLog) -> EmbeddedRestorer:
         return EmbeddedRestorer(self, failover_log)

@@ -153,6 +153,14 @@ def open_volume(info: DomainInfo) -> int:
     return fd
 
 
+def open_memory(info: DomainInfo) -> int:
+    """Return a read-only descriptor of the file with the guest's frames. The caller closes it. Raises
+    HypervisorError.
+    """
+    (fd,) = _call(info, {"op": "open-memory"}, protocol.TIMEOUT)[1]
+    return fd
+
+
 def next_era(info: DomainInfo) -> int:
     """Start a new era of the guest's disk, and return its number (Tracker.next_era)."""
     era = int(_request(info, {"op": "next-era"}, protocol.TIMEOUT)["era"])

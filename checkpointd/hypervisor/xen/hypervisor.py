@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import uuid as uuids
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, suppress
 from dataclasses import replace
 from functools import partial
@@ -39,6 +39,7 @@ from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
+from checkpointd.hypervisor.xen.restore.memory import RetainedFrames
 from checkpointd.hypervisor.xen.restore.orphans import PAUSES_MAX, IncomingFiles, UuidReservation
 from checkpointd.hypervisor.xen.restore.paused_domain import PausedDomain
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
@@ -391,6 +392,13 @@ class XenHypervisor:
 
     def starts_at_boot(self, uuid: str, name: str) -> bool:
         return autostart.starts_at_boot(uuid, name) is not None
+
+    def retain_memory(self, info: DomainInfo, cancelled: Callable[[], bool]) -> RetainedFrames:
+        if info.ram_pages * inspection.mapping_cost() > available_memory():
+            raise HypervisorError(f"dom0 has too little memory to map domain {info.domid}. Raise its dom0_mem.")
+        if problem := info.p2m_problem:
+            raise HypervisorError(str(problem))
+        return RetainedFrames(self._xl_domains(), info.domid, info.nr_pfns, cancelled)
 
     def restorer(self, failover_log: FailoverLog) -> XenRestorer:
         return XenRestorer(

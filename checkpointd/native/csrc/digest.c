@@ -53,9 +53,3 @@ void ck_digest(const struct ck_digest_key *key, const uint8_t *data, uint64_t le
 {
     ck_digest_with(ck_simd, key, data, length, digest);
 }
-
-void ck_digest_pages(const struct ck_digest_key *key, const uint8_t *pages, uint64_t nr, uint8_t *digests)
-{
-    for (uint64_t i = 0; i < nr; i++)
-        ck_digest(key, pages + i * CK_PAGE_SIZE, CK_PAGE_SIZE, digests + i * CK_DIGEST_SIZE);
-}

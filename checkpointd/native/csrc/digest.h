@@ -42,9 +42,6 @@ static inline uint64_t ck_word_sum(const struct ck_digest_key *key, unsigned ind
 
 void ck_digest(const struct ck_digest_key *key, const uint8_t *data, uint64_t length, uint8_t digest[CK_DIGEST_SIZE]);
 
-/* The digests of nr consecutive pages: nr * CK_DIGEST_SIZE bytes. */
-void ck_digest_pages(const struct ck_digest_key *key, const uint8_t *pages, uint64_t nr, uint8_t *digests);
-
 /* ck_digest() with a given SIMD implementation, for the self-test. */
 void ck_digest_with(const struct ck_simd *simd, const struct ck_digest_key *key, const uint8_t *data, uint64_t length,
                     uint8_t digest[CK_DIGEST_SIZE]);

@@ -225,6 +225,29 @@ uint64_t ck_audit(const uint8_t *image, const struct ck_bitmap *populated, const
     return found;
 }
 
+uint64_t ck_digest_image(const uint8_t *image, const struct ck_bitmap *populated, struct ck_checksums *checksums,
+                         const struct ck_digest_key *key, uint64_t first, uint64_t count, uint8_t *digests)
+{
+    uint64_t used = 0;
+
+    for (uint64_t i = 0; i < count && first + i < populated->nr_bits; i++) {
+        const uint8_t *page = image + (first + i) * CK_PAGE_SIZE;
+
+        if (!ck_bit_test(populated, first + i))
+            continue;
+        ck_digest(key, page, CK_PAGE_SIZE, digests + i * CK_DIGEST_SIZE);
+        if (checksums)
+            checksums->sums[first + i] = checksum_of(checksums, page);
+        used = i + 1;
+    }
+    return used;
+}
+
+int ck_map_file(uint8_t *image, uint64_t length, int fd)
+{
+    return mmap(image, length, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, fd, 0) == MAP_FAILED ? -errno : 0;
+}
+
 int ck_prefault(uint8_t *image, uint64_t length)
 {
     return madvise(image, length, MADV_POPULATE_WRITE) ? -errno : 0;

@@ -96,6 +96,14 @@ bool ck_checksum_matches(const struct ck_checksums *checksums, uint64_t pfn, con
 uint64_t ck_audit(const uint8_t *image, const struct ck_bitmap *populated, const struct ck_digest_key *key,
                   const uint8_t *entries, uint64_t count, uint64_t *differing);
 
+/* Write the digests of the populated pages among `count` from pfn `first`, and skip the entries of the others. Updates
+ * the `checksums` unless NULL. Returns the number of entries up to the last populated page. */
+uint64_t ck_digest_image(const uint8_t *image, const struct ck_bitmap *populated, struct ck_checksums *checksums,
+                         const struct ck_digest_key *key, uint64_t first, uint64_t count, uint8_t *digests);
+
+/* Replace the mapping of an image with a shared one of this file. 0 or a negative errno. */
+int ck_map_file(uint8_t *image, uint64_t length, int fd);
+
 /* Populate this process's page tables for an allocated range of an image, so that writes take no faults. Both arguments
  * are multiples of the page size. 0, or a negative errno (-EINVAL before Linux 5.14). */
 int ck_prefault(uint8_t *image, uint64_t length);

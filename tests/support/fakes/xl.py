@@ -167,13 +167,20 @@ class FakeDomains:
         assert self._pfns(domid).issuperset(pfns)
         fails = self.fault("no-map") is not None
         protection = 0 if fails else mmap.PROT_READ | mmap.PROT_WRITE
-        call = ctypes.CDLL(None).mmap
-        call.restype, call.argtypes = ctypes.c_long, [ctypes.c_long] * 6
         with self._frames(domid) as frames:
-            mapped = call(address, len(pfns) * PAGE, protection, mmap.MAP_SHARED | MAP_FIXED, frames, pfns.start * PAGE)
+            mapped = _mmap(
+                address, len(pfns) * PAGE, protection, mmap.MAP_SHARED | MAP_FIXED, frames, pfns.start * PAGE
+            )
         assert mapped == address
         if fails:
             raise HypervisorError(f"Cannot map the memory of domain {domid}.")
+
+    def map_present(self, domid: int, pfns: range) -> tuple[int, bytes] | None:
+        held = self._pfns(domid)
+        if not any(present := bytes(pfn in held for pfn in pfns)):
+            return None
+        with self._frames(domid) as frames:
+            return _mmap(0, len(pfns) * PAGE, mmap.PROT_READ, mmap.MAP_SHARED, frames, pfns.start * PAGE), present
 
     def free_pages(self, domid: int, pfns: Bitmap) -> None:
         self.put(self._uuid(domid), pfns=sorted(self._pfns(domid).difference(pfns)))
@@ -198,6 +205,12 @@ class FakeDomains:
             if json.loads(path.read_text())["domid"] == domid:
                 return path.name
         raise HypervisorError(f"no domain {domid}")
+
+
+def _mmap(*arguments: int) -> int:
+    call = ctypes.CDLL(None).mmap
+    call.restype, call.argtypes = ctypes.c_long, [ctypes.c_long] * 6
+    return int(call(*arguments))
 
 
 def install(folder: Path) -> FakeDomains:

@@ -9,8 +9,10 @@ from contextlib import suppress
 from checkpointd.util.closing import Closing
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.paths import LabError
+from tests.support.lab.rig import FAILOVER_LIMIT
 from tests.support.lab.switch import Wire
 
+BOOKINGS = 3  # per teller, after each step
 TELLERS = 3
 PSQL = ("psql", f"--host={ADDRESS}", "--username=postgres", "--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1")
 TABLES = f"""
@@ -97,3 +99,9 @@ def kernel_log(wire: Wire) -> str:
     text = wire.run(*PSQL, "--tuples-only", "--no-align", "-c", dump, "-c", "SELECT pg_read_file('/dev/shm/dmesg')")
     assert text.strip(), "the kernel's log is empty"
     return text
+
+
+def wait_commits(tellers: Sequence[Teller]) -> None:
+    """Wait for further commits on each of the connections that the tellers have opened at their start."""
+    for teller, count in [(teller, teller.confirmed) for teller in tellers]:
+        teller.wait(count + BOOKINGS, FAILOVER_LIMIT)

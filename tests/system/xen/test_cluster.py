@@ -13,7 +13,7 @@ import shlex
 import shutil
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
@@ -42,9 +42,18 @@ from tests.support.lab.rig import (
     RunningGuest,
 )
 from tests.support.lab.switch import Wire
-from tests.support.lab.tellers import CHECK, PSQL, TABLES, TELLERS, Teller, check_books, kernel_log
+from tests.support.lab.tellers import (
+    BOOKINGS,
+    CHECK,
+    PSQL,
+    TABLES,
+    TELLERS,
+    Teller,
+    check_books,
+    kernel_log,
+    wait_commits,
+)
 
-BOOKINGS = 3  # per teller, after each step
 COMMAND_LIMIT = 2 * PROTECT_LIMIT  # s; one full sync of the busy database has taken 763 s on a slow machine
 SMALL = Guest("web", pages=64, rate=10, store=True, requests=5)
 GROWN = 32 << 20  # bytes of the small guest's disk after `disk resize`
@@ -158,12 +167,6 @@ def protect_small(rig: Rig, etcd: EtcdCluster, guest: Guest) -> RunningGuest:
     join(rig, etcd, lambda host: host.address)
     checkpointd(rig.b, f"protect {guest.name} --interval 1s --timeout {COMMAND_LIMIT:.0f}s")
     return running
-
-
-def wait_commits(tellers: Sequence[Teller]) -> None:
-    """Wait for further commits on each of the connections that the tellers have opened at their start."""
-    for teller, count in [(teller, teller.confirmed) for teller in tellers]:
-        teller.wait(count + BOOKINGS, FAILOVER_LIMIT)
 
 
 @pytest.mark.loses_host

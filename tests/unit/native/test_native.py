@@ -101,13 +101,6 @@ def test_digest_depends_on_length_key_and_every_byte() -> None:
     assert len(digests) == 5 + len(range(0, PAGE, 97))
 
 
-def test_digest_pages_equals_digest_of_each_page() -> None:
-    key, data = DigestKey(bytes(32)), random.Random(1).randbytes(5 * PAGE)
-    pages = [key.digest(data[i * PAGE : (i + 1) * PAGE]) for i in range(5)]
-    assert key.digest_pages(native.address_of(data), 5) == b"".join(pages)
-    assert key.digest_pages(native.address_of(data), 0) == b""
-
-
 def test_seed_of_wrong_length_is_refused() -> None:
     with pytest.raises(ValueError, match="31 bytes"):
         DigestKey(bytes(31))

@@ -52,6 +52,32 @@ int xen_map_frames(struct xen_libs *libs, uint32_t domid, uintptr_t address, uin
     return 0;
 }
 
+int xen_map_present(struct xen_libs *libs, uint32_t domid, uint64_t first, uint32_t count, uintptr_t *address,
+                    uint8_t *present)
+{
+    unsigned long pfns[CK_EXTENT_PAGES], types[CK_EXTENT_PAGES];
+    int errors[CK_EXTENT_PAGES];
+
+    *address = 0;
+    if (count == 0 || count > CK_EXTENT_PAGES)
+        return -EINVAL;
+    for (uint32_t i = 0; i < count; i++)
+        pfns[i] = types[i] = first + i;
+    if (libs->xc_get_pfn_type_batch(libs->ctrl, domid, count, types) < 0)
+        return errno ? -errno : -EIO;
+    for (uint32_t i = 0; i < count; i++)
+        present[i] = (types[i] >> XEN_TYPE_SHIFT & 0xf) == CK_TYPE_NOTAB;
+    if (!memchr(present, 1, count))
+        return 0;
+    *address = (uintptr_t)libs->xenforeignmemory_map(libs->memory, domid, PROT_READ, count, pfns, errors);
+    if (!*address)
+        return errno ? -errno : -EIO;
+    for (uint32_t i = 0; i < count; i++)
+        if (errors[i])
+            present[i] = 0;
+    return 0;
+}
+
 int xen_populate_superpage(struct xen_libs *libs, uint32_t domid, uint64_t first)
 {
     unsigned long pfn = first;

@@ -20,6 +20,11 @@ void xen_unmap_range(uintptr_t address, uint64_t count);
  * error, the range must be mapped again before it is accessed. */
 int xen_map_frames(struct xen_libs *libs, uint32_t domid, uintptr_t address, uint64_t first, uint32_t count);
 
+/* Map the domain's pages from pfn `first` on, read-only; at most one extent. present[i] becomes 1 for each page of
+ * ordinary memory, and 0 for those that must not be read. `*address` becomes 0 if the range has no memory. */
+int xen_map_present(struct xen_libs *libs, uint32_t domid, uint64_t first, uint32_t count, uintptr_t *address,
+                    uint8_t *present);
+
 /* Populate the empty extent at pfn `first` with one superpage. */
 int xen_populate_superpage(struct xen_libs *libs, uint32_t domid, uint64_t first);
 

@@ -33,6 +33,9 @@
 #define XEN_STATE_PAUSED   (1u << 3)
 #define XEN_STATE_BLOCKED  (1u << 4)
 
+/* XEN_DOMCTL_PFINFO_*: the type is in bits 31-28 of each result of xc_get_pfn_type_batch(). */
+#define XEN_TYPE_SHIFT 28
+
 /* xc_domaininfo_t of 4.16 to 4.20 (112 bytes). Domains are queried one at a time into a larger buffer, so that a longer
  * struct of another release cannot overflow it. */
 struct xen_dominfo {

@@ -11,9 +11,6 @@
 /* Xen's limit per call (XEN_DOMCTL_getpageframeinfo3). */
 #define TYPES_MAX 1024u
 
-/* XEN_DOMCTL_PFINFO_*: the type is in bits 31-28 of each result of xc_get_pfn_type_batch(). */
-#define XEN_TYPE_SHIFT 28
-
 struct xen_p2m {
     struct xen_libs *libs;
     uint32_t domid;

@@ -20,9 +20,6 @@ static int result(int rc)
 
 /* ------------------------------------------------------------ populating and freeing */
 
-/* XEN_DOMCTL_PFINFO_*: the type is in bits 31-28 of each result of xc_get_pfn_type_batch(). */
-#define XEN_TYPE_SHIFT 28
-
 int xen_limit_memory(struct xen_libs *libs, uint32_t domid, uint64_t kib)
 {
     return result(libs->xc_domain_setmaxmem(libs->ctrl, domid, kib));

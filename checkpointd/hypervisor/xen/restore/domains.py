@@ -115,6 +115,17 @@ class LocalXenDomains:
             f"Cannot map the memory of domain {domid}",
         )
 
+    def map_present(self, domid: int, pfns: range) -> tuple[int, bytes] | None:
+        """Map these pfns of one extent read-only. Return the address, and a byte for each pfn: 1 if it may be read,
+        otherwise 0. None: no pfn has memory, and nothing is mapped.
+        """
+        address, present = ffi.new("uintptr_t *"), ffi.new("uint8_t[]", len(pfns))
+        check(
+            lib.xen_map_present(self._libs, domid, pfns.start, len(pfns), address, present),
+            f"Cannot map the memory of domain {domid}",
+        )
+        return (int(address[0]), bytes(ffi.buffer(present))) if address[0] else None
+
     def free_pages(self, domid: int, pfns: Bitmap) -> None:
         """Free those of the pfns that have memory (XENMEM_decrease_reservation)."""
         for batch in pfns.batches(lib.XEN_BATCH):

@@ -9,15 +9,17 @@ they are unmapped. So the pages can move to another domain without needing memor
 
 from __future__ import annotations
 
+import re
 import threading
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, ReplicaMemory
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl
 from checkpointd.native import Bitmap
@@ -30,7 +32,8 @@ INTERIM_EXTENTS: Final = 64  # 128 MiB of dom0's memory by which a replica may g
 MAX_MAP_COUNT: Final = Path("/proc/sys/vm/max_map_count")
 SPARE_MAPPINGS: Final = 8192  # left for the process's libraries, thread stacks and buffers
 
-_instances: weakref.WeakSet[MappedMemory] = weakref.WeakSet()  # they share the process's limit of mappings
+# They share the process's limit of mappings.
+_instances: weakref.WeakSet[MappedMemory | RetainedFrames] = weakref.WeakSet()
 _instances_lock = threading.Lock()
 
 
@@ -209,6 +212,56 @@ class MappedMemory:
     def _address(self, pfns: range) -> int:
         assert self.address, "not closed"
         return self.address + pfns.start * PAGE_SIZE
+
+
+class RetainedFrames:
+    """Implements RetainedMemory with read-only mappings. Xen cannot give frames to another domain, so they are
+    copied.
+    """
+
+    def __init__(self, domains: DomainControl, domid: int, nr_pfns: int, cancelled: Callable[[], bool]) -> None:
+        """See Hypervisor.retain_memory()."""
+        self._extents: deque[tuple[int, int, bytes]] = deque()  # the first pfn, and the result of map_present()
+        with _instances_lock:
+            _instances.add(self)
+        try:
+            for first in range(0, nr_pfns, EXTENT_PAGES):
+                if cancelled():
+                    break
+                if mapping := domains.map_present(domid, range(first, min(first + EXTENT_PAGES, nr_pfns))):
+                    self._extents.append((first, *mapping))
+                    _require_mapping()
+        except BaseException:
+            self.close()
+            raise
+        self.size = sum(present.count(1) for _, _, present in self._extents) * PAGE_SIZE
+
+    @property
+    def nr_extents(self) -> int:
+        """The number of mapped extents. Thread-safe."""
+        return len(self._extents)
+
+    def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[list[range]]:
+        """See RetainedMemory. Each step moves one extent. Two domains of a guest may differ in `nr_pfns`."""
+        while self._extents:
+            first, address, present = self._extents[0]
+            found = re.finditer(b"\1+", present[: max(0, nr_pfns - first)])
+            if runs := [range(first + each.start(), first + each.end()) for each in found]:
+                with memory.lock:
+                    memory.reserve(first // EXTENT_PAGES)
+                    for run in runs:
+                        source = address + (run.start - first) * PAGE_SIZE
+                        lib.xen_copy_differing(memory.address + run.start * PAGE_SIZE, source, len(run))
+            self._unmap_first()
+            yield runs
+
+    def close(self) -> None:
+        while self._extents:
+            self._unmap_first()
+
+    def _unmap_first(self) -> None:
+        _, address, present = self._extents.popleft()
+        lib.xen_unmap_range(address, len(present))
 
 
 def _require_mapping() -> None:

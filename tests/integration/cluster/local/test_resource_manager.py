@@ -24,11 +24,13 @@ from checkpointd.daemon import registry
 from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
+from checkpointd.hypervisor.base import Capacity
 from checkpointd.hypervisor.embedded import inputlog, toolstack
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
-from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UnsupportedGuestError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, OwnershipError, UnsupportedGuestError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.ports import free_port
@@ -189,6 +191,37 @@ def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
         inputlog.read(log).base_step for log in toolstack.input_logs([each.run_dir for each in site.members], UUID)
     ]
     assert bases[0] == 0 < bases[1] < bases[2] < bases[3]
+
+
+@pytest.mark.slow
+def test_former_owner_without_memory_for_two_copies_becomes_the_standby(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = site.a, site.b
+    old.start_secondary()
+    site.manage()
+    site.protect(old, new)
+    old.do(a.StartSwitchover(UUID))
+    site.promote(old, new, Cause.SWITCHOVER)
+    old.do(a.Adopt(UUID, site.record, new.host), a.StopEngine(UUID), a.DestroyGuest(UUID, retain_memory=True))
+    assert old.guest.domain is DomainState.ABSENT
+    monkeypatch.setattr(old.local.hypervisor, "capacity", lambda: Capacity(1 << 20, 1 << 20))  # half of the guest
+    site.protect(new, old)
+
+
+def test_memory_of_a_live_domain_is_not_moved_and_a_missing_secondary_does_not_keep_the_domain(site: Site) -> None:
+    hypervisor = site.a.local.hypervisor
+    info = hypervisor.find(uuid=UUID)
+    with (
+        closing(hypervisor.retain_memory(info, lambda: False)) as retained,
+        closing(LocalMemory(UUID, info.nr_pfns)) as memory,
+    ):
+        with pytest.raises(HypervisorError, match="may still use it"):
+            list(retained.move_to(memory, info.nr_pfns))
+        site.a.do(a.DestroyGuest(UUID, retain_memory=True))
+        site.a.wait(lambda guest: guest.domain is DomainState.ABSENT)
+        assert list(retained.move_to(memory, info.nr_pfns + 1)) == []
+        assert list(retained.move_to(memory, info.nr_pfns)) == [[range(info.nr_pfns)]]
 
 
 def test_domain_that_a_restarted_engine_pauses_for_its_handover_is_held(site: Site) -> None:

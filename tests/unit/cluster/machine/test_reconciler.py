@@ -380,6 +380,15 @@ def test_former_owner_keeps_its_domain_while_the_owner_cannot_run_the_guest() ->
     assert Reconciler().step(with_peer(current, B, stored=stored), 0) == [a.DestroyGuest(UUID)]
 
 
+@pytest.mark.parametrize("drain", [None, *Drain])
+def test_former_owner_retains_the_memory_after_a_switchover_unless_it_shuts_down(drain: Drain | None) -> None:
+    record = replace(WON, cause=Cause.SWITCHOVER)
+    current = with_peer(view(record, domain=DomainState.PAUSED, held=True), B, stored=StoredRecord(B.id, record))
+    cluster = replace(current.cluster, hosts={**current.cluster.hosts, A.id: replace(A, drain=drain)})
+    expected = a.DestroyGuest(UUID, retain_memory=drain in (None, Drain.OPERATOR))
+    assert Reconciler().step(replace(current, cluster=cluster), 0) == [expected]
+
+
 @pytest.mark.parametrize("cause", [Cause.FAILOVER, Cause.BOOT, Cause.FORCED])
 def test_former_owner_that_returns_after_unprotect_destroys_its_domain(cause: Cause) -> None:
     record, spec = replace(WON, cause=cause), replace(SPEC, desired=Desired.UNMANAGED)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import mmap
 from contextlib import closing
 from pathlib import Path
@@ -126,3 +127,18 @@ def test_migrated_away_domain_belongs_to_xl(dom0: Dom0, ops: XenDomainOps) -> No
     assert ops.foreign_saver(DOMID) is None
     dom0.put(f"/local/domain/{DOMID}/name", "shop--migratedaway")
     assert "xl migrate" in (ops.foreign_saver(DOMID) or "")
+
+
+def test_map_present_marks_only_pages_with_memory(dom0: Dom0) -> None:
+    dom0.guest.shell = True
+    hole = Bitmap(NR_PFNS)
+    hole.add(3, 2)
+    with closing(LocalXenDomains(dom0.libs)) as domains:
+        domains.free_pages(DOMID, hole)
+        assert domains.map_present(DOMID, range(3, 5)) is None
+        mapping = domains.map_present(DOMID, range(2, 6))
+    assert mapping is not None
+    address, present = mapping
+    assert list(present) == [1, 0, 0, 1]
+    assert ctypes.c_uint64.from_address(address + 3 * 4096).value == dom0.lib.fake_value(5)
+    xen.lib.xen_unmap_range(address, len(present))

@@ -50,6 +50,9 @@ def with_replica(uuid: str, size: int, epoch: int | None = None, host: HostFacts
         pytest.param(with_replica(UUID, 60 * MIB), REST, id="own sync"),
         pytest.param(with_replica("other", 60 * MIB), RAM + BITMAPS + CHECKSUMS + REST, id="other sync"),
         pytest.param(with_replica("other", RAM), RAM + BITMAPS + CHECKSUMS, id="other complete"),
+        pytest.param(replace(HOST, retained={UUID: RAM}), BITMAPS + CHECKSUMS, id="retained"),
+        pytest.param(replace(with_replica(UUID, 0), retained={UUID: RAM}), CHECKSUMS, id="being moved"),
+        pytest.param(replace(HOST, retained={"other": RAM}), RAM + BITMAPS + CHECKSUMS, id="other retained"),
     ],
 )
 def test_replica_needs_what_is_yet_to_be_allocated(host: HostFacts, needed: int) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 import struct
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
@@ -178,3 +180,34 @@ def test_damage_lasts_and_a_quarantine_does_not_keep_the_replica(bench: Bench) -
     bench.restorer.prepare = Mock(side_effect=[damage, None])
     assert bench.worker.prepare() == bench.worker.prepare() == bench.worker.problem() == damage
     assert bench.worker.intact_epoch is None
+
+
+@pytest.mark.parametrize(("outcome", "pfns"), [("moved", [3, 600]), ("cancelled", [3]), ("failed", [])])
+def test_retained_pages_start_a_replica_without_an_epoch(bench: Bench, outcome: str, pfns: list[int]) -> None:
+    page = b"x" * 4096
+
+    def move_to(memory: LocalMemory, nr_pfns: int) -> Iterator[list[range]]:
+        for pfn in (3, 600):
+            ctypes.memmove(memory.address + pfn * 4096, page, 4096)
+            if outcome == "failed":
+                raise HypervisorError("Xen has no free memory.")
+            yield [range(pfn, pfn + 1)]
+
+    bench.worker.drop(keep_pages=False)
+    retention = Mock(take=lambda: nullcontext(Mock(move_to=move_to)), is_cancelled=lambda: outcome == "cancelled")
+    assert bench.worker.start_session(bench.hello, "192.0.2.1", retention) is None
+    replica = bench.worker._replica
+    assert replica is not None
+    assert (list(replica.populated), replica.is_complete, bench.worker.nbytes) == (pfns, False, len(pfns) * 2 * MIB)
+    assert ctypes.string_at(replica.address, NR_PFNS * 4096).count(page) == len(pfns)
+    bench.worker.digests(0, NR_PFNS)
+    assert replica.checksums.mismatches(pfns, page * len(pfns)) == []
+
+
+def test_digests_of_an_epoch_do_not_hide_damage_from_its_checksums(bench: Bench) -> None:
+    committed(bench)
+    replica = bench.worker._replica
+    assert replica is not None
+    ctypes.memset(replica.address, 0, 4096)
+    bench.worker.digests(0, NR_PFNS)
+    assert replica.checksums.mismatches([0], bytes(4096)) == [0]

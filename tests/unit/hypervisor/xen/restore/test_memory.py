@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
 from checkpointd.hypervisor.xen.restore import memory as module
-from checkpointd.hypervisor.xen.restore.memory import APIC_PFN, MappedMemory
+from checkpointd.hypervisor.xen.restore.memory import APIC_PFN, MappedMemory, RetainedFrames
 from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.xl import FakeDomains
@@ -147,3 +147,40 @@ def test_replicas_together_leave_mappings_for_the_process(
         with pytest.raises(HypervisorError, match=r"sysctl vm\.max_map_count=1048576"):
             memory.reserve(0)
     memory.reserve(0)
+
+
+def mappings_of(xen: FakeDomains, domid: int) -> int:
+    return Path("/proc/self/maps").read_text().count(f"{xen.folder}/{domid}.memory")
+
+
+def test_retained_frames_outlive_their_domain_and_move_one_extent_at_a_time(
+    xen: FakeDomains, memory: MappedMemory
+) -> None:
+    pfns, nr_pfns = (5, 6, 9, 1100, 2050), 2051  # the next domain has a smaller address space
+    memory.trim(fill(memory, *pfns, nr_pfns, 3100))
+    memory.close()
+    with closing(RetainedFrames(xen, 1, 3101, lambda: False)) as retained, closing(MappedMemory(xen, nr_pfns)) as new:
+        assert (retained.size, mappings_of(xen, 1)) == (7 * PAGE_SIZE, 4)
+        xen.destroy(1, 0)
+        new.attach(2)
+        moved: list[int] = []
+        for step in retained.move_to(new, nr_pfns):
+            assert mappings_of(xen, 1) + new.nr_extents <= 4
+            moved += (pfn for run in step for pfn in run)
+    assert tuple(moved) == pfns
+    assert {pfn: page for pfn, page in xen.pages("two").items() if page != ZERO} == {pfn: content(pfn) for pfn in pfns}
+
+
+def test_retained_frames_that_fail_or_are_cancelled_leave_no_mapping(
+    xen: FakeDomains, memory: MappedMemory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    xen.populate(2, range(500, 520))
+    xen.inject("memory", "0")
+    with closing(RetainedFrames(xen, 2, 520, iter((False, True)).__next__)) as retained:
+        assert retained.size == 12 * PAGE_SIZE
+        with pytest.raises(HypervisorError, match="no free memory"):
+            list(retained.move_to(memory, NR_PFNS))
+    monkeypatch.setattr(module, "SPARE_MAPPINGS", 1 << 40)
+    with pytest.raises(HypervisorError, match="max_map_count"):
+        RetainedFrames(xen, 2, 520, lambda: False)
+    assert mappings_of(xen, 2) == 0
