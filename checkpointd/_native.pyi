@@ -110,7 +110,16 @@ class _Image:
     def ck_patch(self, image: CData, checksums: CData, deltas: CData, length: int, /) -> None: ...
     def ck_patch_copies(self, layers: CData, nr_layers: int, deltas: CData, length: int, pages: CData, /) -> int: ...
     def ck_digest_image(
-        self, image: CData, populated: CData, checksums: CData, key: CData, first: int, count: int, digests: CData, /
+        self,
+        image: CData,
+        populated: CData,
+        checksums: CData,
+        key: CData,
+        first: int,
+        count: int,
+        digests: CData,
+        nr_threads: int,
+        /,
     ) -> int: ...
     def ck_map_file(self, image: CData, length: int, fd: int, /) -> int: ...
     def ck_prefault(self, image: CData, length: int, /) -> int: ...

@@ -221,6 +221,7 @@ def precopy(
     cache: PageCache | None = None,
     known: WriteableBuffer | None = None,
     scan_limit: int = SCAN_LIMIT,
+    copy_threads: CopyThreads | None = None,
 ) -> CaptureResult:
     """Stage dirty pages while the guest runs, in one native call. The dirty log is harvested into `pending`. Then the
     pages in `pending` are staged from pfn `cursor` upwards, and from pfn 0 up to `cursor`.
@@ -231,7 +232,7 @@ def precopy(
     `known` holds the secondary's digest of each page: 16 bytes per pfn, zero if there is none. A page whose digest
     (under `key`) matches is not staged, but still moves to `carried`; the dirty log covers later changes. The entry of
     each staged page is zeroed, because the secondary will hold another version. pause() does not update `known`, so
-    `known` is invalid after the first successful pause.
+    `known` is invalid after the first successful pause. The `copy_threads` are used only with `known`.
 
     Raises as pause() does.
     """
@@ -248,6 +249,8 @@ def precopy(
         if len(digests) != mappings.nr_pfns * DIGEST_SIZE:
             raise ValueError(f"{len(digests)} bytes of digests for {mappings.nr_pfns} pfns")
         request.known = digests
+        if copy_threads is not None:
+            request.copy_threads = copy_threads.handle
     result = ffi.new("struct ck_capture_result *")
     lib.ck_precopy(request, result)
     return _result(result)

@@ -10,6 +10,7 @@ import os
 from typing import TYPE_CHECKING
 
 from checkpointd.native.bitmap import handle_of
+from checkpointd.native.checkpoint import default_copy_threads
 from checkpointd.native.library import PAGE_SIZE, ffi, lib
 
 if TYPE_CHECKING:
@@ -126,11 +127,13 @@ def digest_image(
     image_address: int, populated: Bitmap, key: DigestKey, pfns: range, checksums: PageChecksums | None
 ) -> bytes:
     """Return the digests of consecutive `pfns`, 16 bytes each, up to the last populated page. Unpopulated pages before
-    it have zeros. Stores the `checksums` of the populated pages too.
+    it have zeros. Stores the `checksums` of the populated pages too. Uses several CPUs.
     """
     image, digests = ffi.cast("uint8_t *", image_address), ffi.new("uint8_t[]", len(pfns) * lib.CK_DIGEST_SIZE)
     sums = checksums.handle if checksums else ffi.NULL
-    used = lib.ck_digest_image(image, populated.handle, sums, key.key, pfns.start, len(pfns), digests)
+    used = lib.ck_digest_image(
+        image, populated.handle, sums, key.key, pfns.start, len(pfns), digests, default_copy_threads()
+    )
     return bytes(ffi.buffer(digests, used * lib.CK_DIGEST_SIZE))
 
 

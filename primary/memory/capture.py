@@ -174,6 +174,7 @@ class MemoryCapture:
             cursor=self._precopy_cursor,
             known=self.known,
             scan_limit=min(max_pages or SCAN_LIMIT, SCAN_LIMIT),
+            copy_threads=self._copy_threads,
         )
         if outcome.status == 0:
             self._precopy_cursor = outcome.cursor

@@ -1,5 +1,6 @@
 /*
- * Worker threads that copy pages during a pause, on the CPUs that the suspended guest leaves idle.
+ * Worker threads that copy pages during a pause, on the CPUs that the suspended guest leaves idle. They also compute
+ * the page digests of a resync.
  *
  * They spin between ck_copy_threads_wake() and ck_copy_threads_sleep(), because waking a thread takes as long as
  * copying fifty pages. Otherwise they sleep.

@@ -298,9 +298,12 @@ void ck_precopy(const struct ck_capture_request *q, struct ck_capture_result *ou
         return;
     ok = harvest(q, out, CK_HARVEST_CLEAN);
     out->harvest_ns = lap(&mark);
+    if (q->known) /* the digests limit the sync, not the link */
+        ck_copy_threads_wake(q->copy_threads);
     ok = ok && ck_stage_range(q, out, q->cursor, nr_pfns, true, &out->cursor);
     if (ok && out->cursor == nr_pfns)
         ok = ck_stage_range(q, out, 0, q->cursor, true, &out->cursor);
+    ck_copy_threads_sleep(q->copy_threads);
     if (ok)
         seal(q, out);
     else

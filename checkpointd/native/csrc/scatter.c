@@ -7,6 +7,7 @@
 #include <sys/mman.h>
 
 #include "arena.h"
+#include "copy_threads.h"
 #include "hypervisor.h"
 #include "simd.h"
 
@@ -225,22 +226,46 @@ uint64_t ck_audit(const uint8_t *image, const struct ck_bitmap *populated, const
     return found;
 }
 
-uint64_t ck_digest_image(const uint8_t *image, const struct ck_bitmap *populated, struct ck_checksums *checksums,
-                         const struct ck_digest_key *key, uint64_t first, uint64_t count, uint8_t *digests)
+struct digest_job {
+    const uint8_t *image;
+    const struct ck_bitmap *populated;
+    struct ck_checksums *checksums;
+    const struct ck_digest_key *key;
+    uint64_t first;
+    uint8_t *digests;
+};
+
+static void digest_chunk(void *context, uint32_t first, uint32_t end)
 {
-    uint64_t used = 0;
+    const struct digest_job *job = context;
 
-    for (uint64_t i = 0; i < count && first + i < populated->nr_bits; i++) {
-        const uint8_t *page = image + (first + i) * CK_PAGE_SIZE;
+    for (uint64_t i = first; i < end; i++) {
+        uint64_t pfn = job->first + i;
+        const uint8_t *page = job->image + pfn * CK_PAGE_SIZE;
 
-        if (!ck_bit_test(populated, first + i))
+        if (!ck_bit_test(job->populated, pfn))
             continue;
-        ck_digest(key, page, CK_PAGE_SIZE, digests + i * CK_DIGEST_SIZE);
-        if (checksums)
-            checksums->sums[first + i] = checksum_of(checksums, page);
-        used = i + 1;
+        ck_digest(job->key, page, CK_PAGE_SIZE, job->digests + i * CK_DIGEST_SIZE);
+        if (job->checksums) /* now, while the page is in the first-level cache */
+            job->checksums->sums[pfn] = checksum_of(job->checksums, page);
     }
-    return used;
+}
+
+uint32_t ck_digest_image(const uint8_t *image, const struct ck_bitmap *populated, struct ck_checksums *checksums,
+                         const struct ck_digest_key *key, uint64_t first, uint32_t count, uint8_t *digests,
+                         uint32_t nr_threads)
+{
+    struct digest_job job = {image, populated, checksums, key, first, digests};
+    struct ck_copy_threads *threads = NULL;
+
+    while (count && (first + count > populated->nr_bits || !ck_bit_test(populated, first + count - 1)))
+        count--;
+    if (count > CK_EXTENT_PAGES)
+        ck_copy_threads_new(nr_threads, &threads); /* if that fails, the caller does all the work */
+    ck_copy_threads_wake(threads);
+    ck_copy_threads_run(threads, digest_chunk, &job, count, CK_EXTENT_PAGES);
+    ck_copy_threads_free(threads);
+    return count;
 }
 
 int ck_map_file(uint8_t *image, uint64_t length, int fd)

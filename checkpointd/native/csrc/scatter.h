@@ -97,9 +97,11 @@ uint64_t ck_audit(const uint8_t *image, const struct ck_bitmap *populated, const
                   const uint8_t *entries, uint64_t count, uint64_t *differing);
 
 /* Write the digests of the populated pages among `count` from pfn `first`, and skip the entries of the others. Updates
- * the `checksums` unless NULL. Returns the number of entries up to the last populated page. */
-uint64_t ck_digest_image(const uint8_t *image, const struct ck_bitmap *populated, struct ck_checksums *checksums,
-                         const struct ck_digest_key *key, uint64_t first, uint64_t count, uint8_t *digests);
+ * the `checksums` unless NULL. Returns the number of entries up to the last populated page. `nr_threads` further
+ * threads share the work. */
+uint32_t ck_digest_image(const uint8_t *image, const struct ck_bitmap *populated, struct ck_checksums *checksums,
+                         const struct ck_digest_key *key, uint64_t first, uint32_t count, uint8_t *digests,
+                         uint32_t nr_threads);
 
 /* Replace the mapping of an image with a shared one of this file. 0 or a negative errno. */
 int ck_map_file(uint8_t *image, uint64_t length, int fd);
