@@ -103,6 +103,7 @@ REVIEWED = {
         "hypervisor.embedded.host": "O_WRONLY",
         "hypervisor.embedded.hypervisor": "unlink",
         "hypervisor.embedded.incoming": "open truncate",
+        "hypervisor.embedded.retained_memory": "open",
         "hypervisor.embedded.secondary_host": "truncate",
         "hypervisor.embedded.secondary_vm": "truncate",
         "hypervisor.embedded.toolstack": "unlink",
