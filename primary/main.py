@@ -408,6 +408,7 @@ def _run_engine(
             requests.Reload: reloader.reload,
             requests.CheckReload: reloader.check,
             requests.Resize: engine.resize,
+            requests.SetLearner: engine.set_learner,
             requests.Detach: engine.detach,
             requests.Switchover: engine.switchover,
         },

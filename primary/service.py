@@ -21,6 +21,7 @@ from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.devices.net.uplink import Attachment
 from checkpointd.ha.handovers import HandoverFile, StoredHandover
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.schema import Host
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
@@ -32,6 +33,7 @@ from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, Regio
 from checkpointd.primary.disk.content import ContentResponder
 from checkpointd.primary.disk.monitor import StorageMonitor, VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
+from checkpointd.primary.learner_sender import EngineLearner
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, problems, translation
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
@@ -222,6 +224,7 @@ class PrimaryService:
         self._sync = SyncDriver(
             self._machine, self._checkpointer.sync, info.uuid, options.run_dir, self._control.send, clock
         )
+        self._learner = EngineLearner(record.store, stored, domain, volumes, links.keys, lambda: self._options, clock)
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._ticked_ns = clock()
@@ -288,6 +291,10 @@ class PrimaryService:
         self._switchover_requested = True
         self._events.put(e.SwitchoverRequested())
 
+    def set_learner(self, host: Host | None) -> None:
+        """See EngineLearner.set()."""
+        self._learner.set(host)
+
     @property
     def disks_accepted(self) -> bool:
         """Whether the secondary has opened its volumes for any session of this engine."""
@@ -319,6 +326,8 @@ class PrimaryService:
         """Return the published state, and the statistics of protection. Thread-safe."""
         requested = self._switchover_requested  # first: its result is published before it is cleared
         status = self._reporter.read().status
+        if learner := self._learner.status():
+            status = replace(status, learner=learner)
         return replace(status, switching=True) if requested else status
 
     def not_ready(self) -> list[str]:
@@ -748,6 +757,7 @@ class PrimaryService:
         disks.narrow_change_logs()
 
     def _close(self) -> None:
+        self._learner.close()
         self._colo.close()
         self._scheduling.close()
         self._sync.close()

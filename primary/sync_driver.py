@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import astuple, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -24,10 +24,21 @@ from checkpointd.util.clock import Clock
 from checkpointd.wire.messages import SyncGrant, SyncRequest
 
 NAME: Final = "syncs"
-SLOT: Final = struct.Struct("=q36sQ??")  # the time, the guest's UUID, and the fields of its SyncRequest
+SLOT: Final = struct.Struct("=q36sQ???")  # the time, the guest's UUID, and the fields of its SyncRequest
 PERIOD_NS: Final = 500_000_000  # between two requests; the link is idle for up to this long between two syncs
 CLOSE_WAIT: Final = 0.2  # s after which close() abandons a thread that hangs in the file system
 _LEAVE: Final = SyncRequest(0)
+
+
+def open_table(run_dir: Path) -> SlotTable:
+    """Return one sync's access to the queue of this host."""
+    return SlotTable(run_dir / NAME, SLOT, sync_queue.EXPIRY_NS, "--sync-rate")
+
+
+def exchange(table: SlotTable, uuid: str, request: SyncRequest, now: int) -> dict[str, SyncRequest]:
+    """Publish a request in the queue of this host, and return the others by UUID. `now`: ns of CLOCK_MONOTONIC."""
+    entries = table.publish(now, uuid.encode(), *astuple(request))
+    return {other.decode("latin-1"): SyncRequest(*fields) for other, *fields in entries}
 
 
 class SyncDriver:
@@ -47,7 +58,7 @@ class SyncDriver:
         self._uuid = uuid
         self._send = send
         self._clock = clock
-        self._table = SlotTable(run_dir / NAME, SLOT, sync_queue.EXPIRY_NS, "--sync-rate")
+        self._table = open_table(run_dir)
         self._call = BackgroundCall("sync-queue")
         self._due_ns: int | None = None  # of the next request; None: the sync is in no queue
         # Each with its time. No grant: the first one is outstanding.
@@ -100,9 +111,7 @@ class SyncDriver:
             self._publish(_LEAVE if remote and remote.ahead else request, request, now)
         local = sync_queue.grant(self._uuid, {**neighbours, self._uuid: request}, rate)
         self._ahead = local.ahead, remote.ahead if remote else 0
-        if remote is None or any(self._ahead):
-            return 0
-        return min(filter(None, (local.bytes_per_s, remote.bytes_per_s)), default=None)
+        return 0 if remote is None else sync_queue.rate_of(local, remote)
 
     def _publish(self, local: SyncRequest, remote: SyncRequest, now: int) -> None:
         self._call.start(partial(self._exchange, local, now))
@@ -111,6 +120,4 @@ class SyncDriver:
 
     def _exchange(self, request: SyncRequest, now: int) -> None:
         """Runs on another thread, so that the epoch loop does no I/O for the queue."""
-        own = self._uuid.encode(), request.remaining_bytes, request.short, request.stalled
-        entries = self._table.publish(self._clock.to_monotonic(now), *own)
-        self._neighbours = {uuid.decode("latin-1"): SyncRequest(*fields) for uuid, *fields in entries}, now
+        self._neighbours = exchange(self._table, self._uuid, request, self._clock.to_monotonic(now)), now

@@ -24,6 +24,7 @@ from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guests import GuestTable
+from checkpointd.secondary.learners import Learners
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import ArbiterKind, HostIdentity
@@ -71,12 +72,13 @@ class Command:
 class CommandHandler:
     """The public methods block, and are for the control thread. They raise DaemonError after COMMAND_TIMEOUT."""
 
-    def __init__(self, host: Host, guests: GuestTable, drills: DrillDriver) -> None:
+    def __init__(self, host: Host, guests: GuestTable, drills: DrillDriver, learners: Learners) -> None:
         self.busy = False  # the control thread waits for the server thread, which must not exit meanwhile
         self._records = host.records
         self._run_dir = host.options.run_dir
         self._guests = guests
         self._drills = drills
+        self._learners = learners
         self._events = EventQueue[Command](host.server, self._on_command)
 
     def handlers(self) -> Handlers:
@@ -264,6 +266,8 @@ class CommandHandler:
         return self._guests.follow(record) or (self._guests.admit(record) if record.failover else None)
 
     def _evict(self, request: requests.Evict) -> Future[bool] | bool:
+        if closed := self._learners.release(request.guest):
+            return closed
         if (driver := self._guests.drivers.get(request.guest)) is None:
             return True
         if not driver.machine.evictable or (driver.machine.has_replica and not request.replica):

@@ -34,6 +34,7 @@ from checkpointd.secondary.guest.quarantine import Backoff, Quarantine
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import CheckpointdError, StateError
@@ -150,15 +151,7 @@ class GuestTable:
             self._hypervisor.restorer(failover_log),
             failover_log,
             record.uuid,
-            GuestDisks(
-                record.uuid,
-                self._records.host_dir,
-                self._options.disk_journal,
-                buffer.writes,
-                self._hypervisor.volumes,
-                undo_limit=self._options.disk_undo_log,
-                progressed=buffer.parts.progressed,
-            ),
+            self.new_disks(record.uuid, buffer),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
             spill_dir=self._options.state_dir,
             exporter=self._exporter,
@@ -168,6 +161,18 @@ class GuestTable:
             self._metrics.name(record.uuid, name)
         metrics = self._metrics.domain(record.uuid)
         return GuestDriver(record, self._host, self, worker, metrics, last, name)
+
+    def new_disks(self, uuid: str, buffer: ReceiveBuffer) -> GuestDisks:
+        """Return a guest's disks, which are closed. `buffer`: its account."""
+        return GuestDisks(
+            uuid,
+            self._records.host_dir,
+            self._options.disk_journal,
+            buffer.writes,
+            self._hypervisor.volumes,
+            undo_limit=self._options.disk_undo_log,
+            progressed=buffer.parts.progressed,
+        )
 
     def tick(self) -> None:
         """Run the timers of all guests, and end the quarantines that are due."""

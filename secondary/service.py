@@ -48,6 +48,7 @@ from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.secondary.guest.record_writer import RecordWriter, store_conflict
 from checkpointd.secondary.guest.switchover import reply_from_record
 from checkpointd.secondary.guests import GuestTable
+from checkpointd.secondary.learners import Learners
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import supervisor_refusal
@@ -177,7 +178,8 @@ class SecondaryService:
         )
         self._guests = GuestTable(host, metrics, self._on_state_change)
         self._drills = DrillDriver(host, self._guests)
-        self.commands = CommandHandler(host, self._guests, self._drills)
+        self._learners = Learners(host, self._guests)
+        self.commands = CommandHandler(host, self._guests, self._drills, self._learners)
         with ExitStack() as undo:
             undo.callback(self.close)
             self._guests.load()
@@ -212,6 +214,7 @@ class SecondaryService:
             stack.callback(self._guests.close)
             stack.callback(self.retentions.close)
             stack.callback(self._drills.close)
+            stack.callback(self._learners.close)
             stack.callback(self._server.close)
 
     # ------------------------------------------------------------ queries, from other threads
@@ -291,6 +294,9 @@ class SecondaryService:
         if isinstance(message, messages.Hello):
             with self._guests.isolating(message.info.uuid):
                 self._on_hello(peer, message)
+        elif isinstance(message, messages.LearnerHello):
+            with self._guests.isolating(message.info.uuid):
+                self._learners.on_hello(peer, message, stopping=self._stopping)
         elif isinstance(message, messages.CheckRequest):
             with self._guests.reporting(message.info.uuid):
                 self._on_check_request(peer, header, message)
@@ -306,13 +312,14 @@ class SecondaryService:
         elif isinstance(message, messages.EngineLost):
             with self._guests.isolating(message.uuid):
                 self._on_unknown_supervisor(peer, header, message.uuid)
-        else:
+        elif not self._learners.deliver(peer, header, message):
             self._dropped[header.kind.name] += 1
 
     def _on_bulk(self, peer: Peer, frames: BulkFrames) -> None:
         header, _ = frames[0]
         if (driver := self._guests.driver_of(peer, header)) is None:
-            self._dropped[header.kind.name] += 1
+            if not all(self._learners.deliver(peer, header, frame) for frame in frames):
+                self._dropped[header.kind.name] += 1
             return
         try:
             driver.on_bulk(peer, frames)
@@ -426,6 +433,9 @@ class SecondaryService:
                 log.debug("%s: Ignored a HELLO of term %d from %s.", uuid, hello.term, peer.address)
                 self._dropped["HELLO"] += 1
                 return  # the engine repeats it
+            if self._learners.release(uuid):  # until it has closed the volumes
+                self._unanswered[uuid] = (peer, hello)
+                return
             idle = driver is None or driver.is_idle
             failed_over = driver is not None and driver.failed_over
             if self._stopping and idle:
@@ -483,5 +493,6 @@ class SecondaryService:
                 self._on_hello(peer, hello)
         self._guests.tick()
         self._drills.tick()
+        self._learners.tick()
         self._metrics.receive_buffer(self._buffer.used)
         self._metrics.auth_failures(self._server.denied)

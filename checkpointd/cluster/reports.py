@@ -97,7 +97,7 @@ class LearnerReport:
     term: int
     state: LearnerState
     remaining_bytes: int = 0
-    problem: Problem | None = None  # why it has failed
+    problem: Problem | None = None  # why it has failed, is being retried, or does not catch up
 
 
 @serializable

@@ -145,6 +145,19 @@ class PrimaryDiskStatus:
 
 
 @serializable
+@dataclass(frozen=True, slots=True)
+class LearnerStatus:
+    """The copy of a guest's disks to its next standby."""
+
+    host: str  # the ID of that host
+    term: int  # which the copy serves
+    caught_up: bool  # whether it lacks only the writes of the last seconds
+    failed: bool  # whether the copy has been given up
+    remaining_bytes: int  # still to be compared or copied
+    problem: Problem | None  # why it has failed, is being retried, or does not catch up
+
+
+@serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SyncStatus:
     """A sync in progress, up to the end of its first pass over memory."""
@@ -337,6 +350,7 @@ class PrimaryStatus(GuestStatus):
     yield_obstacle: Problem | None = None  # why the guest stays on this host although that is unfit
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated
     sync: SyncStatus | None = None  # null unless a sync is running or queued
+    learner: LearnerStatus | None = None  # null unless the disks are being copied to the next standby
     colo: ColoStatus | None = None  # null with `--mode remus`
 
     def _owner_and_standby(self) -> tuple[Fitness, Fitness]:

@@ -16,13 +16,21 @@ EXPIRY_NS: Final = 5_000_000_000  # of a request or a grant; ten repetitions, be
 
 def grant(uuid: str, requests: Mapping[str, SyncRequest], rate: int | None) -> SyncGrant:
     """Return what the guest `uuid` may do. `requests`: by UUID, including its own. `rate`: the host's, in bytes/s."""
-    ahead, blocking = {}, 0
-    for key, request in sorted(requests.items(), key=lambda item: (item[1].remaining_bytes, item[0])):
+    ahead, blocking, active = {}, 0, 0
+    for key, request in sorted(requests.items(), key=lambda item: (item[1].learner, item[1].remaining_bytes, item[0])):
         if request.remaining_bytes:
-            ahead[key] = 0 if request.short else blocking
+            ahead[key] = active if request.learner else 0 if request.short else blocking
             blocking += not (request.short or request.stalled)
+            active += not request.stalled
     others_running = sum(not count for key, count in ahead.items() if key != uuid)
     return SyncGrant(ahead.get(uuid, 0), rate and max(1, rate // (1 + others_running)))
+
+
+def rate_of(local: SyncGrant, remote: SyncGrant) -> int | None:
+    """Return the bytes/s that both hosts allow a sync. 0: it waits; None: unlimited."""
+    if local.ahead or remote.ahead:
+        return 0
+    return min(filter(None, (local.bytes_per_s, remote.bytes_per_s)), default=None)
 
 
 class SyncQueue:

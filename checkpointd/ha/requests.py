@@ -89,6 +89,13 @@ class Resize(Request[None]):
 
 
 @dataclass(frozen=True)
+class SetLearner(Request[None]):
+    """End the copy to the guest's learner, if any, and begin one to `host`."""
+
+    host: Host | None
+
+
+@dataclass(frozen=True)
 class Detach(Request[None]):
     """Exit at once, without a message to the secondary. Blocked output stays blocked."""
 

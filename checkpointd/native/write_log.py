@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import struct
 import time
 from collections.abc import Iterator, Sequence
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
 
 REGION_BYTES: Final = int(lib.CK_REGION_BYTES)  # the granularity at which the last write to a disk is tracked
+MASK_BLOCK_BYTES: Final = int(lib.CK_MASK_BLOCK_BYTES)  # the same for a learner
+_ZEROS: Final = bytes(64 << 10)  # the unit in which pack_records() omits zeros; a smaller one costs more than it saves
 _RECORD = struct.Struct("<IIQQ8x")  # disk, flags, offset and bytes of struct ck_write
 FRAME_BYTES: Final = 1 << 20  # of records per frame, the same as for a frame of pages
 # s; logging a write takes under a millisecond, unless the writer is stopped or starved of CPU time.
@@ -52,8 +55,31 @@ def format_memory(fd: int, disks: Sequence[int], ring_bytes: int) -> None:
         )
 
 
+class WrittenBlocks:
+    """A set of blocks of a disk of `size` bytes, which WriteLog.collect() fills."""
+
+    def __init__(self, size: int) -> None:
+        count = -(-size // REGION_BYTES)
+        self.masks, self.bitmap = ffi.new("uint64_t[]", count), ffi.new("uint8_t[]", count)
+
+    @property
+    def regions(self) -> bytes:
+        """A byte for each region: 1 if it has a block of the set."""
+        return bytes(ffi.buffer(self.bitmap))
+
+    def size_in(self, regions: bytes) -> int:
+        """Return the bytes of the blocks in the regions of a bitmap."""
+        bitmap, count = ffi.from_buffer("uint8_t[]", regions), min(len(regions), len(self.masks))
+        return lib.ck_write_log_count_blocks(self.masks, bitmap, count) * MASK_BLOCK_BYTES
+
+    def extents(self, region: int) -> Iterator[tuple[int, int]]:
+        """Yield offset and length in bytes of each run of blocks in a region. They may exceed a short last region."""
+        for run in re.finditer("1+", f"{self.masks[region]:b}"[::-1]):
+            yield region * REGION_BYTES + run.start() * MASK_BLOCK_BYTES, len(run[0]) * MASK_BLOCK_BYTES
+
+
 class WriteLog:
-    """A mapping of a write log. Not thread safe, except for `lost` and `copy_left`."""
+    """A mapping of a write log. Not thread safe, except for `lost`, `copy_left` and collect()."""
 
     def __init__(self, fd: int) -> None:
         """Map the log in `fd`, which the caller keeps. Raises NativeError."""
@@ -227,12 +253,15 @@ class WriteLog:
     def mark_all(self, disk: int) -> None:
         """Mark all regions of a disk as written in the open epoch. No write may be logged concurrently."""
         first, count = self._state.first_region[disk], self.regions(disk)
+        lib.ck_write_log_fill_masks(self._log, first, count)
         epochs = ffi.buffer(lib.ck_write_log_regions(self._log)[first : first + count])
         memoryview(epochs)[:] = struct.pack("Q", self._state.open_epoch) * count
 
     def mark(self, disk: int, regions: Sequence[int]) -> None:
         """Mark these regions as written in the open epoch, because writes to them may bypass the log until copied."""
         epochs, first = lib.ck_write_log_regions(self._log), self._state.first_region[disk]
+        for region in regions:
+            lib.ck_write_log_fill_masks(self._log, first + region, 1)
         marked = 0
         # Repeat if the epoch closes meanwhile: the writer may have stored the next number, which must not be lowered.
         while marked != self._state.open_epoch:
@@ -263,6 +292,14 @@ class WriteLog:
         lib.ck_write_log_written(self._log, closed, self._state.first_region[disk] + first, count, bitmap)
         return bytes(ffi.buffer(bitmap))
 
+    def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
+        """Add to `blocks` those that were written or marked since the last call with `clear`. The latest of these
+        writes may not have reached the volume.
+        """
+        first, count = self._state.first_region[disk], self.regions(disk)
+        assert len(blocks.masks) == count, "the set is for this disk"
+        lib.ck_write_log_collect(self._log, first, count, clear, blocks.masks, blocks.bitmap)
+
     @property
     def synced(self) -> SyncedEpoch | None:
         """The epoch that this primary or an earlier one stored last, if any."""
@@ -290,6 +327,16 @@ def extents(piece: memoryview) -> Iterator[tuple[int, int, int]]:
         disk, zeros, offset, length = _RECORD.unpack_from(piece, at)
         at += _RECORD.size + (0 if zeros else length)
         yield disk, offset, length
+
+
+def pack_records(disk: int, offset: int, data: memoryview) -> bytes:
+    """Return the records of a WRITES payload for whole sectors at `offset` of a disk."""
+    records: list[bytes | memoryview] = []
+    for at in range(0, len(data), len(_ZEROS)):
+        piece = data[at : at + len(_ZEROS)]
+        is_zero = _ZEROS.startswith(piece)
+        records += _RECORD.pack(disk, is_zero, offset + at, len(piece)), b"" if is_zero else piece
+    return b"".join(records)
 
 
 def check_records(records: ReadableBuffer, sizes: list[int]) -> str | None:

@@ -50,6 +50,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "handed-over", "handover-unresolved", "handover-undecided", "handover-overridden", "switched-over",
     ], "Guest is handed over"]
+    | Annotated[Literal["learner-failed", "learner-behind"], "Next standby does not catch up"]
     | Annotated[Literal[
         "yielding", "yielded", "yield-delayed", "yield-impossible", "replica-kept",
     ], "Guest stays on an unfit host"]

@@ -28,6 +28,7 @@ CONTROL_PAYLOAD_MAX: Final = 256 << 10
 BULK_PAYLOAD_MAX: Final = (1 << 20) + (64 << 10)
 # Frames in one bulk message. That holds all of a small epoch, and bounds how long a message delays heartbeats.
 MESSAGE_FRAMES_MAX: Final = 16
+LEARNER_WINDOW: Final = 16  # frames that a learner has not acknowledged; they arrive while it syncs the previous ones
 
 U32_MAX: Final = (1 << 32) - 1
 I64_MAX: Final = (1 << 63) - 1
@@ -80,6 +81,8 @@ class Kind(IntEnum):
     CONTENT_REPLY = 0x0B
     SETTINGS = 0x0C
     SYNC_REQUEST = 0x0D
+    LEARNER_HELLO = 0x0E
+    SYNC_POINT = 0x0F
     HOLES_REQUEST = 0x1F
     CHECK_REQUEST = 0x20
     START_REQUEST = 0x21
@@ -100,6 +103,7 @@ class Kind(IntEnum):
     CONTENT_REQUEST = 0x4F
     SYNC_GRANT = 0x50
     NO_REPLICA = 0x51
+    LEARNER_ACK = 0x52
     HOLES_REPLY = 0x5F
     CHECK_REPLY = 0x60
     START_REPLY = 0x61
@@ -205,6 +209,8 @@ _SHAPES: Final = {
     Kind.CONTENT_REPLY: _json(),
     Kind.SETTINGS: _json(),
     Kind.SYNC_REQUEST: _json(),
+    Kind.LEARNER_HELLO: _json(),
+    Kind.SYNC_POINT: _shape("epoch"),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
     Kind.HEARTBEAT_ACK: _shape("epoch flags", low=48, high=CONTROL_PAYLOAD_MAX),
@@ -221,6 +227,7 @@ _SHAPES: Final = {
     Kind.COLO_REPORT: _json(),
     Kind.SYNC_GRANT: _json(),
     Kind.NO_REPLICA: _shape(),
+    Kind.LEARNER_ACK: _json(),
     Kind.CONTENT_REQUEST: _json(),
     Kind.CHECK_REQUEST: _json(),
     Kind.CHECK_REPLY: _json(),

@@ -353,6 +353,43 @@ class SyncRequest:
     remaining_bytes: Count  # an estimate, which orders the queue; 0: the sync leaves it
     short: bool = False  # it has copied little so far, and waits for no other
     stalled: bool = False  # it makes no progress, so no other waits for it
+    learner: bool = False  # it waits for all syncs that protect a guest
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class LearnerHello:
+    """Opens a session that copies only the guest's disks, to its learner. The fields are as in Hello."""
+
+    session: int
+    term: int
+    info: DomainInfo
+    digest_seed: Annotated[bytes, Length(SEED_BYTES, SEED_BYTES)] = field(repr=False)
+    generations: _Generations
+    disks: DiskLineage
+
+    def as_hello(self, first_epoch: int) -> Hello:
+        """Return the Hello of a standby's session that would overwrite the volumes with the same data."""
+        return Hello(
+            self.session,
+            self.term,
+            self.info,
+            interval_ns=1,
+            digest_seed=self.digest_seed,
+            static_records=b"",
+            first_epoch=first_epoch,
+            resume=False,
+            generations=self.generations,
+            arbiter=ArbiterKind.CLUSTER,
+            disks=self.disks,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SyncPoint:
+    """A learner's volumes equal this epoch of its session, outside the regions in RESYNC since the last SyncPoint."""
+
+    epoch: int
 
 
 @serializable
@@ -413,6 +450,15 @@ class HelloAck:
     secondary: HostIdentity
     disks: SyncedDisks | None = None  # None: the guest has none
     peer_timeout_ns: Count = 0  # the secondary's --peer-timeout, which limits the primary's --heartbeat; 0: not known
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class LearnerAck:
+    """Accepts the session of a LearnerHello."""
+
+    first_epoch: Positive  # of the first SyncPoint
+    disks: SyncedDisks | None  # None: the guest has none
 
 
 @serializable
@@ -653,6 +699,8 @@ FromPrimary: TypeAlias = (
     | ColoRequest
     | Settings
     | SyncRequest
+    | LearnerHello
+    | SyncPoint
 )
 FromSecondary: TypeAlias = (
     HelloAck
@@ -674,6 +722,7 @@ FromSecondary: TypeAlias = (
     | HandoverReply
     | ColoReport
     | SyncGrant
+    | LearnerAck
 )
 Message: TypeAlias = FromPrimary | FromSecondary
 
@@ -694,6 +743,8 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.COLO_REQUEST: ColoRequest,
     Kind.SETTINGS: Settings,
     Kind.SYNC_REQUEST: SyncRequest,
+    Kind.LEARNER_HELLO: LearnerHello,
+    Kind.SYNC_POINT: SyncPoint,
     Kind.CONTENT_REPLY: ContentReply,
     Kind.CHECK_REQUEST: CheckRequest,
     Kind.START_REQUEST: StartRequest,
@@ -713,6 +764,7 @@ _CLASSES: Final[dict[Kind, type[Message]]] = {
     Kind.COLO_REPORT: ColoReport,
     Kind.SYNC_GRANT: SyncGrant,
     Kind.NO_REPLICA: NoReplica,
+    Kind.LEARNER_ACK: LearnerAck,
     Kind.CONTENT_REQUEST: ContentRequest,
     Kind.CHECK_REPLY: CheckReply,
     Kind.START_REPLY: StartReply,

@@ -78,10 +78,10 @@ class RequestConnection:
 def connect(context: Context, endpoint: Endpoint, keys: KeyPair, timeout: float) -> Iterator[RequestConnection]:
     """Connect to a secondary within `timeout` s, not counting the handshake. Raises WireError."""
     with monitored_dealer(context, endpoint, keys, connect_errors.EVENTS) as (socket, monitor):
-        yield RequestConnection(socket, endpoint, _handshake(monitor, endpoint, timeout))
+        yield RequestConnection(socket, endpoint, await_handshake(monitor, endpoint, timeout))
 
 
-def _handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
+def await_handshake(monitor: Socket, endpoint: Endpoint, timeout: float) -> float:
     """Wait until the secondary has accepted this host's key, and return the duration in s. Raises WireError."""
     attempt = connect_errors.ConnectDiagnoser(endpoint)
     began_ns = time.monotonic_ns()

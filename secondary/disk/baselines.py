@@ -193,6 +193,12 @@ class Baselines:
         self._reported = {**self._reported, [*self._sizes].index(disk): baseline._replace(dirty=dirty)}
         self._dirty[disk] = bytearray(dirty)
 
+    def close_change_logs(self, paths: Mapping[str, Path]) -> None:
+        """Make any later write to these inconsistent volumes void their baselines."""
+        for disk, path in paths.items():
+            with suppress(OSError, ValueError):  # the evidence is then the same as after a crash
+                self._log(disk).close(path)
+
     def store_inheritance(self, store: DiskStore) -> None:
         """Store the inherited bitmaps of synced, consistent volumes that are about to be closed. An error is only
         logged.

@@ -317,8 +317,13 @@ class GuestDisks:
 
     @property
     def store(self) -> DiskStore | None:
-        """For a snapshot. None: nothing is open."""
+        """For a snapshot or a learner. None: nothing is open."""
         return self._store
+
+    @property
+    def baselines(self) -> Baselines:
+        """For a learner, which stores them itself."""
+        return self._baselines
 
     @property
     def are_open(self) -> bool:

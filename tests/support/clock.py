@@ -58,6 +58,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.hypervisor.xen.recovery.machine.EXIT_TIMEOUT": ON_REQUEST_NS // 10**9,
     "checkpointd.hypervisor.xen.recovery.machine.REPLY_TIMEOUT": ON_REQUEST_NS // 10**9,
     "checkpointd.primary.colo.policy.WINDOW_INTERVALS": 1 << 30,  # no fallback to Remus because COLO is slow
+    "checkpointd.primary.machine.learner.RETRY_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.machine.LAST_WRITES_NS": _DAY_NS,
     "checkpointd.primary.machine.switchover.READY_TIMEOUT_NS": _DAY_NS,
     "checkpointd.ha.owner.pair.STALL_NS": _DAY_NS,

@@ -65,6 +65,7 @@ LENGTHENED = {
     "hypervisor.xen.toolstack.xl": ("TIMEOUT",),
     "native.write_log": ("LEASE_TIMEOUT", "WRITER_TIMEOUT"),
     "primary.disk.checksums": ("CLOSE_TIMEOUT",),
+    "primary.learner_sender": ("STOP_TIMEOUT",),
     "primary.main": ("DESTROY_TIMEOUT", "RECREATE_TIMEOUT"),
     "primary.overhead_table": ("CLOSE_TIMEOUT",),
     "primary.preflight.client": ("TIMEOUT",),
@@ -73,6 +74,7 @@ LENGTHENED = {
     "secondary.disk.monitor": ("FENCE_TIMEOUT",),
     "secondary.disk.quiesce": ("START_TIMEOUT",),
     "secondary.guest.fencer": ("PROBE_TIMEOUT",),
+    "secondary.learners": ("CLOSE_TIMEOUT",),
     "secondary.guest.monitor": ("CLOSE_TIMEOUT",),
     "secondary.commands": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "EVICT_TIMEOUT"),
 }

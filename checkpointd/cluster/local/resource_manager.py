@@ -18,6 +18,7 @@ from typing import Final, TypeAlias, TypeVar, assert_never
 
 import checkpointd
 from checkpointd.cluster.local import volumes
+from checkpointd.cluster.local.learners import StoppedGuestSenders, report_of
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.reconfiguration import replacing
 from checkpointd.cluster.local.services import SECONDARY, Service, choose_services, kill_process, variables
@@ -43,7 +44,7 @@ from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
-from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.daemon.status import GuestStatus, LearnerStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha import consent, permits, requests, start_gate
 from checkpointd.ha.containment import SourceCopy
@@ -144,6 +145,10 @@ class _Daemons:
         )
         return _with_evidence(report, status)
 
+    def learner(self, uuid: str) -> LearnerStatus | None:
+        status = self.primaries.get(uuid)
+        return status.learner if status else None
+
     def disk_bytes(self, uuid: str) -> int | None:
         status = self.primaries.get(uuid)
         return status.disks.bytes if status and status.disks else None
@@ -190,6 +195,7 @@ class LocalHost:
         self.records = self.hypervisor.records(state_dir)
         wake = partial(wake_agent, run_dir)
         self._services = choose_services(run_dir, state_dir, wake)
+        self._senders = StoppedGuestSenders(self.records, run_dir, os.environ | variables(self._common), clock)
         self._observing = threading.Lock()  # protects the fields up to the next lock
         self._statuses: Probes[DaemonEntry, PrimaryStatus | SecondaryStatus] = Probes(
             STATUS_TIMEOUT * timeout_factor, wake
@@ -235,6 +241,8 @@ class LocalHost:
             for uuid in uuids:
                 domain = _UNKNOWN if domains is None else domains.get(uuid, _NO_DOMAIN)
                 report = self._guest_report(uuid, domain, daemons.engine(uuid), daemons.replica(uuid))
+                if learner := daemons.learner(uuid) or self._senders.status(uuid):
+                    report = replace(report, learner=report_of(learner))
                 known = state.guests.get(uuid)
                 # An owner that has lost its record has no trace of the guest, and must still report that problem.
                 owns = known and known.record.owner == self._host.id and known.spec.desired is not Desired.UNMANAGED
@@ -528,8 +536,10 @@ class LocalHost:
                 self._reload_engine(uuid, overrides)
             case a.StopEngine():
                 self._stop_engine(uuid)
-            case a.StartLearner() | a.StopLearner():
-                raise NotImplementedError(action)
+            case a.StartLearner(spec=spec, host=host):
+                self._start_learner(spec, host)
+            case a.StopLearner():
+                self._stop_learner(uuid)
             case a.UnblockOutput():
                 self._require_alone(uuid)
                 self.hypervisor.unblock_output(self._domain(uuid))
@@ -631,6 +641,21 @@ class LocalHost:
                     grace = DETACH_GRACE * self._factor
             kill_process(_process_of(entry), grace)
         self._services.kill(service)
+
+    def _start_learner(self, spec: GuestSpec, host: Host) -> None:
+        uuid = spec.info.uuid
+        record = self.records.load(uuid)
+        if record.is_stopped and self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.ABSENT:
+            self._senders.start(record, spec.info, host)
+        elif entry := self._daemon(Service(uuid)):
+            send_command(entry, requests.SetLearner(host), self._factor)
+        else:
+            raise DaemonError(f"{spec.name} has no primary that could copy its disks. See `checkpointd status`.")
+
+    def _stop_learner(self, uuid: str) -> None:
+        self._senders.stop(uuid)
+        if entry := self._daemon(Service(uuid)):
+            send_command(entry, requests.SetLearner(None), self._factor)
 
     def _start_switchover(self, uuid: str) -> None:
         entry = self._daemon(Service(uuid))

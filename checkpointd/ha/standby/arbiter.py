@@ -309,6 +309,10 @@ class StandbyArbiter(Protocol):
         """Return whether to answer this engine's HELLO. `guest_here`: this host has another domain of the guest."""
 
     @staticmethod
+    def admits_learner(record: Ownership, key: str, term: int) -> bool:
+        """Return whether the host with this public key may send this one the guest's disks, as to its learner."""
+
+    @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply | None:
         """Return the reply to a HANDOVER of `term`, if any, when there is no replica of its epoch. `guest_here`: this
         host runs the guest, other than in a prepared domain; None: not known.

@@ -109,6 +109,11 @@ class ClusterStandbyArbiter:
         return (host_id(sender.key), sender.term) == (record.owner, record.term)
 
     @staticmethod
+    def admits_learner(record: Ownership, key: str, term: int) -> bool:
+        """Only the owner in the adopted term, and only if that term does not rely on this host's copy."""
+        return (host_id(key), term) == (record.owner, record.term) and not (record.is_owner or record.is_standby)
+
+    @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> None:
         """The next record is the reply."""
 

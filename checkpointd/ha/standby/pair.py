@@ -303,6 +303,11 @@ class PairStandbyArbiter:
         return sender.arbiter is ArbiterKind.PAIR and not record.is_promotion_cancelled
 
     @staticmethod
+    def admits_learner(record: Ownership, key: str, term: int) -> bool:
+        """A pair has no third host."""
+        return False
+
+    @staticmethod
     def handover_reply(record: Ownership, term: int, *, guest_here: bool | None) -> HandoverReply:
         if record.has_not_taken_over(term) and guest_here is False:
             return HandoverReply(HandoverOutcome.DECLINED, problems.HANDOVER_WITHOUT_REPLICA)

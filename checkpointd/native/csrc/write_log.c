@@ -32,7 +32,7 @@
 struct ck_write_log {
     struct ck_write_log_state *state;
     uint64_t size;
-    uint64_t *regions;
+    uint64_t *regions, *masks;
     uint8_t *ring;
     int wanted;
     struct ck_output output;
@@ -63,7 +63,7 @@ static uint64_t regions_of(uint64_t disk_bytes)
 
 static uint64_t size_of(uint64_t nr_regions, uint64_t ring_bytes)
 {
-    return pages(sizeof(struct ck_write_log_state)) + pages(nr_regions * 8) + ring_bytes;
+    return pages(sizeof(struct ck_write_log_state)) + pages(nr_regions * 16) + ring_bytes;
 }
 
 uint64_t ck_write_log_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
@@ -135,6 +135,7 @@ int ck_write_log_map(int fd, int wanted, struct ck_write_log **out)
         return -EINVAL;
     }
     wlog->regions = (uint64_t *)((uint8_t *)wlog->state + pages(sizeof *wlog->state));
+    wlog->masks = wlog->regions + wlog->state->nr_regions;
     wlog->ring = (uint8_t *)wlog->state + wlog->size - wlog->state->ring_bytes;
     wlog->wanted = wanted;
     wlog->output = (struct ck_output){ .self = wlog, .close = close_epoch };
@@ -165,6 +166,35 @@ void ck_write_log_written(struct ck_write_log *wlog, uint64_t closed, uint64_t f
 {
     for (uint64_t i = 0; i < nr; i++)
         bitmap[i] = LOAD(wlog->regions[first + i]) > closed;
+}
+
+void ck_write_log_fill_masks(struct ck_write_log *wlog, uint64_t first, uint64_t nr)
+{
+    for (uint64_t i = first; i < first + nr; i++)
+        STORE(wlog->masks[i], UINT64_MAX);
+}
+
+void ck_write_log_collect(struct ck_write_log *wlog, uint64_t first, uint64_t nr, int clear, uint64_t *masks,
+                          uint8_t *bitmap)
+{
+    for (uint64_t i = 0; i < nr; i++) {
+        uint64_t *shared = &wlog->masks[first + i], mask = LOAD(*shared);
+
+        if (mask) {
+            masks[i] |= clear ? __atomic_exchange_n(shared, 0, __ATOMIC_SEQ_CST) : mask;
+            bitmap[i] = 1;
+        }
+    }
+}
+
+uint64_t ck_write_log_count_blocks(const uint64_t *masks, const uint8_t *bitmap, uint64_t nr)
+{
+    uint64_t count = 0;
+
+    for (uint64_t i = 0; i < nr; i++)
+        if (bitmap[i])
+            count += (uint64_t)__builtin_popcountll(masks[i]);
+    return count;
 }
 
 static struct ck_write *record_at(const struct ck_write_log *wlog, uint64_t position)
@@ -241,8 +271,13 @@ static bool record(struct ck_write_log *wlog, struct ck_write *write, const void
 
     STORE(state->busy, (state->busy + 1) | 1);  /* first, see wait_for_writer(). Already odd if a writer died */
     write->epoch = LOAD(state->open_epoch);
-    for (uint64_t i = first; i <= last; i++)
+    for (uint64_t i = first; i <= last; i++) {
+        uint64_t low = i == first ? write->offset / CK_MASK_BLOCK_BYTES % 64 : 0;
+        uint64_t high = i == last ? (write->offset + write->bytes - 1) / CK_MASK_BLOCK_BYTES % 64 : 63;
+
         STORE(wlog->regions[i], write->epoch);
+        __atomic_fetch_or(&wlog->masks[i], (UINT64_MAX << low) & (UINT64_MAX >> (63 - high)), __ATOMIC_SEQ_CST);
+    }
     if (LOAD(state->taking) && !LOAD(state->lost))
         done = overwrite(wlog, write, data) || append(wlog, write, data);
     if (!done && expired) {

@@ -9,7 +9,8 @@
  * complete before a pause is therefore in that epoch or an earlier one.
  *
  * The log also stores the last epoch that wrote to each region of each disk. This identifies the regions to resync
- * after the loss of the link, the secondary or the primary, or after an overflow.
+ * after the loss of the link, the secondary or the primary, or after an overflow. For a learner, each region has a
+ * *mask* of its written blocks, because whole regions would multiply scattered writes by 256.
  *
  * A writer that is faster than the secondary waits for space (*backpressure*). The primary enables that with a lease,
  * which it renews. Without a lease the log overflows instead, so a dead or hung primary does not block the guest.
@@ -22,7 +23,8 @@
 #include "output.h"
 
 #define CK_DISKS_MAX 16u                /* per guest */
-#define CK_REGION_BYTES (1u << 20)      /* 8 bytes per region: 4 MiB for a disk of 512 GiB */
+#define CK_REGION_BYTES (1u << 20)      /* 16 bytes per region: 8 MiB for a disk of 512 GiB */
+#define CK_MASK_BLOCK_BYTES (16u << 10) /* for each of the 64 bits of a region's mask */
 #define CK_SESSIONS 4u                  /* the secondary's resume point is from one of the last sessions */
 #define CK_WRITE_MAX (512u << 10)       /* maximum data bytes per record; a frame holds at least one record */
 #define CK_WRITE_ZEROS 1u               /* a write of zeros; the record has no data */
@@ -43,8 +45,8 @@ struct ck_synced {
     uint64_t closed;        /* the same epoch in the write log's numbering */
 };
 
-/* The header of the shared memory, followed by the regions and then the ring. Fields that both processes use are
- * accessed with __atomic builtins. */
+/* The header of the shared memory, followed by the regions, their masks and the ring. Fields that both processes use
+ * are accessed with __atomic builtins. */
 struct ck_write_log_state {
     uint64_t nr_disks, nr_regions;
     uint64_t disk_bytes[CK_DISKS_MAX], first_region[CK_DISKS_MAX];
@@ -90,6 +92,14 @@ struct ck_write_log_state *ck_write_log_state(struct ck_write_log *wlog);
 uint64_t *ck_write_log_regions(struct ck_write_log *wlog);
 /* For `nr` of those regions from `first` on, store 1 in `bitmap` if that epoch is after `closed`, and otherwise 0. */
 void ck_write_log_written(struct ck_write_log *wlog, uint64_t closed, uint64_t first, uint64_t nr, uint8_t *bitmap);
+/* Set all bits in the masks of `nr` regions from `first` on. */
+void ck_write_log_fill_masks(struct ck_write_log *wlog, uint64_t first, uint64_t nr);
+/* Add those masks to `masks`, and store 1 in `bitmap` for each that is not empty. With `clear`, empty each atomically.
+ * A write may set its bits before it has reached the volume. */
+void ck_write_log_collect(struct ck_write_log *wlog, uint64_t first, uint64_t nr, int clear, uint64_t *masks,
+                          uint8_t *bitmap);
+/* Return the number of bits in those of `nr` masks that have 1 in `bitmap`. */
+uint64_t ck_write_log_count_blocks(const uint64_t *masks, const uint8_t *bitmap, uint64_t nr);
 
 /* ---- the writer ---- */
 

@@ -29,6 +29,7 @@ UNCHANGED = {
     "primary.service.FLUSH_TIMEOUT": "always expires if the stop has discarded an epoch; the next resync is larger",
     "primary.watchdog.EXIT_GRACE": "a delay, which always passes",
     "secondary.service.MIN_TICKS_PER_TIMEOUT": "a count",
+    "wire.learner_client.CONNECT_TIMEOUT": "the next session connects again",
 }
 
 

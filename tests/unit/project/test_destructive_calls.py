@@ -54,6 +54,7 @@ REVIEWED = {
         "devices.block.tracking.storage_probe": "O_WRONLY pwrite",
         "hypervisor.xen.devices.attached": "qemu-img",
         "hypervisor.xen.scratch.domain": "rm",
+        "secondary.disk.learner": "replace",
     },
     "Its callers are checked.": {
         "secondary.disk.files": "DirectFile O_RDWR O_RDWR O_TRUNC fallocate ftruncate ftruncate open pwritev replace "

@@ -18,7 +18,7 @@ from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Reading
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.check_result import ok, refused
-from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX
+from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX, DiskLineage
 from checkpointd.util.fitness import FIT, OK, UNKNOWN, Evidence, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
@@ -50,6 +50,8 @@ from checkpointd.wire.messages import (
     HolesRequest,
     Invalidate,
     Invalidated,
+    LearnerAck,
+    LearnerHello,
     Message,
     Missing,
     NoReplica,
@@ -67,6 +69,7 @@ from checkpointd.wire.messages import (
     SwitchoverRequest,
     SyncedDisks,
     SyncGrant,
+    SyncPoint,
     SyncRequest,
     decode,
     encode,
@@ -174,7 +177,10 @@ messages = st.one_of(
     st.just(ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)})),
     st.just(SwitchoverRequest()),
     st.builds(ColoRequest, i63),
-    st.builds(SyncRequest, i63, st.booleans(), st.booleans()),
+    st.builds(SyncRequest, i63, st.booleans(), st.booleans(), st.booleans()),
+    st.builds(LearnerHello, st.just(SESSION), st.just(TERM), st.just(INFO), seeds, generations, st.just(DiskLineage())),
+    st.builds(SyncPoint, i63),
+    st.builds(LearnerAck, st.just(1), st.none() | st.builds(SyncedDisks, session_ids, i63)),
     st.builds(SyncGrant, i63, st.sampled_from([None, 1])),
     st.builds(Settings, st.just(1), st.booleans(), st.just(ClientNetwork("192.0.2.1"))),
     st.builds(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import re
 import signal
 import socket
 from collections.abc import Callable, Iterator
@@ -19,8 +20,16 @@ from checkpointd.cluster.local.resource_manager import CHECK_VALIDITY, LocalHost
 from checkpointd.cluster.local.services import SECONDARY, stop_daemons
 from checkpointd.cluster.local.volumes import required_consent
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.reports import DomainState, EngineReport, EngineState, GuestReport, HostReport, ReplicaState
-from checkpointd.daemon import registry
+from checkpointd.cluster.reports import (
+    DomainState,
+    EngineReport,
+    EngineState,
+    GuestReport,
+    HostReport,
+    LearnerState,
+    ReplicaState,
+)
+from checkpointd.daemon import paths, registry
 from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
@@ -98,10 +107,10 @@ class Member:
 class Site:
     """Three hosts, and a guest that runs on the first. `record` stands for etcd."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, disk_bytes: int) -> None:
         self.address = f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}"
         config: dict[str, str | int] = {"program": "kv", "address": self.address, "output_limit": 1 << 20}
-        info = DomainInfo(UUID, 1, "web", 512, 512, "embedded", HostIdentity("", 0, 0), config, {"disk": 1 << 20})
+        info = DomainInfo(UUID, 1, "web", 512, 512, "embedded", HostIdentity("", 0, 0), config, {"disk": disk_bytes})
         self.spec = GuestSpec(info=info, options={"interval": "20ms"})
         self.members = self.a, self.b, self.c = [Member(directory / name, self.spec) for name in "abc"]
         for member in self.members:
@@ -156,12 +165,12 @@ def kill(*pids: int) -> None:
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setenv(MARK, str(tmp_path))
     monkeypatch.setenv("CHECKPOINTD_DISK_JOURNAL", "4MiB")
     use_skipping_clocks(tmp_path, monkeypatch)
     try:
-        yield Site(tmp_path)
+        yield Site(tmp_path, getattr(request, "param", 1 << 20))
     finally:
         while pids := with_environment(f"{MARK}={tmp_path}"):
             for pid in pids:
@@ -451,3 +460,99 @@ def test_observe_without_record_or_domain_reports_a_managed_guest_on_its_owner(s
     state = ClusterState(guests={UUID: guest})
     assert (UUID in site.b.local.observe(state, POLL).guests) == (desired is not Desired.UNMANAGED)
     assert UUID not in site.c.local.observe(state, POLL).guests
+
+
+def start_learner(site: Site) -> None:
+    site.c.start_secondary()
+    assert site.c.local.prepare_standby(site.spec, site.a.host) is None
+    site.c.do(a.Adopt(UUID, site.record, site.a.host))
+    site.a.do(a.StartLearner(UUID, site.spec, site.c.host))
+
+
+def has_caught_up(guest: GuestReport) -> bool:
+    assert guest.learner is None or guest.learner.state is not LearnerState.FAILED, guest.learner
+    return guest.learner is not None and guest.learner.state is LearnerState.CAUGHT_UP
+
+
+def has_same_disk(site: Site, *members: Member) -> bool:
+    return len({each.local.hypervisor.volume_paths(site.spec.info)["disk"].read_bytes() for each in members}) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("site", [32 << 20], indirect=True)
+@pytest.mark.parametrize(
+    ("mode", "fault"),
+    [
+        ("colo", ""),
+        ("remus", "learner.synced@2=stop"),
+        ("remus", "learner.point-stored@2>disk.mid-apply=kill"),
+        ("remus", "learner.point-created@3=kill"),
+    ],
+)
+def test_learner_of_a_writing_guest_becomes_the_standby_by_a_short_resync(
+    site: Site, monkeypatch: pytest.MonkeyPatch, mode: str, fault: str
+) -> None:
+    values = itertools.count()
+
+    def write_until(condition: Callable[[], object]) -> None:
+        def step() -> object:
+            site.write(str(next(values)))
+            return condition()
+
+        until(step, "the learner")
+
+    site.spec = replace(site.spec, options={"interval": "50ms", "mode": mode})
+    site.request(lambda client: [(client.set(f"key{n}", "value"), client.save(f"key{n}")) for n in range(50)])
+    site.manage()
+    monkeypatch.setenv("CHECKPOINTD_FAULTS", fault)
+    site.protect(site.a, site.b)
+    site.c.start_secondary()
+    monkeypatch.delenv("CHECKPOINTD_FAULTS")
+    learner, engine = site.c.pid("secondary"), site.a.pid("primary")
+    start_learner(site)
+    if "stop" in fault:
+        write_until(lambda: state_of(learner) == "T")
+        site.write("is answered while the learner hangs")
+        os.kill(learner, signal.SIGCONT)
+    elif "mid-apply" in fault:
+        write_until(lambda: not state_of(learner))
+        site.c.restart_agent()
+        site.c.start_secondary()
+    elif fault:
+        with closing(UdpTransport(site.address)) as transport:  # no reply leaves without an engine
+            while state_of(engine):
+                transport.send(f"client{next(_clients)} 1 save key0".encode())
+                transport.receive(0.1)
+        site.a.do(a.StartEngine(UUID, site.spec), a.StartLearner(UUID, site.spec, site.c.host))
+    write_until(lambda: has_caught_up(site.a.guest))
+    assert site.c.guest.replica is None
+    site.c.restart_agent()
+    assert site.c.local.prepare_standby(site.spec, site.a.host) is None, "although the volume is open"
+
+    site.compare_and_swap(site.a, None, Cause.STANDBY)
+    site.a.do(a.StopEngine(UUID), a.StopLearner(UUID), a.UnblockOutput(UUID))
+    site.write("unprotected")
+    site.protect(site.a, site.c)
+    log = paths.log_file(site.a.state_dir, f"primary-{UUID}")
+    until(lambda: re.search("the change logs show [12] of 32 MiB", log.read_text()), "the size of the resync")
+    until(lambda: has_same_disk(site, site.a, site.c), "the standby's flush")
+
+
+@pytest.mark.slow
+def test_agent_copies_a_stopped_guest_over_an_outdated_replica(site: Site) -> None:
+    site.manage()
+    site.protect(site.a, site.c)
+    site.write("replicated")
+    site.compare_and_swap(site.a, None, Cause.STANDBY)
+    site.a.do(a.StopEngine(UUID), a.UnblockOutput(UUID))
+    site.c.do(a.Adopt(UUID, site.record, site.a.host), a.DropReplica(UUID, site.record.term))
+    site.write("last")
+    assert site.a.local.execute(a.StartLearner(UUID, site.spec, site.c.host)), "the guest still runs"
+    site.a.do(a.DestroyGuest(UUID))
+    site.compare_and_swap(site.a, None, Cause.STOP)
+    start_learner(site)
+    site.a.wait(has_caught_up)
+    assert has_same_disk(site, site.a, site.c)
+    assert [each.content for each in site.c.local.records.load(UUID).volumes] == [VolumeContent.FINAL]
+    site.a.do(a.StopLearner(UUID))
+    assert site.a.guest.learner is None

@@ -1,0 +1,221 @@
+"""Determines what a learner lacks of a guest's disks, and reads it from the owner's volumes."""
+
+from __future__ import annotations
+
+import errno
+import mmap
+import os
+import threading
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Protocol
+
+from checkpointd.devices.block import geometry, sparse
+from checkpointd.devices.block.regions import RegionBitmap, RegionSet, intersection, split, without
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count, union
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.sync_source import SyncSource
+from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents, Integrity
+from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import Copy, Ownership, VolumeContent
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import Disks, DomainInfo
+from checkpointd.native.write_log import WrittenBlocks
+from checkpointd.util.closing import Closing
+from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
+
+
+class LearnerSource(Protocol):
+    """A guest on its owner. The methods block on the storage, and raise CheckpointdError, OSError and ValueError."""
+
+    info: DomainInfo
+    record: Ownership  # in the term that the learner serves
+    is_running: bool
+
+    def verify(self) -> None:
+        """Raise unless the volumes still have the copy that `record` describes."""
+
+    def volume(self, disk: int) -> tuple[Path, SyncSource]:
+        """Return a path that opens the volume of a disk, and its sync points."""
+
+    def content(self, extents: Extents) -> Mapping[str, ContentReport]:
+        """See start_gate.read_content()."""
+
+    def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
+        """See WriteLog.collect()."""
+
+
+class RunningSource:
+    """The LearnerSource of an engine."""
+
+    is_running = True
+
+    def __init__(
+        self, records: OwnershipStore, record: Ownership, info: DomainInfo, disks: Disks, volumes: Mapping[str, Path]
+    ) -> None:
+        """`volumes`: OpenVolume.source, by disk."""
+        self.info, self.record = info, record
+        self._records, self._disks, self._volumes = records, disks, volumes
+        self._names = [*info.disks]
+        self._collecting = threading.Lock()
+        self._is_closed = False
+
+    def verify(self) -> None:
+        _require_current(self._records, self.record)
+
+    def volume(self, disk: int) -> tuple[Path, SyncSource]:
+        if (tracker := self._disks.trackers.get(disk)) is None:
+            raise VolumeError(
+                f"Disk {self._names[disk]} has no change log, so it cannot be copied in advance. Check that `modprobe "
+                "dm-era` succeeds, and restart the guest."
+            )
+        return self._volumes[self._names[disk]], SyncSource.running(tracker)
+
+    def content(self, extents: Extents) -> Mapping[str, ContentReport]:
+        eras = {self._names[number]: tracker.read for number, tracker in self._disks.trackers.items()}
+        return start_gate.read_content(self._records, self.info.uuid, self._volumes, eras, extents)
+
+    def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
+        with self._collecting:
+            if self._is_closed:
+                raise HypervisorError("The copy to the learner has been stopped. No action is needed.")
+            self._disks.write_log.collect(disk, blocks, clear=clear)
+
+    def close(self) -> None:
+        """Keep a delayed sender from the write log, which is about to be unmapped or used by another sender."""
+        with self._collecting:
+            self._is_closed = True
+
+
+class StoppedSource:
+    """The LearnerSource of a guest that cannot boot in the term of `record`."""
+
+    is_running = False
+
+    def __init__(self, records: OwnershipStore, record: Ownership, info: DomainInfo) -> None:
+        self.info, self.record = info, record
+        self._records = records
+        self._volumes = {each.disk: each for each in record.volumes if each.content is VolumeContent.GUEST}
+
+    def verify(self) -> None:
+        _require_current(self._records, self.record)
+        found = start_gate.probe_stopped(self._records, self.record)
+        intact = {(each.disk, each.identity) for each in found if each.evidence.integrity is Integrity.INTACT}
+        for disk in self.info.disks:
+            if disk not in self._volumes or (disk, self._volumes[disk].identity) not in intact:
+                raise VolumeError(
+                    f"The owner's volume of disk {disk} is missing or was modified, so it is not copied. See "
+                    "`checkpointd runbook volume-unverified`."
+                )
+
+    def volume(self, disk: int) -> tuple[Path, SyncSource]:
+        name, size = [*self.info.disks.items()][disk]
+        path, changes = Path(self._volumes[name].path), ChangeLog(self._records.host_dir, self.info.uuid, name)
+        if (stored := changes.load()) and len(changes.dirty_regions(stored)) > region_count(size):
+            raise VolumeError(
+                f"Disk {name} is larger than in the guest's definition, so it is not copied. Start the guest, which "
+                "updates the definition."
+            )
+        return path, SyncSource.stopped(changes, path, size)
+
+    def content(self, extents: Extents) -> Mapping[str, ContentReport]:
+        paths = {disk: Path(each.path) for disk, each in self._volumes.items()}
+        return start_gate.read_content(self._records, self.info.uuid, paths, {}, extents)
+
+    def collect(self, disk: int, blocks: WrittenBlocks, *, clear: bool) -> None:
+        """Nothing is written."""
+
+
+def _require_current(records: OwnershipStore, then: Ownership) -> None:
+    now = records.load(then.uuid)
+    if not now.is_owner or now.copy is not Copy.CURRENT or (now.term, now.generations) != (then.term, then.generations):
+        raise OwnershipError(
+            f"This host no longer has the copy of {now.display_name} from term {then.term}. See `checkpointd status`."
+        )
+
+
+class SourceDisk(Closing):
+    """One disk in one session with a learner. The methods raise as those of LearnerSource do."""
+
+    def __init__(self, source: LearnerSource, number: int, theirs: Baseline | None) -> None:
+        """`theirs`: the baseline that the learner has reported."""
+        self.number = number
+        self.size = [*source.info.disks.values()][number]  # bytes
+        self.baseline = theirs  # the learner stores it before the next round
+        self.missing = RegionBitmap(number)  # regions that are yet to be compared or copied
+        self.remote_holes = RegionBitmap(number)  # those of them that need no comparison
+        self.written = b""  # bitmap of the other regions of which this round sends blocks
+        self._source = source
+        self._regions = region_count(self.size)
+        self._blocks = WrittenBlocks(self.size)
+        self._buffer = mmap.mmap(-1, REGION_BYTES)  # page-aligned, as O_DIRECT requires
+        path, self.sync = source.volume(number)
+        self._fd = _open_uncached(path)
+
+    def start_first_round(self, point: SyncPoints) -> None:
+        """Create a sync point, and find the missing regions."""
+        self.take_writes()
+        differing = self.sync.start(point, self.baseline)
+        for regions in split(self.number, b"\1" * self._regions if differing is None else differing):
+            self.missing.add(regions)
+
+    def skip_holes(self, remote: RegionSet) -> None:
+        """Accept the learner's holes. Those that are holes here too are not missing."""
+        data = sparse.data_regions(Path(f"/proc/self/fd/{self._fd}"), remote.first, len(remote.bitmap))
+        self.remote_holes.add(remote)
+        self.missing.remove(remote._replace(bitmap=without(remote.bitmap, data)))
+
+    def take_writes(self) -> bool:
+        """Take the blocks that were written since the last call, and return whether there are any."""
+        self._blocks = WrittenBlocks(self.size)
+        self._source.collect(self.number, self._blocks, clear=True)
+        return 1 in self._blocks.regions
+
+    def start_round(self, point: SyncPoints) -> None:
+        """Create the next sync point, after take_writes(). That waits until those writes are on the volume."""
+        differing = self.sync.start(point, self.baseline)
+        if differing is None:
+            raise ValueError("the change log has lost its sync point")
+        # Writes since take_writes() may precede the point, or be in flight. So this round and the next one send them.
+        self._source.collect(self.number, self._blocks, clear=False)
+        # After a failure of the mirror, the write log shows every block as written. The change log stays exact.
+        self.written = without(intersection(self._blocks.regions, differing), self.missing.window(0, self._regions))
+
+    def advance_baseline(self, point: SyncPoints) -> Baseline:
+        """Return what the learner has to store, once it has all data of the rounds before `point`."""
+        dirty = self.missing.window(0, self._regions)
+        self.baseline = Baseline((point,), union(dirty, self.written) if self.written else dirty)
+        return self.baseline
+
+    @property
+    def written_bytes(self) -> int:
+        """The size of written_extents(), rounded up."""
+        return self._blocks.size_in(self.written)
+
+    def written_extents(self) -> Iterator[tuple[int, int]]:
+        """Yield offset and length in bytes of the blocks that this round sends."""
+        region = -1
+        while (region := self.written.find(1, region + 1)) >= 0:
+            yield from self._blocks.extents(region)
+
+    def read(self, offset: int, length: int) -> memoryview:
+        """Read at most one region, and not beyond the disk's end. The result is valid until the next call."""
+        content = memoryview(self._buffer)[: min(length, self.size - offset)]
+        if os.preadv(self._fd, [content], offset) != len(content):
+            raise OSError(errno.EIO, "The volume is shorter than its disk")
+        return content
+
+    def close(self) -> None:
+        os.close(self._fd)
+
+
+def _open_uncached(volume: Path) -> int:
+    """A guest's writes bypass the page cache of a block device. That of a file is only too small for the copy."""
+    flags = os.O_RDONLY | os.O_CLOEXEC
+    if volume.is_block_device():
+        return os.open(volume, flags | os.O_DIRECT)
+    with suppress(OSError):
+        if geometry.allows_direct_io(volume):
+            return os.open(volume, flags | os.O_DIRECT)
+    return os.open(volume, flags)
