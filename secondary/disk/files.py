@@ -20,6 +20,7 @@ import struct
 import sys
 import threading
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -204,7 +205,8 @@ class DirectFile:
                 if self.is_raw_file:
                     _punch_hole(self._fd, offset, length)
                     return True
-                fcntl.ioctl(self._fd, _BLKDISCARD, struct.pack("=QQ", offset, length))
+                with suppress(OSError):  # even in a pool without discards, zeros must not fill a hole
+                    fcntl.ioctl(self._fd, _BLKDISCARD, struct.pack("=QQ", offset, length))
             return self.read(offset, length) == bytes(length)  # a pool ignores the discard of a part of a chunk
         except OSError:  # it may not be supported. If the storage has failed, so does the write of the zeros
             return False

@@ -13,7 +13,7 @@ ln -s "/usr/lib/uml/modules/$(uname -r)" /run/lib/modules/
 printf '#!/bin/sh\nexec modprobe --dirname /run "$@"\n' >/run/modprobe
 chmod +x /run/modprobe
 echo /run/modprobe >/proc/sys/kernel/modprobe
-for module in dm-mod dm-snapshot loop nbd tun; do
+for module in dm-mod dm-snapshot dm-thin-pool loop nbd tun; do
     modprobe --dirname /run "$module"
 done
 
