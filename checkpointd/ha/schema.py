@@ -16,7 +16,7 @@ Hosts of adjacent releases share these values, so decoding is lenient and a new 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from checkpointd.ha.fingerprint import Fingerprint
@@ -33,6 +33,7 @@ class Drain(StrEnum):
 
     OPERATOR = "operator"  # until `checkpointd undrain`
     SHUTDOWN = "shutdown"  # until its agent starts after the next boot
+    BOTH = "both"  # a host that the operator has drained shuts down; OPERATOR again after its boot
 
 
 @serializable
@@ -54,6 +55,16 @@ class Host:
     @property
     def addresses(self) -> tuple[str, ...]:
         return self.address, *self.fallbacks
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether it has announced a reboot or a power-off, and has not booted since."""
+        return self.drain in (Drain.SHUTDOWN, Drain.BOTH)
+
+    @property
+    def after_boot(self) -> Host:
+        """The entry without that announcement."""
+        return replace(self, drain=Drain.OPERATOR if self.drain in (Drain.OPERATOR, Drain.BOTH) else None)
 
     @property
     def id(self) -> HostId:
@@ -98,6 +109,7 @@ class GuestSpec:
     move_to: HostId | None = None
     # Receives the disks, in order to become the standby. It cannot claim the guest. Only the owner writes this field.
     learner: HostId | None = None
+    move_term: int = 0  # in which the owner has requested the turn to move (cluster/machine/move_queue.py); 0: none
     # Why the guest was STOPPED. The owner keeps it until the next boot, to distinguish `checkpointd start` from a new
     # end.
     ended: EndReason | None = None

@@ -21,7 +21,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["no-daemon", "no-evidence", "owner-not-ready"], "State is unknown"]
     | Annotated[Literal[
         "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "full-sync", "daemon-unresponsive",
-        "possible-replica", "foreign-secondary", "secondary-failed",
+        "possible-replica", "foreign-secondary", "secondary-failed", "awaiting-host",
     ], "Cluster guest is unprotected"]
     | Annotated[Literal[
         "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped", "guest-stopping",
@@ -47,6 +47,7 @@ ProblemCode: TypeAlias = (
         "switchover-failed", "target-unavailable", "not-running", "not-taken-over", "drain-blocked", "not-protected",
         "peer-not-ready", "handover-not-stored", "handover-declined", "relinquished",
     ], "Switchover has failed"]
+    | Annotated[Literal["learner-sync", "move-queued"], "Move takes long"]
     | Annotated[Literal[
         "handed-over", "handover-unresolved", "handover-undecided", "handover-overridden", "switched-over",
     ], "Guest is handed over"]

@@ -18,6 +18,7 @@ from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
 from tests.support.docs import report
+from tests.support.simulation import planned_work
 from tests.support.simulation.promise import check_round
 from tests.support.simulation.schedules import MODES, explore
 
@@ -83,4 +84,17 @@ def test_partial_failures_keep_the_promise(
         f"{time.process_time() - began:.0f} CPU s.\nIn {counts['protected']:,} of them the guest was reported as "
         f"protected, and survived the loss of each host.\nThe faults caused {counts['yields']:,} yields and "
         f"{counts['failovers']:,} failovers. No move was without a cause.\n",
+    )
+
+
+@pytest.mark.campaign
+def test_planned_work_keeps_guests_running_and_protected(request: pytest.FixtureRequest) -> None:
+    count, began, commit = request.config.getoption("--schedules", 10_000), time.process_time(), report.commit()
+    histories = (planned_work.explore(seed).history for seed in range(count))
+    events = Counter(event.rpartition(" ")[2] for history in histories for event in history)
+    report.write_section(
+        "simulated-planned-work",
+        f"Commit {commit}, {time.strftime('%Y-%m-%d')}: **{count:,} schedules of planned work, no violation**, in "
+        f"{time.process_time() - began:.0f} CPU s.\nThey had {events['off']:,} reboots, {events['(switchover)']:,} "
+        f"switchovers, and {events['up']:,} learners that caught up.\n",
     )

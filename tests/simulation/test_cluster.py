@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import count
 
 import pytest
 
@@ -123,7 +124,7 @@ def test_switchover_without_its_command_completes(world: Cluster, target: int) -
     assert world.settle() is world.hosts[target]
     assert causes(world) == [Cause.SWITCHOVER]
     assert [host.problem for host in world.hosts] == [None] * 3
-    assert world.etcd.record.standby == world.hosts[0 if target == 1 else 1].id  # B is the preferred standby
+    assert world.etcd.record.standby == world.hosts[0].id  # it still has the last epoch
 
 
 # -------------------------------------------------------------------- other schedules
@@ -420,10 +421,30 @@ def test_drain_empties_the_host(world: Cluster, drained: int, *, third_host: boo
     host, other, c = world.hosts[drained], world.hosts[1 - drained], world.hosts[2]
     if not third_host:
         c.power_off()
+        del world.etcd.hosts[c.id]
     world.etcd.hosts[host.id] = replace(host.member, drain=Drain.OPERATOR)
     world.run(15)
     assert (world.serving(1), host.domain, host.replica_state) == ([other], None, None)
     assert (world.is_protected(), other.problem) == (third_host, None if third_host else "no-standby")
+
+
+@pytest.mark.parametrize("lost", "abc")
+def test_host_lost_at_each_step_of_a_learner_loses_no_write(lost: str) -> None:
+    for step in count():
+        world = Cluster()
+        world.apply("drain b")
+        steps = len(world.trace) + step
+        world.wait(lambda: len(world.trace) >= steps)  # noqa: B023 - called at once
+        is_last = "a: protected by c" in world.history
+        with world.reporting(f"Step {step}."):
+            has_replica = world.etcd.record.standby == world.host("b").id and not world.etcd.pending
+            world.apply(f"power-off {lost}")
+            if has_replica or lost != "a":
+                world.require_survival(5)
+            world.recover()
+        if is_last:
+            break
+    assert any("learner caught-up" in entry for _, entry in world.trace)
 
 
 def test_drain_of_both_hosts_without_a_third_keeps_protection(world: Cluster) -> None:

@@ -14,6 +14,7 @@ from checkpointd.cluster.machine import lifecycle, problems, reconciler
 from checkpointd.ha.schema import Desired
 from checkpointd.ha.term import Cause
 from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.event_loop import SECOND
 from tests.support.simulation.host import UUID
 from tests.support.simulation.schedules import apply_all
 
@@ -120,7 +121,7 @@ def test_configure_of_stopped_guest_takes_effect_at_its_start() -> None:
 
 @pytest.mark.parametrize("command", ["stop-guest", "configure larger"])
 def test_request_that_guest_ignores_is_cancelled(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reconciler, "SHUTDOWN_LIMIT", 5 * reconciler.SECOND)
+    monkeypatch.setattr(reconciler, "SHUTDOWN_LIMIT", 5 * SECOND)
     world = after(command)
     world.guest_ignores_shutdown, record = True, world.etcd.record
     world.settle()

@@ -49,6 +49,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.cluster.agent.driver.EVIDENCE_VALID_NS": _DAY_NS,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
+    "checkpointd.cluster.machine.standby_choice.HANDOVER_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.replacement.UNFIT_LIMIT": NEVER_NS,
     "checkpointd.daemon.fitness_monitor.DEADLINE_NS": _DAY_NS,
     "checkpointd.daemon.status_snapshot.HUNG_NS": _DAY_NS,

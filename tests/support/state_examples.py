@@ -107,6 +107,7 @@ _SPEC = GuestSpec(
     preferred_standby="b",
     move_to="c",
     learner="c",
+    move_term=2,
     ended=EndReason.POWEROFF,
     starts_requested=2,
     starts_handled=1,

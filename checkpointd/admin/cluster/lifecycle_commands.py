@@ -22,7 +22,7 @@ from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.waiting import Deadline
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import VolumeRecord
-from checkpointd.ha.schema import Change, Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import HostId
 from checkpointd.primary.machine.problems import guest_ended
 from checkpointd.util.definition import Edit
@@ -353,7 +353,7 @@ def _stopped_with_cluster(survey: Survey) -> dict[str, Guest]:
 
 
 def _is_up(survey: Survey, host: HostId) -> bool:
-    return host in survey.reports and survey.state.hosts[host].drain is not Drain.SHUTDOWN
+    return host in survey.reports and not survey.state.hosts[host].is_shutting_down
 
 
 def _missing_hosts(survey: Survey) -> list[str]:

@@ -39,7 +39,7 @@ from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
 from checkpointd.ha import requests
 from checkpointd.ha.requests import AgentPoll
-from checkpointd.ha.schema import ClusterState, Desired, Drain, Host
+from checkpointd.ha.schema import ClusterState, Desired, Host
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
@@ -327,16 +327,11 @@ class Agent(Closing):
             self._stopping = True
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
-        """Return the actions to start now. Some kinds have to be decided again after a new read of etcd.
-
-        A claim without quorum would block the guest until etcd is back. A freeze needs an operator, and the record that
-        seems to be missing from etcd may have been written since the last read. Unmanage and a switchover are final,
-        and their command may have withdrawn its request.
-        """
+        """Return the actions to start now. Some have to be decided again after a new read of etcd."""
         waiting: dict[a.Action, int] = {}
         ready = []
         for action in actions:
-            if isinstance(action, a.Claim | a.Freeze | a.Unmanage | a.StartSwitchover):
+            if a.needs_new_read(action):
                 decided = self._unconfirmed.get(action) or self._tick()
                 if decided > self._read_began:
                     waiting[action] = decided
@@ -411,7 +406,7 @@ class Agent(Closing):
     def _concerned(self, uuid: str) -> set[HostId | None]:
         """Return the hosts that have a role in a guest's record, or still have an earlier one."""
         guest = self._cache.state.guests.get(uuid)
-        hosts = {guest.record.owner, guest.record.standby} if guest else set()
+        hosts = {guest.record.owner, guest.record.standby, guest.spec.learner} if guest else set()
         for host, report in self._reports.items():
             if (part := report.guests.get(uuid)) and (
                 part.replica or part.held or (part.stored and (part.stored.is_owner or part.stored.is_standby))
@@ -525,14 +520,14 @@ class Agent(Closing):
         if host is None or marker.exists():
             return False
         try:
-            if host.drain is not Drain.SHUTDOWN:
+            if not host.is_shutting_down:
                 marker.touch()
                 return False
-            self._store.update_host(host, replace(host, drain=None))
+            self._store.update_host(host, host.after_boot)
         except (ClusterError, OSError) as error:
             self._log_once("drain", f"Cannot end the drain of this host's last shutdown. It is retried. {error}")
             return False
-        log.info("This host has booted, and is no longer drained.")
+        log.info("This host has booted, so the drain for its shutdown has ended.")
         return True
 
     def _on_read(self, began: int, state: ClusterState | None, problem: Problem | None) -> None:

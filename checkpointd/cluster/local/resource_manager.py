@@ -45,6 +45,7 @@ from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, LearnerStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.daemon.units import parse_size
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha import consent, permits, requests, start_gate
 from checkpointd.ha.containment import SourceCopy
@@ -129,6 +130,8 @@ class _Daemons:
             unfit=bool(status.fitness.fault),
             awaits_storage=status.awaits_storage,
             standby_slow=status.standby_slow,
+            remaining_bytes=status.sync.remaining_bytes if status.sync else 0,
+            sync_rate=parse_size(rate) if (rate := status.options.in_effect.get("sync-rate")) else None,
             options=status.options.overrides,
             term=status.term,
         )

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from checkpointd.cluster.machine.actions import View
-from checkpointd.cluster.machine.placement import PAGE_BYTES, Placement
+from checkpointd.cluster.machine.placement import Placement, memory_bytes
 from checkpointd.cluster.reports import HostReport
 from checkpointd.ha.schema import ClusterState, Desired
 from checkpointd.ha.term import Cause, HostId
@@ -34,7 +34,7 @@ def shortages(state: ClusterState, reports: Mapping[HostId, HostReport]) -> list
     for host in sorted(state.hosts.values(), key=lambda each: each.name):
         if host.id in reports and (uuids := tuple(_without_room(host.id, state, reports))):
             specs = (state.guests[uuid].spec for uuid in uuids)
-            names = ", ".join(f"{spec.name} ({spec.info.max_pages * PAGE_BYTES >> 20}MiB)" for spec in specs)
+            names = ", ".join(f"{spec.name} ({memory_bytes(spec) >> 20}MiB)" for spec in specs)
             message = f"After the loss of {host.name}, no host would have the memory for a new standby of {names}."
             hint = "Add memory or a host. See `checkpointd runbook no-spare-capacity`."
             found.append(Shortage(uuids, Problem("no-spare-capacity", message, hint)))
@@ -52,7 +52,7 @@ def _without_room(lost: HostId, state: ClusterState, reports: Mapping[HostId, Ho
     after = replace(state, guests={**state.guests, **affected})
     placement = Placement(View(host=lost, cluster=after, quorum=True, local=HostReport(), peers=reports))
     for uuid, guest in sorted(affected.items(), key=lambda item: (item[1].spec.info.max_pages, item[0])):
-        hosts, needed = placement.candidates(uuid), guest.spec.info.max_pages * PAGE_BYTES
+        hosts, needed = placement.candidates(uuid), memory_bytes(guest.spec)
         if chosen := next((host for host in hosts if placement.free_memory(host.id) >= needed), None):
             placement.reserve(chosen.id, guest.spec)
         elif hosts:

@@ -7,11 +7,13 @@ because the standby's own admission is final.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import Final
 
 from checkpointd.cluster.machine.actions import View
+from checkpointd.cluster.machine.timers import SECOND
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, VolumeReport
 from checkpointd.ha.schema import Desired, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
 
@@ -20,6 +22,30 @@ from checkpointd.ha.term import Cause, HostId
 PREPARING_MAX: Final = 2
 PAGE_BYTES: Final = 4096
 NO_REPORT: Final = GuestReport()  # of a guest of which a host has no trace
+SIMILAR: Final = 1.125  # a preference applies among the syncs with up to this multiple of the fewest bytes
+LINK_RATE: Final = 100_000_000  # bytes/s that a sync is assumed to reach: 1 Gb/s, shared with other guests' epochs
+
+
+def memory_bytes(spec: GuestSpec) -> int:
+    """Return the size of a replica's memory."""
+    return spec.info.max_pages * PAGE_BYTES
+
+
+def bytes_to_sync(spec: GuestSpec, source: Mapping[str, VolumeReport], target: Mapping[str, VolumeReport]) -> int:
+    """Estimate what a sync between two hosts has to compare or copy: the memory, and for each disk what either host has
+    written since a shared sync point. Without one, it is what the source has allocated, or else the entire disk.
+    """
+    total = memory_bytes(spec)
+    for disk, size in spec.info.disks.items():
+        ours = source.get(disk, VolumeReport(allocated=size))
+        theirs = target[disk].dirty if disk in target else {}
+        total += min([ours.allocated, *(ours.dirty[each] + theirs[each] for each in ours.dirty if each in theirs)])
+    return total
+
+
+def sync_time(size: int, sync_rate: int | None) -> int:
+    """Estimate the nanoseconds that `size` bytes take. `sync_rate`: the option, in bytes/s."""
+    return size * SECOND // min(sync_rate or LINK_RATE, LINK_RATE)
 
 
 class Placement:
@@ -28,50 +54,56 @@ class Placement:
     def __init__(self, view: View) -> None:
         self._view = view
         self._preparing: Counter[HostId] = Counter()  # replicas that do not exist yet
-        self._promised: Counter[HostId] = Counter()  # bytes for those
+        self._promised: Counter[HostId] = Counter()  # bytes for those, and for the learners
         for uuid, guest in view.cluster.guests.items():
             standby = guest.record.standby
-            if standby and self._is_copying(uuid, guest.record.owner) and not self._guest_report(standby, uuid).replica:
+            if standby and self._is_copying(uuid, guest.record.owner) and not self.report(standby, uuid).replica:
                 self.reserve(standby, guest.spec)
+            if guest.spec.learner and guest.spec.learner != standby and guest.spec.desired is Desired.RUNNING:
+                self._promised[guest.spec.learner] += memory_bytes(guest.spec)
 
     def reserve(self, host: HostId, spec: GuestSpec) -> None:
         """Count a standby that has been chosen and has no replica yet."""
         self._preparing[host] += 1
-        self._promised[host] += spec.info.max_pages * PAGE_BYTES
+        self._promised[host] += memory_bytes(spec)
 
-    def ranking(self, uuid: str) -> list[Host]:
-        """Return the hosts that can be the guest's standby once they have no domain of it, best first: the preferred
-        one, the one that has just handed it over, those that have its volumes, those with a spare quorum, and then by
-        free memory. A guest that is not in the cluster counts as owned by this host.
+    def candidates(self, uuid: str, *, drained: bool = False) -> list[Host]:
+        """Return the hosts that can be the guest's standby now, best first. `drained`: also those that an operator has
+        drained. A guest that is not in the cluster counts as owned by this host.
+
+        The host that has just handed the guest over comes first, as does the one that `protect` has just chosen. The
+        others follow by their bytes to sync. Among similar ones, the order is: the target of a switchover, the learner,
+        the preferred one, those that have volumes, those with a spare quorum, and then by free memory.
         """
         guest = self._view.cluster.guests.get(uuid)
         if guest and guest.spec.desired is Desired.UNMANAGED:
             guest = None  # it may have moved since `unprotect`
-        owner, preferred = (guest.record.owner, guest.spec.first_standby) if guest else (self._view.host, None)
-        former = self._handed_over_by(uuid) if guest else None
-        ranked = []
-        for host_id, host in self._view.cluster.hosts.items():
-            report = self._host_report(host_id)
-            if host_id == owner or host.drain or report is None or not report.can_be_standby:
-                continue
-            there = report.guests.get(uuid, NO_REPORT)
-            if not there.overdue:
-                free = self.free_memory(host_id)
-                no_spare_quorum = bool(spare_quorum_problem(self._members(owner), self._members(host_id)))
-                rank = host_id != preferred, host_id != former, not there.has_volumes, no_spare_quorum, -free, host.name
-                ranked.append((rank, host))
-        return [host for _, host in sorted(ranked, key=lambda each: each[0])]
+        owner = guest.record.owner if guest else self._view.host
+        hosts = {
+            id_: host
+            for id_, host in self._view.cluster.hosts.items()
+            if id_ != owner and (drained or not host.drain) and self._is_fit(id_, uuid)
+            if not self._has_domain(id_, uuid)
+        }
 
-    def candidates(self, uuid: str) -> list[Host]:
-        """Return the hosts of ranking() that can be the guest's standby now."""
-        return [host for host in self.ranking(uuid) if not self._has_domain(host.id, uuid)]
+        def general_rank(host: HostId) -> tuple[bool, bool, int, str]:
+            no_spare_quorum = bool(spare_quorum_problem(self._members(owner), self._members(host)))
+            return not self.report(host, uuid).volumes, no_spare_quorum, -self.free_memory(host), hosts[host].name
 
-    def awaits_former_owner(self, uuid: str) -> bool:
-        """Return whether the best host has handed the guest over, and has yet to destroy its stale domain."""
-        former = self._handed_over_by(uuid)
-        if former is None or not self._has_domain(former, uuid):
-            return False
-        return any(best.id == former for best in self.ranking(uuid)[:1])
+        ranked = sorted(hosts, key=general_rank)
+        if guest and ranked:
+            spec, source = guest.spec, self.report(owner, uuid).volumes
+            first = spec.preferred_standby if guest.record.cause is Cause.PROTECT else self._handed_over_by(uuid)
+            costs = {host: bytes_to_sync(spec, source, self.report(host, uuid).volumes) for host in hosts}
+            similar = SIMILAR * min(costs.values())
+            named = spec.move_to, spec.learner, spec.first_standby
+            ranked.sort(key=lambda host: (host != first, max(costs[host], similar), [host != each for each in named]))
+        return [hosts[host] for host in ranked]
+
+    def leaving_owner(self, uuid: str) -> Host | None:
+        """Return the host that has handed the guest over, if only its stale domain keeps it from being the standby."""
+        former = self._view.cluster.hosts.get(self._handed_over_by(uuid) or "")
+        return former if former and self._is_fit(former.id, uuid) and self._has_domain(former.id, uuid) else None
 
     def free_memory(self, host: HostId) -> int:
         """Return the bytes that a host has left for a further replica."""
@@ -80,20 +112,31 @@ class Placement:
 
     def has_capacity(self, host: HostId, uuid: str) -> bool:
         """Return whether this host may be asked now. One that has the guest's volumes always may."""
-        return self._preparing[host] < PREPARING_MAX or self._guest_report(host, uuid).has_volumes
+        return self._preparing[host] < PREPARING_MAX or bool(self.report(host, uuid).volumes)
+
+    def report(self, host: HostId, uuid: str) -> GuestReport:
+        """Return a host's report of a guest; NO_REPORT also if the host is down."""
+        report = self._host_report(host)
+        return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT
 
     def _handed_over_by(self, uuid: str) -> HostId | None:
         """Return the former owner after a planned switchover. After a failover or a yield, it is probably faulty."""
         record = self._view.cluster.guests[uuid].record
-        is_planned = record.cause is Cause.SWITCHOVER and not self._guest_report(record.owner, uuid).by_yield
+        is_planned = record.cause is Cause.SWITCHOVER and not self.report(record.owner, uuid).by_yield
         return record.previous if is_planned else None
 
+    def _is_fit(self, host: HostId, uuid: str) -> bool:
+        report = self._host_report(host)
+        if report is None or self._view.cluster.hosts[host].is_shutting_down:
+            return False
+        return report.can_be_standby and not self.report(host, uuid).overdue
+
     def _has_domain(self, host: HostId, uuid: str) -> bool:
-        return self._guest_report(host, uuid).domain is not DomainState.ABSENT
+        return self.report(host, uuid).domain is not DomainState.ABSENT
 
     def _is_copying(self, uuid: str, owner: HostId) -> bool:
         """A guest whose owner is down must not keep others waiting."""
-        report = self._guest_report(owner, uuid)
+        report = self.report(owner, uuid)
         starting = report.engine is None or report.engine.state in (EngineState.UNRESPONSIVE, EngineState.SYNCING)
         return report.domain is DomainState.RUNNING and starting
 
@@ -102,7 +145,3 @@ class Placement:
 
     def _host_report(self, host: HostId) -> HostReport | None:
         return self._view.local if host == self._view.host else self._view.peers.get(host)
-
-    def _guest_report(self, host: HostId, uuid: str) -> GuestReport:
-        report = self._host_report(host)
-        return report.guests.get(uuid, NO_REPORT) if report else NO_REPORT

@@ -54,11 +54,23 @@ SYNC_QUEUED: Final = Problem("sync-queued", "The guest waits until other guests'
 PAUSED: Final = Problem(
     "guest-paused", "The guest was paused by an operator, so it is not protected.", "Run `xl unpause` on its host."
 )
-DRAIN_BLOCKED: Final = Problem(
-    "drain-blocked",
-    "The guest cannot leave its drained host, because no other host is available for it.",
-    "Start or undrain another host.",
-)
+MOVE_QUEUED: Final = Problem("move-queued", "The move waits until another guest is protected again.")
+
+
+def drain_blocked(refusal: Problem | None) -> Problem:
+    """`refusal`: why the last attempt has failed; None: no host could be asked."""
+    message = "The guest cannot leave its drained host, because no other host is available for it."
+    if refusal is None:
+        return Problem("drain-blocked", message, "Start or undrain another host.")
+    return Problem("drain-blocked", f"{message} {refusal.message}", refusal.hint)
+
+
+def learner_sync(host: str) -> Problem:
+    return Problem("learner-sync", f"The disks are being copied to {host}, which then becomes the standby.")
+
+
+def awaiting_host(host: str, other: str) -> Problem:
+    return Problem("awaiting-host", f"Waiting for {host} to return, because a sync to {other} would take much longer.")
 
 
 def etcd_restored(name: str, adopted: TermRecord, found: TermRecord | None) -> Problem:

@@ -18,17 +18,17 @@ from typing import Final
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, problems
+from checkpointd.cluster.machine.move_queue import MoveQueue
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
-from checkpointd.cluster.machine.replacement import Replacement, standby_fault
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, ReplicaState, StoredRecord
-from checkpointd.daemon.states import GuestState
-from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host, Shutdown
+from checkpointd.cluster.machine.standby_choice import ChoiceMemory, SetStandby, StandbyChoice
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, SECOND, Backoff
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, LearnerState, ReplicaState, StoredRecord
+from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, EndReason
 from checkpointd.util.problem import Problem
 
-SECOND: Final = 1_000_000_000  # ns, as are all times here
 # For another host's agent to reply, or to do its part. That includes several polls, and an election in etcd.
 PEER_GRACE: Final = 10 * SECOND
 # For a standby that reports a replica to fail over. It normally takes seconds, but may have to sync its disks.
@@ -43,11 +43,9 @@ ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then th
 RETRY_FIRST: Final = SECOND // 10  # before an action is repeated; its effect normally shows at once
 RETRY_MAX: Final = 10 * SECOND
 RETRY_MAX_URGENT: Final = SECOND  # for the actions for which clients may be waiting
-BACKOFF_FIRST: Final = 2 * SECOND  # before a standby or a switchover is tried again; one poll, for new reports
-BACKOFF_MAX: Final = 30 * SECOND
-FAILURE_MEMORY: Final = 60 * SECOND  # a failure is reported, and lengthens the next back-off, for this long
 
 _URGENT: Final = (a.CompareAndSwap, a.Claim, a.Promote, a.Adopt, a.StopEngine, a.UnblockOutput, a.ResumeGuest)
+_BEFORE_STOP_LEARNER: Final = (*_URGENT, a.StoreIntent, a.PauseGuest, a.StartSwitchover)
 _SWITCHING: Final = (EngineState.HANDED_OVER, EngineState.UNRESPONSIVE)
 _BY_OPERATOR: Final = (Cause.PROTECT, Cause.FORCED)
 _PROMOTIONS: Final = (Cause.FAILOVER, Cause.SWITCHOVER)
@@ -56,31 +54,14 @@ _FINAL_ENDS: Final = (*_REQUESTED_ENDS, *CRASHES)  # the next boot needs a new t
 
 
 @dataclass(slots=True)
-class _Backoff:
-    """An exponential back-off, which starts again after a time without failures."""
-
-    until: int = 0
-    delay: int = 0
-    repeated: bool = False  # the last failure has followed a recent one
-    problem: Problem | None = None
-
-    def fail(self, now: int, problem: Problem | None, first: int = BACKOFF_FIRST, limit: int = BACKOFF_MAX) -> None:
-        self.repeated = self.is_recent(now)
-        self.delay = min(2 * self.delay, limit) if self.repeated else first
-        self.until, self.problem = now + self.delay, problem
-
-    def is_recent(self, now: int) -> bool:
-        return self.delay > 0 and now < self.until + FAILURE_MEMORY
-
-
-@dataclass(slots=True)
 class _TermMemory:
     """What is remembered about a guest until this host adopts another record."""
 
     term: int = 0
     timers: dict[str, int] = field(default_factory=dict)  # since when each condition has held
-    retries: dict[type[a.Action], tuple[a.Action, _Backoff]] = field(default_factory=dict)  # the last of each type
+    retries: dict[type[a.Action], tuple[a.Action, Backoff]] = field(default_factory=dict)  # the last of each type
     standby_failed: bool = False  # the standby has failed, and that has been counted
+    learner_failed: bool = False  # likewise
     unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest
     engine_starts: int = 0
     promotion_cancelled: bool = False
@@ -93,19 +74,19 @@ class _Memory:
     """What is remembered about a guest. An agent that restarts without it only waits or retries once more."""
 
     in_term: _TermMemory = field(default_factory=_TermMemory)
-    standbys: dict[HostId, _Backoff] = field(default_factory=dict)
-    replacement: Replacement = field(default_factory=Replacement)
-    chosen: HostId | None = None  # the next standby, until the record names it
-    prepared: bool = False  # `chosen` has accepted
+    choice: ChoiceMemory = field(default_factory=ChoiceMemory)
     switching: bool = False  # a handover has begun, and its result is not known
-    switchover: _Backoff = field(default_factory=_Backoff)
+    switchover: Backoff = field(default_factory=Backoff)
     move_failure: Problem | None = None  # why `move_to` is to be cleared
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
     problem: Problem | None = None
     deadline: int | None = None
 
-    def standby_failed(self, host: HostId, now: int, problem: Problem, first: int = BACKOFF_FIRST) -> None:
-        self.standbys.setdefault(host, _Backoff()).fail(now, problem, first)
+    def host_failed(self, spec: GuestSpec, host: HostId, now: int, why: Problem, first: int = BACKOFF_FIRST) -> None:
+        """Count a refusal, or the failure of a standby or a learner. A switchover to that host fails with it."""
+        self.choice.failed(host, now, why, first)
+        if spec.move_to == host:
+            self.move_failure = why
 
 
 class Reconciler:
@@ -113,11 +94,13 @@ class Reconciler:
 
     def __init__(self) -> None:
         self._memory: dict[str, _Memory] = {}
+        self._queue = MoveQueue()
         self._deadline: int | None = None
 
     def step(self, view: a.View, now_ns: int, busy: AbstractSet[str] = frozenset()) -> list[a.Action]:
         """Return the next action of each guest that needs one. `busy`: the guests with an action in progress."""
-        step = _Step(view, now_ns, self._memory)
+        self._queue.observe(view, now_ns, busy)
+        step = _Step(view, now_ns, self._memory, self._queue)
         actions: list[a.Action] = []
         if step.freeze and not view.cluster.frozen and step.freeze.uuid not in busy:
             memory = self._memory.setdefault(step.freeze.uuid, _Memory())
@@ -127,7 +110,7 @@ class Reconciler:
         for uuid, guest in view.cluster.guests.items():
             if uuid in busy:
                 continue
-            if uuid in view.local.guests or view.host in (guest.record.owner, guest.record.standby):
+            if uuid in view.local.guests or view.host in (guest.record.owner, guest.record.standby, guest.spec.learner):
                 memory = self._memory.setdefault(uuid, _Memory())
                 if action := _GuestStep(step, uuid, guest, memory).decide():
                     actions.append(action)
@@ -142,14 +125,14 @@ class Reconciler:
         memory = self._memory.setdefault(action.uuid, _Memory())
         in_term = memory.in_term
         match action:
-            case a.PrepareStandby(host=host):
-                memory.prepared = problem is None
-                if problem:
-                    memory.chosen = None
-                    memory.standby_failed(host.id, now_ns, problems.standby_refused(host.name, problem))
-                    if action.spec.move_to == host.id:
-                        memory.move_failure = problems.standby_refused(host.name, problem)
+            case a.PrepareStandby(_, spec, host) | a.StartLearner(_, spec, host) if problem:
+                memory.host_failed(spec, host.id, now_ns, problems.standby_refused(host.name, problem))
                 return
+            case a.PrepareStandby():
+                memory.choice.prepared = True
+                return
+            case a.StartLearner():
+                memory.choice.chosen, in_term.learner_failed = None, False
             case a.StartSwitchover():
                 memory.switching, memory.move_failure = True, problem
             case a.StartEngine():
@@ -163,11 +146,11 @@ class Reconciler:
             case a.CancelPromotion():
                 in_term.promotion_cancelled = problem is None
         # An action that has succeeded without an effect is delayed like one that has failed, so that nothing spins.
-        last, retry = in_term.retries.get(type(action), (None, _Backoff()))
+        last, retry = in_term.retries.get(type(action), (None, Backoff()))
         if problem or action == last:
             retry.fail(now_ns, problem, RETRY_FIRST, RETRY_MAX_URGENT if isinstance(action, _URGENT) else RETRY_MAX)
         else:
-            retry = _Backoff()
+            retry = Backoff()
         in_term.retries[type(action)] = action, retry
 
     def deadline(self) -> int | None:
@@ -222,8 +205,8 @@ def _is_forced(stored: StoredRecord, record: TermRecord) -> bool:
 class _Step:
     """What the guests have in common in one step."""
 
-    def __init__(self, view: a.View, now: int, memory: dict[str, _Memory]) -> None:
-        self.view, self.now, self._memory = view, now, memory
+    def __init__(self, view: a.View, now: int, memory: dict[str, _Memory], queue: MoveQueue) -> None:
+        self.view, self.now, self._memory, self.queue = view, now, memory, queue
         self.freeze = self._detect_restore() if view.quorum else None
         self.member = view.cluster.hosts.get(view.host)
         # Why no record can change; None: they can.
@@ -250,8 +233,8 @@ class _Step:
         placement = Placement(self.view)
         for uuid, memory in self._memory.items():
             guest = self.view.cluster.guests.get(uuid)
-            if memory.chosen and guest and guest.record.standby != memory.chosen:
-                placement.reserve(memory.chosen, guest.spec)
+            if (chosen := memory.choice.chosen) and guest and guest.record.standby != chosen:
+                placement.reserve(chosen, guest.spec)
         return placement
 
 
@@ -268,6 +251,7 @@ class _GuestStep:
         self.uuid, self.spec, self.record, self.memory = uuid, guest.spec, guest.record, memory
         self.local = step.view.local.guests.get(uuid, NO_REPORT)
         self.drain = step.member.drain if step.member else None
+        self.is_shutting_down = step.member is not None and step.member.is_shutting_down
         self._frozen = step.view.cluster.frozen_guests.get(uuid)
         self._obstacle = self._frozen or step.obstacle
         term = self.local.stored.record.term if self.local.stored else 0
@@ -279,7 +263,12 @@ class _GuestStep:
     def decide(self) -> a.Action | None:
         memory = self.memory
         memory.problem = memory.deadline = None
+        if self.local.stored:
+            memory.choice.observe(self.view, self.uuid, self.local.stored.record, self.now)
+        stops_learner = self._has_obsolete_learner()
         action = self._follow_record() or self._reload_engine()
+        if stops_learner and not isinstance(action, _BEFORE_STOP_LEARNER):
+            action = a.StopLearner(self.uuid)
         if action and not _is_due(memory, action, self.now):
             action = None
         if self._reports_switchover():
@@ -292,7 +281,7 @@ class _GuestStep:
         if memory.switchover.problem is None or self._obstacle or (self.spec.move_to and not memory.move_failure):
             return False
         is_settled = self.local.domain is DomainState.RUNNING or self.spec.desired is Desired.STOPPED
-        return is_settled and self._is_before(memory.switchover.until + FAILURE_MEMORY)
+        return is_settled and self._is_before(memory.switchover.expiry)
 
     # ------------------------------------------------------------ the record
 
@@ -309,7 +298,7 @@ class _GuestStep:
             self.record = stored.record
         if stored.is_owner:
             return self._as_owner()
-        self.memory.chosen, self.memory.restarts = None, RestartPolicy()
+        self.memory.restarts = RestartPolicy()
         return self._as_former_owner() or (self._as_standby(stored) if stored.is_standby else self._as_other_host())
 
     def _adopt(self) -> a.Action | None:
@@ -390,10 +379,10 @@ class _GuestStep:
         if local.domain is DomainState.UNKNOWN:
             return None
         if local.domain is DomainState.ABSENT:  # the guest has moved
-            memory.switching, memory.move_failure, memory.switchover = False, None, _Backoff()
+            memory.switching, memory.move_failure, memory.switchover = False, None, Backoff()
             return None
         if self._owner_has_run_guest():
-            is_shutting_down = self.step.member is None or self.drain is Drain.SHUTDOWN
+            is_shutting_down = self.step.member is None or self.is_shutting_down
             return a.DestroyGuest(
                 self.uuid, retain_memory=self.record.cause is Cause.SWITCHOVER and not is_shutting_down
             )
@@ -446,7 +435,7 @@ class _GuestStep:
             return action
         if self.spec.shutdown or self.spec.change:  # a standby is chosen once the spec describes the next domain
             return self._update_spec() or self._shut_down()
-        return self._update_spec() or self._place() or self._switch_over() or self._drop_replica()
+        return self._update_spec() or self._place() or self._drop_replica()
 
     def _shut_down(self) -> a.Action | None:
         """End the domain on request. Replication continues, so that the standby receives the last writes."""
@@ -479,7 +468,7 @@ class _GuestStep:
     def _unmanage(self) -> a.Action | None:
         if not self.view.quorum:
             return self._blocked(problems.NO_QUORUM)
-        self.memory.chosen = None
+        self.memory.choice.chosen = None
         # An earlier compare-and-swap must not name a standby afterwards. And once this host no longer reports the
         # guest, only the record's cause lets a former owner destroy its domain.
         if self.record.standby or self._has_intent or self.record.cause is not Cause.STANDBY:
@@ -548,12 +537,12 @@ class _GuestStep:
 
     def _without_domain(self) -> a.Action | None:
         local, spec = self.local, self.spec
-        self.memory.chosen, self.memory.switching = None, False
-        if self.drain is Drain.SHUTDOWN:
+        self.memory.choice.chosen, self.memory.switching = None, False
+        if self.is_shutting_down:
             return None  # the host's shutdown has ended the guest, which is to run again afterwards
         ended = local.permitted and local.end in _REQUESTED_ENDS
         if ended and spec.ended is None:
-            return self._write_spec(lifecycle.ended(spec, local.end))
+            return self._write_spec(replace(lifecycle.ended(spec, local.end), learner=None, move_term=0))
         if spec.move_to and self.view.quorum and (spec.desired is Desired.STOPPED or self.record.standby is None):
             self.memory.switchover.fail(self.now, problems.switchover_failed(problems.NOT_RUNNING))
             return self._write_spec(replace(spec, move_to=None))
@@ -634,8 +623,6 @@ class _GuestStep:
     def _replicate(self, standby: HostId) -> a.Action | None:
         """Keep an engine running, and remove a standby that has failed."""
         engine, in_term, name = self.local.engine, self.in_term, self._name_of(standby)
-        if self.memory.chosen == standby:
-            self.memory.chosen = None
         if standby not in self.view.cluster.hosts:
             return self._standby_failed(standby, problems.standby_lost(name))
         if engine is None:
@@ -701,9 +688,7 @@ class _GuestStep:
             return self._blocked(self.obstacle or problems.REPLICA_KEPT)
         if not self.in_term.standby_failed and not self.obstacle:
             self.in_term.standby_failed = True
-            self.memory.standby_failed(standby, self.now, problem, first)
-            if self.spec.move_to == standby:
-                self.memory.move_failure = problem
+            self.memory.host_failed(self.spec, standby, self.now, problem, first)
         return self._remove_standby()
 
     def _awaits_takeover(self, standby: HostId) -> bool:
@@ -727,106 +712,81 @@ class _GuestStep:
 
     # ------------------------------------------------------------ placement and switchover
 
+    @cached_property
+    def choice(self) -> StandbyChoice:
+        """Only for the owner, and without an `obstacle`."""
+        return StandbyChoice(
+            view=self.view,
+            uuid=self.uuid,
+            spec=self.spec,
+            record=self.record,
+            memory=self.memory.choice,
+            placement=self.step.placement,
+            queue=self.step.queue,
+            now=self.now,
+            is_before=self._is_before,
+            has_lasted=self._has_lasted,
+        )
+
     def _place(self) -> a.Action | None:
-        """Choose a standby if there is none, or if it is unfit, drained, or not the target of a switchover."""
-        memory, standby, target = self.memory, self.record.standby, self.spec.move_to
-        current = self.view.cluster.hosts.get(standby) if standby else None
-        fault = self._lasting_fault()
-        if memory.switching or (current and not (current.drain or fault) and target in (None, standby)):
-            memory.chosen = None
-            return None
-        if self.local.domain is not DomainState.RUNNING:
-            memory.chosen = None
-            return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else None)
-        if self.obstacle:
-            return self._blocked(self.obstacle)
-        awaits_former = target is None and self.step.placement.awaits_former_owner(self.uuid)
-        if awaits_former and not self._has_lasted("former owner has a domain", PEER_GRACE):
-            return None  # any other host may need a full copy of the disks
-        hosts = [host for host in self._candidates() if host.id != standby]
-        if current and fault and hosts:
-            memory.problem = problems.standby_replaced(current.name, fault)
-        if memory.prepared and any(host.id == memory.chosen for host in hosts):
-            return (
-                self._remove_standby()
-                if standby
-                else self._compare_and_swap(self.view.host, memory.chosen, Cause.STANDBY)
-            )
-        memory.chosen, memory.prepared = None, False
-        if hosts:
-            return self._prepare(hosts)
-        if target and self._has_lasted("target unavailable", PEER_GRACE):
+        """Choose or replace the standby of a guest that runs, and switch it over."""
+        memory, target = self.memory, self.spec.move_to
+        standby = self.view.cluster.hosts.get(self.record.standby or "")
+        if memory.switching or self.obstacle or self.local.domain is not DomainState.RUNNING:
+            # An outage of etcd affects every host, so it is no fault of the standby.
+            memory.choice.replacement.observe(self.record, None, self.now, protected=False)
+            if memory.switching or (standby and not (standby.drain or target or self.drain)):
+                return None
+            return self._blocked(problems.PAUSED if self.local.domain is DomainState.PAUSED else self.obstacle)
+        if target and self._is_unavailable(target):
             memory.move_failure = problems.target_unavailable(self._name_of(target))
             return self._update_spec()
-        if current is None:
-            return self._blocked(self._why_no_standby())
-        # A host is drained in order to be stopped. If this one is drained too, the guest has nowhere to go.
-        if current.drain and (current.drain is Drain.SHUTDOWN or not self.drain):
+        choice = self.choice
+        decision = choice.decide() or (self._switch_over(standby) if standby else None) or choice.release()
+        memory.problem = choice.problem or memory.problem
+        if not isinstance(decision, SetStandby):
+            return decision
+        if decision.host is None:
             return self._remove_standby()
-        return self._blocked(problems.DRAIN_BLOCKED if current.drain else None)
+        return self._compare_and_swap(self.view.host, decision.host, Cause.STANDBY)
 
-    def _lasting_fault(self) -> Problem | None:
-        """Return why the standby is to be replaced now, if another host accepts the guest."""
-        standby, engine, fault = self.record.standby, self.local.engine, None
-        if standby and not self.obstacle:  # an outage of etcd affects every host
-            fault = standby_fault(self.uuid, engine, self.view.peers.get(standby))
-        protected = engine is not None and engine.guest_state is GuestState.PROTECTED
-        due = self.memory.replacement.observe(self.record, fault, self.now, protected=protected)
-        return None if due is None or self._is_before(due) else fault
+    def _is_unavailable(self, target: HostId) -> bool:
+        is_candidate = any(host.id == target for host in self.step.placement.candidates(self.uuid))
+        return not is_candidate and self._has_lasted("target unavailable", PEER_GRACE)
 
-    def _candidates(self) -> list[Host]:
-        """Return the hosts that can be asked now. Those that were unfit or have failed repeatedly come last."""
-        hosts, failures = self.step.placement.candidates(self.uuid), self.memory.standbys
-        if self.spec.move_to:
-            target = [host for host in hosts if host.id == self.spec.move_to]
-            if target or self.record.standby:
-                return target
-
-        def failed_until(host: Host) -> int:
-            backoff = failures.get(host.id)
-            return backoff.until if backoff and backoff.repeated and backoff.is_recent(self.now) else 0
-
-        ready = (host for host in hosts if host.id not in failures or not self._is_before(failures[host.id].until))
-        return sorted(ready, key=lambda host: (failed_until(host), self.memory.replacement.replaced.get(host.id, 0)))
-
-    def _prepare(self, hosts: list[Host]) -> a.Action | None:
-        placement = self.step.placement
-        if hosts[0].id == self.spec.first_standby:
-            hosts = hosts[:1]
-        for host in hosts:
-            if placement.has_capacity(host.id, self.uuid):
-                self.memory.chosen = host.id
-                placement.reserve(host.id, self.spec)
-                return a.PrepareStandby(self.uuid, self.spec, host)
-        return self._blocked(None if self.record.standby else problems.SYNC_QUEUED)
-
-    def _why_no_standby(self) -> Problem:
-        failures = (self.memory.standbys.get(host.id) for host in self.step.placement.candidates(self.uuid))
-        peers = self.view.peers.items()
-        faults = ((host, peer.problem or peer.guests.get(self.uuid, NO_REPORT).overdue) for host, peer in peers)
-        unfit = (problems.standby_refused(self._name_of(host), fault) for host, fault in faults if fault)
-        refusal = next((backoff.problem for backoff in failures if backoff), None) or next(unfit, None)
-        return problems.DRAIN_BLOCKED if self.drain and refusal is None else problems.no_standby(refusal)
-
-    def _switch_over(self) -> a.Action | None:
+    def _switch_over(self, standby: Host) -> a.Action | None:
         """Hand a protected guest over to its standby, on request or because this host is drained."""
-        memory, engine, standby, target = self.memory, self.local.engine, self.record.standby, self.spec.move_to
-        if standby is None or not (target == standby or (target is None and self.drain)):
+        engine, target = self.local.engine, self.spec.move_to
+        if self.is_shutting_down:  # any host that stays up is better than this one
+            is_due = not standby.is_shutting_down
+        else:
+            is_due = not standby.drain and (target == standby.id or (target is None and self.drain is not None))
+        if not is_due or engine is None or engine.state is not EngineState.PROTECTED:
             return None
-        if engine is None or engine.state is not EngineState.PROTECTED or self.view.cluster.hosts[standby].drain:
-            return None
-        if self.obstacle:
-            return self._blocked(self.obstacle)
-        report = self._report_of(standby)  # only its agent can claim, and it commits the first epoch after the ack
+        report = self._report_of(standby.id)  # only its agent can claim, and it commits the first epoch after the ack
         if report is None:
-            if target and self._has_lasted("target unavailable", PEER_GRACE):
-                memory.move_failure = problems.target_unavailable(self._name_of(target))
-                return self._update_spec()
-            return self._blocked(None if target else problems.DRAIN_BLOCKED)
-        is_ready = report.replica is not None and report.replica.state is ReplicaState.STANDBY
-        if not is_ready or (target is None and self._is_before(memory.switchover.until)):
+            return self._blocked(None if target else problems.drain_blocked(None))
+        if report.replica is None or report.replica.state is not ReplicaState.STANDBY:
             return None
+        if target != standby.id:
+            if self._is_before(self.memory.switchover.until):
+                return None
+            if (action := self.choice.request_turn()) or not self.choice.has_turn:
+                return action
         return a.StartSwitchover(self.uuid)
+
+    def _has_obsolete_learner(self) -> bool:
+        """Return whether a copy of the disks has to be ended. Counts its failure."""
+        learner, spec = self.local.learner, self.spec
+        if learner is None:
+            return False
+        if (learner.host, learner.term) != (spec.learner, self.record.term) or spec.desired is Desired.UNMANAGED:
+            return True
+        if learner.state is LearnerState.FAILED and not self.in_term.learner_failed:
+            self.in_term.learner_failed, name = True, self._name_of(learner.host)
+            why = problems.standby_refused(name, learner.problem or problems.standby_lost(name))
+            self.memory.host_failed(spec, learner.host, self.now, why)
+        return learner.state is LearnerState.FAILED
 
     # ------------------------------------------------------------ primitives
 

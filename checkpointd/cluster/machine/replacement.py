@@ -1,28 +1,28 @@
 """When an owner replaces a standby that still acknowledges. Pure; times are nanoseconds.
 
-A replacement costs a full sync, during which the guest is unprotected. So the fault must last, and replacements that do
-not help become rare.
+A replacement costs a sync of memory, during which the guest is unprotected. So the fault must last, and replacements
+that do not help become rare.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Final
 
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT
+from checkpointd.cluster.machine.timers import MINUTE, HoldDown
 from checkpointd.cluster.reports import EngineReport, EngineState, HostReport, ReplicaState
 from checkpointd.daemon.protection import STANDBY_SLOW, fitness_verdicts
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.fitness import OK, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem
 
-_MINUTE: Final = 60_000_000_000
-UNFIT_LIMIT: Final = _MINUTE // 2  # longer than the restart of an agent, or an election in etcd
+UNFIT_LIMIT: Final = MINUTE // 2  # longer than the restart of an agent, or an election in etcd
 # The first and the longest time between two replacements. A slow standby still protects the guest, and the cause may be
 # the owner's link.
-UNFIT_HOLD_DOWN: Final = _MINUTE, 60 * _MINUTE
-SLOW_HOLD_DOWN: Final = 60 * _MINUTE, 24 * 60 * _MINUTE
+UNFIT_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
+SLOW_HOLD_DOWN: Final = 60 * MINUTE, 24 * 60 * MINUTE
 
 
 def standby_fault(uuid: str, engine: EngineReport | None, standby: HostReport | None) -> Problem | None:
@@ -57,27 +57,13 @@ def _is_unanswered(network: Evidence) -> bool:
     return network.problem.code == "probe-address-unreachable" if network.problem else network == UNKNOWN
 
 
-@dataclass(slots=True)
-class _HoldDown:
-    """Doubles with each replacement, and starts again after `longest` without one."""
-
-    first: int
-    longest: int
-    until: int = 0
-    length: int = 0
-
-    def start(self, now: int) -> None:
-        is_repeated = self.length and now < self.until + self.longest
-        self.length = min(2 * self.length, self.longest) if is_repeated else self.first
-        self.until = now + self.length
-
-
 class Replacement:
     """The faults of one guest's standbys."""
 
     def __init__(self) -> None:
         self.replaced: dict[HostId, int] = {}  # when each host was last replaced, unless it has been fit since
-        self._unfit, self._slow = _HoldDown(*UNFIT_HOLD_DOWN), _HoldDown(*SLOW_HOLD_DOWN)
+        self.last_fault: int | None = None  # when the present standby last had a fault, if one has ever lasted
+        self._unfit, self._slow = HoldDown(*UNFIT_HOLD_DOWN), HoldDown(*SLOW_HOLD_DOWN)
         self._record: TermRecord | None = None
         self._fault: Problem | None = None
         self._observed = 0
@@ -93,7 +79,9 @@ class Replacement:
             if self._record and self._record.standby and self._unfit_for >= UNFIT_LIMIT:
                 self.replaced[self._record.standby] = now
                 self._hold_down.start(now)
-            self._unfit_for = 0
+            self._unfit_for, self.last_fault = 0, None
+        if self._unfit_for >= UNFIT_LIMIT or (fault and self.last_fault is not None):
+            self.last_fault = now
         self._record, self._fault, self._observed = record, fault, now
         if record.standby and protected and not fault and now >= self._unfit.until:  # the last replacement has helped
             self.replaced.pop(record.standby, None)
@@ -101,5 +89,5 @@ class Replacement:
         return max(now + UNFIT_LIMIT - self._unfit_for, self._hold_down.until) if fault else None
 
     @property
-    def _hold_down(self) -> _HoldDown:
+    def _hold_down(self) -> HoldDown:
         return self._slow if self._fault == STANDBY_SLOW else self._unfit

@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 
+from tests.support.simulation import planned_work
 from tests.support.simulation.promise import play_round
 from tests.support.simulation.scenarios import SCENARIOS, play
 from tests.support.simulation.schedules import MODES, explore
@@ -20,6 +21,8 @@ def main() -> None:
         replay = commands.add_parser(name, help=f"print the trace of each {run}")
         replay.add_argument("mode", choices=MODES)
         replay.add_argument("seeds", type=int, nargs="+")
+    planned = commands.add_parser("planned-work", help="print the trace of each schedule of planned work")
+    planned.add_argument("seeds", type=int, nargs="+")
     commands.add_parser("regenerate", help="rewrite the scenario files; review the result with `git diff`")
     arguments = parser.parse_args()
     os.environ["CHECKPOINTD_STRICT"] = "1"  # as in every test
@@ -30,6 +33,9 @@ def main() -> None:
     elif arguments.command == "promise":
         for seed, victim in itertools.product(arguments.seeds, ("owner", "standby")):
             sys.stdout.write(play_round(arguments.mode, seed, victim)[0].format_trace() + "\n")
+    elif arguments.command == "planned-work":
+        for seed in arguments.seeds:
+            sys.stdout.write(planned_work.explore(seed).format_trace() + "\n")
     else:
         for path in SCENARIOS:
             path.write_text(play(path), encoding="utf-8")

@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster import summary
-from checkpointd.cluster.machine import actions, reconciler
+from checkpointd.cluster.machine import actions, placement, reconciler, standby_choice
+from checkpointd.cluster.machine.standby_choice import StandbyChoice
 from checkpointd.cluster.reports import DomainState
 from checkpointd.daemon import protection, status
 from checkpointd.ha import start_rules
@@ -216,3 +217,29 @@ def yield_to_an_unfit_standby(patch: pytest.MonkeyPatch) -> None:
 
 def forget_the_last_yield(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ownership, "yield_since_boot", lambda *_: None)
+
+
+# -------------------------------------------------------------------- planned work
+
+
+def replace_before_the_learner_has_caught_up(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StandbyChoice, "caught_up", property(lambda self: self.spec.learner))
+
+
+def ignore_the_bitmaps(patch: pytest.MonkeyPatch) -> None:
+    original = placement.bytes_to_sync
+    for module in (placement, standby_choice):
+        patch.setattr(module, "bytes_to_sync", lambda spec, source, _: original(spec, source, {}))
+
+
+def never_abandon_a_sync(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StandbyChoice, "_abandon", lambda *_: None)
+
+
+def never_keep_a_drained_host(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StandbyChoice, "_may_stay", lambda *_: False)
+
+
+def hand_over_only_to_an_undrained_host(patch: pytest.MonkeyPatch) -> None:
+    original = Step._switch_over
+    patch.setattr(Step, "_switch_over", lambda self, standby: None if standby.drain else original(self, standby))

@@ -20,6 +20,7 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
     StoredRecord,
+    VolumeReport,
 )
 from checkpointd.cluster.summary import EtcdSummary, summarize
 from checkpointd.daemon.states import GuestState
@@ -39,6 +40,7 @@ from tests.support.simulation.etcd import Etcd
 from tests.support.simulation.etcd_members import Members
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process, require
 from tests.support.simulation.host import UUID, Domain, Host
+from tests.support.simulation.learner import LearnerSender
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.world import STABLE, World
 
@@ -167,6 +169,7 @@ class ClusterHost(Host):
         self.id = self.member.id
         self.cached_state = ClusterState()  # the agent's copy on disk
         self.agent: Agent | None = None
+        self.learner: LearnerSender | None = None
         self._permit = False
         self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
@@ -229,7 +232,7 @@ class ClusterHost(Host):
     # ------------------------------------------------------------ power and processes
 
     def processes(self) -> Sequence[Process | None]:
-        return *super().processes(), self.agent
+        return *super().processes(), self.agent, self.learner
 
     def power_on(self) -> None:
         super().power_on()
@@ -237,7 +240,7 @@ class ClusterHost(Host):
 
     def power_off(self) -> None:
         super().power_off()
-        self.agent, self._permit, self._end = None, False, None
+        self.agent, self.learner, self._permit, self._end = None, None, False, None
 
     def start_agent(self) -> None:
         if self.powered and self.agent is None:
@@ -298,6 +301,7 @@ class ClusterHost(Host):
             never_ran=record.never_ran,
             by_yield=record.last_yield is not None,
             has_volumes=bool(record.volumes),
+            volumes={"xvda": VolumeReport(allocated=0)} if record.volumes else {},  # maintenance.py has the sizes
             domain=state,
             held=domain is not None and domain.held,
             end=self._end,
@@ -305,6 +309,7 @@ class ClusterHost(Host):
             output_blocked=domain is not None and domain.buffering,
             engine=engine,
             replica=replica,
+            learner=self.learner.report if self.learner else None,
         )
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
@@ -356,8 +361,10 @@ class ClusterHost(Host):
             case a.StartSwitchover():
                 if engine:
                     engine.call(lambda: engine.handle(e.SwitchoverRequested()))
-            case a.StartLearner() | a.StopLearner():
-                raise NotImplementedError(action)
+            case a.StartLearner(_, _, host):
+                self.learner = LearnerSender(self, self.world.host(host.name))
+            case a.StopLearner():
+                self.learner = None
             case a.UnblockOutput():
                 if domain:
                     self.unblock(domain)

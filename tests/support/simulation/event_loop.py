@@ -7,6 +7,7 @@ import itertools
 import random
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import TypeAlias
 
 SECOND = 1_000_000_000  # ns
@@ -68,6 +69,15 @@ class EventLoop:
     def log(self, entry: str) -> None:
         """Add an internal step to the trace."""
         self.trace.append((self.now, f"        {entry}"))
+
+    @contextmanager
+    def reporting(self, context: str) -> Iterator[None]:
+        """Add the trace, and then `context`, to any exception."""
+        try:
+            yield
+        except Exception as error:
+            error.add_note(f"{self.format_trace()}\n{error}\n{context}")
+            raise
 
     def format_trace(self) -> str:
         return "\n".join(f"{(now - START_NS) / SECOND:8.3f}  {entry}" for now, entry in self.trace)

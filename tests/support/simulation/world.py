@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import ClassVar
 
 from checkpointd.primary.machine.output_delay import MAX_BACKOFF_NS
@@ -44,15 +43,6 @@ class World(EventLoop, ABC):
     def _tick(self) -> None:
         self.after(TICK, self._tick)
         self.oracles.tick()
-
-    @contextmanager
-    def reporting(self, context: str) -> Iterator[None]:
-        """Add the trace, and then `context`, to any exception."""
-        try:
-            yield
-        except Exception as error:
-            error.add_note(f"{self.format_trace()}\n{error}\n{context}")
-            raise
 
     def host(self, name: str) -> Host:
         return {host.name: host for host in self.hosts}[name]

@@ -25,7 +25,7 @@ CONSTANTS = {
     "checkpointd.ha.start_gate.CONNECT_TIMEOUT": 1.0,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": 4 * SECOND,
     "checkpointd.cluster.machine.reconciler.PROCESS_LIMIT": 15 * SECOND,
-    "checkpointd.cluster.machine.reconciler.FAILURE_MEMORY": 0,  # so that no back-off grows
+    "checkpointd.cluster.machine.timers.FAILURE_MEMORY": 0,  # so that no back-off grows
     "checkpointd.cluster.machine.reconciler.RETRY_FIRST": SECOND,
 }
 

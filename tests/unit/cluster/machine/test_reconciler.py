@@ -9,9 +9,10 @@ from typing import Any
 import pytest
 
 from checkpointd.cluster.machine import actions as a
-from checkpointd.cluster.machine import placement, replacement
+from checkpointd.cluster.machine import placement, replacement, standby_choice
 from checkpointd.cluster.machine import reconciler as r
-from checkpointd.cluster.machine.reconciler import SECOND, Reconciler
+from checkpointd.cluster.machine.reconciler import Reconciler
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, SECOND
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -21,6 +22,7 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
     StoredRecord,
+    VolumeReport,
 )
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.status_snapshot import HUNG
@@ -41,6 +43,7 @@ PAIRED = TermRecord(5, A.id, B.id, Cause.STANDBY)
 ALONE = TermRecord(5, A.id, None, Cause.STANDBY)
 WON = TermRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
 REFUSAL = Problem("out-of-space", "The volume group is full.")
+VOLUMES = {"xvda": VolumeReport(allocated=GIB)}
 IDLE = HostReport(secondary_ready=True, free_memory=8 * GIB)
 
 
@@ -181,7 +184,7 @@ def test_standby_that_has_failed_twice_comes_last_although_its_backoff_has_passe
         failed = with_peer(view(record, output_blocked=True), B, stored=StoredRecord(B.id, record))
         assert first_action(failed, reconciler, now)[0] == a.StoreIntent(UUID, term + 1)
         alone = view(replace(PAIRED, term=term + 1, standby=None))
-        action, now = first_action(alone, reconciler, now + r.BACKOFF_FIRST)
+        action, now = first_action(alone, reconciler, now + BACKOFF_FIRST)
         assert isinstance(action, a.PrepareStandby)
         chosen.append(action.host)
     assert chosen == [B, C]
@@ -446,11 +449,30 @@ def test_candidates_are_ordered_by_preference_volumes_and_memory() -> None:
     current = view(ALONE)
     current = replace(current, peers={B.id: IDLE, C.id: replace(IDLE, free_memory=9 * GIB)})
     assert placement.Placement(current).candidates(UUID) == [C, B]
-    current = with_peer(current, B, has_volumes=True)
+    current = with_peer(current, B, volumes=VOLUMES)
     assert placement.Placement(current).candidates(UUID) == [B, C]
     guests = {UUID: Guest(replace(SPEC, preferred_standby=C.id), ALONE)}
     changed = replace(current, cluster=replace(current.cluster, guests=guests))
     assert placement.Placement(changed).candidates(UUID) == [C, B]
+
+
+@pytest.mark.parametrize(
+    ("cause", "dirty_on_c", "first"),
+    [
+        (Cause.STANDBY, {"c": 1 << 20}, C),
+        (Cause.STANDBY, {"c": GIB}, B),
+        (Cause.STANDBY, {"unknown to the owner": 0}, B),
+        (Cause.PROTECT, {}, C),
+    ],
+)
+def test_preference_applies_only_among_similar_syncs(cause: Cause, dirty_on_c: dict[str, int], first: Host) -> None:
+    def volumes(dirty: dict[str, int]) -> dict[str, VolumeReport]:
+        return {"xvda": VolumeReport(allocated=99 * GIB, dirty=dirty)}
+
+    spec = GuestSpec(info=replace(SPEC.info, disks={"xvda": 99 * GIB}), preferred_standby=C.id)
+    current = view(replace(ALONE, cause=cause), spec, volumes=volumes({"b": 0, "c": 0}))
+    current = with_peer(with_peer(current, B, volumes=volumes({"b": 0})), C, volumes=volumes(dirty_on_c))
+    assert first_action(current) == (a.PrepareStandby(UUID, spec, first), 0)
 
 
 def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
@@ -467,22 +489,23 @@ def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
 def taken_over(spec: GuestSpec = SPEC, cause: Cause = Cause.SWITCHOVER, *, by_yield: bool = False) -> a.View:
     """The view of B, while the former owner A has its stale domain."""
     current = view(replace(WON, cause=cause), spec, host=B, by_yield=by_yield)
-    return with_peer(current, A, domain=DomainState.PAUSED, has_volumes=True)
+    return with_peer(current, A, domain=DomainState.PAUSED, volumes=VOLUMES)
 
 
 @pytest.mark.parametrize("third_has_volumes", [False, True])
 def test_former_owner_is_awaited_after_switchover(*, third_has_volumes: bool) -> None:
-    third = replace(IDLE, free_memory=9 * GIB, guests={UUID: GuestReport(has_volumes=third_has_volumes)})
+    third = replace(IDLE, free_memory=9 * GIB, guests={UUID: GuestReport(volumes=VOLUMES if third_has_volumes else {})})
     current, reconciler = replace(taken_over(), peers={**taken_over().peers, C.id: third}), Reconciler()
     assert (reconciler.step(current, 0), code(reconciler)) == ([], None)
-    assert reconciler.step(with_peer(current, A, has_volumes=True), SECOND) == [a.PrepareStandby(UUID, SPEC, A)]
+    assert reconciler.step(with_peer(current, A, volumes=VOLUMES), SECOND) == [a.PrepareStandby(UUID, SPEC, A)]
 
 
 def test_former_owner_that_keeps_its_domain_is_awaited_once() -> None:
     reconciler, prepare = Reconciler(), a.PrepareStandby(UUID, SPEC, C)
-    assert first_action(taken_over(), reconciler) == (prepare, r.PEER_GRACE)
-    reconciler.completed(prepare, None, r.PEER_GRACE)
-    assert reconciler.step(taken_over(), r.PEER_GRACE) == [a.StoreIntent(UUID, 7)]
+    limit = standby_choice.HANDOVER_LIMIT + SECOND
+    assert first_action(taken_over(), reconciler) == (prepare, limit)
+    reconciler.completed(prepare, None, limit)
+    assert reconciler.step(taken_over(), limit) == [a.StoreIntent(UUID, 7)]
 
 
 @pytest.mark.parametrize(
@@ -492,8 +515,6 @@ def test_former_owner_that_keeps_its_domain_is_awaited_once() -> None:
         pytest.param(replace(taken_over(), peers={C.id: IDLE}), id="down"),
         pytest.param(taken_over(cause=Cause.FAILOVER), id="failover"),
         pytest.param(taken_over(by_yield=True), id="yield"),
-        pytest.param(taken_over(replace(SPEC, preferred_standby=C.id)), id="other preferred"),
-        pytest.param(taken_over(replace(SPEC, move_to=C.id)), id="next switchover"),
     ],
 )
 def test_former_owner_is_not_awaited(current: a.View) -> None:
@@ -558,7 +579,6 @@ UNFIT = {
     "agent hangs": replace(replicating(), peers={C.id: IDLE}),
     "action hangs": with_peer(replicating(), B, replica=FIT_REPLICA, overdue=REFUSAL),
     "no etcd": without_etcd(replicating(), B),
-    "slow": replicating(replace(FIT_ENGINE, standby_slow=True)),
 }
 KEPT = {
     "fit": replicating(),

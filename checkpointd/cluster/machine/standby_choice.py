@@ -1,0 +1,407 @@
+"""Which host an owner makes a guest's standby or learner, and when (docs/design/cluster.md, "Placement"). Pure.
+
+    no standby       take the host with the shortest sync, or wait for one that is about to return
+    standby syncing  abandon the sync for a host that would finish much sooner
+    protected        if the standby has to go: copy the disks to a learner, wait for the guest's turn, replace it
+
+Safety depends on none of this. Times are nanoseconds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final, TypeAlias
+
+from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.machine import move_queue, problems
+from checkpointd.cluster.machine.placement import NO_REPORT, Placement, bytes_to_sync, memory_bytes, sync_time
+from checkpointd.cluster.machine.replacement import Replacement, standby_fault
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, MINUTE, SECOND, Backoff, HoldDown
+from checkpointd.cluster.reports import EngineState, LearnerState, VolumeReport
+from checkpointd.daemon.protection import STANDBY_SLOW
+from checkpointd.daemon.states import GuestState
+from checkpointd.ha.schema import Drain, GuestSpec, Host
+from checkpointd.ha.term import Cause, HostId, TermRecord
+from checkpointd.util.problem import Problem
+
+MUCH_SOONER: Final = 2  # a ratio of bytes to sync; it exceeds the error of the rounded reports
+REBOOT_LIMIT: Final = 10 * MINUTE  # for a host that has announced its reboot; a server's firmware takes minutes
+RETURN_LIMIT: Final = 10 * SECOND  # for any other host: a daemon restarts, or a link comes up
+RETURN_SHARE: Final = 10  # that wait adds at most 1/10 to the sync which it may avoid
+HANDOVER_LIMIT: Final = 10 * SECOND  # for the former owner to destroy its domain; 1 s more for each GiB of it
+ABANDON_DELAY: Final = 3 * SECOND  # for which a host must be the much better one; longer than a poll
+LEARNER_HOLD: Final = 5 * MINUTE  # a copy of hours continues while its cause or its host's agent is briefly absent
+# The first and the longest time between two planned replacements whose new standby has failed during its sync.
+FAILED_MOVE_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
+
+
+@dataclass(frozen=True, slots=True)
+class SetStandby:
+    """The decision to begin a term with this standby, or without one."""
+
+    host: HostId | None
+
+
+Decision: TypeAlias = a.Action | SetStandby | None
+
+
+@dataclass(slots=True)
+class ChoiceMemory:
+    """What is remembered about one guest's standbys. Without it, an agent only waits less or retries sooner."""
+
+    failures: dict[HostId, Backoff] = field(default_factory=dict)
+    replacement: Replacement = field(default_factory=Replacement)
+    failed_moves: HoldDown = field(default_factory=lambda: HoldDown(*FAILED_MOVE_HOLD_DOWN))
+    chosen: HostId | None = None  # the next standby or learner, until it has that role
+    prepared: bool = False  # `chosen` has accepted
+    successor: HostId | None = None  # a working standby was given up for it, and it does not protect the guest yet
+    requested: HostId | None = None  # `protect` has chosen it, and it does not protect the guest yet
+    last_peer: HostId | None = None  # the other host when the guest was last protected; None: not known
+    volumes: dict[HostId, Mapping[str, VolumeReport]] = field(default_factory=dict)  # as each host has last reported
+    sync_rate: int | None = None  # as the last engine has reported
+    # The time of the abandoned syncs, less the protected time since. The next sync is abandoned that much later, so a
+    # host that keeps failing cannot prevent the copy to another one.
+    wasted: int = 0
+    protected_at: int | None = None  # the time of the last step, if the guest was protected then
+    # The rest describes the current term.
+    term: int = 0
+    term_began: int = 0
+    abandoned: bool = False
+    rebooting: set[HostId] = field(default_factory=set)  # the hosts that have announced a reboot
+
+    def observe(self, view: a.View, uuid: str, record: TermRecord, now: int) -> None:
+        """Take the reports of a step, in any role. `record`: the adopted one."""
+        if record.term != self.term:
+            self.wasted += now - self.term_began if self.abandoned else 0
+            self.term, self.term_began, self.abandoned, self.rebooting = record.term, now, False, set()
+        self.rebooting.update(id_ for id_, host in view.cluster.hosts.items() if host.is_shutting_down)
+        if self.last_peer in self.rebooting or record.standby in self.rebooting:
+            self.wasted = 0  # an announced absence is no sign of a fault
+        for host, report in view.peers.items():
+            if volumes := report.guests.get(uuid, NO_REPORT).volumes:
+                self.volumes[host] = volumes
+        if self.protected_at is not None:
+            self.wasted, self.protected_at = max(0, self.wasted - (now - self.protected_at)), None
+        owner = view.local if record.owner == view.host else view.peers.get(record.owner)
+        engine = owner.guests.get(uuid, NO_REPORT).engine if owner else None
+        if engine and engine.term == record.term:
+            self.sync_rate = engine.sync_rate
+            if engine.state is EngineState.PROTECTED:
+                self.last_peer, self.protected_at, self.requested = record.standby, now, None
+                if record.standby == self.successor:
+                    self.successor = None
+        if record.owner != view.host or record.previous:
+            self.last_peer = record.previous if record.owner == view.host else record.owner
+        if record.owner != view.host or record.standby == self.chosen:
+            self.chosen = None
+
+    def failed(self, host: HostId, now: int, problem: Problem, first: int = BACKOFF_FIRST) -> None:
+        """Count a host's refusal, or its failure as the standby or the learner. `first`: the first back-off."""
+        self.failures.setdefault(host, Backoff()).fail(now, problem, first)
+        if host == self.chosen:
+            self.chosen = None
+        if host == self.successor:
+            self.successor = None
+            self.failed_moves.start(now)
+
+
+@dataclass(kw_only=True)
+class StandbyChoice:
+    """The choice for one guest in one step of its owner, whose record can change now."""
+
+    view: a.View
+    uuid: str
+    spec: GuestSpec
+    record: TermRecord
+    memory: ChoiceMemory
+    placement: Placement
+    queue: move_queue.MoveQueue
+    now: int
+    is_before: Callable[[int], bool]  # whether a time is in the future; if so, another step is due then
+    has_lasted: Callable[[str, int], bool]  # whether every step for a duration has found the named condition
+
+    def __post_init__(self) -> None:
+        self.problem: Problem | None = None  # why the guest is not protected or has not moved yet
+        self.has_turn = False  # the result of request_turn()
+        self._local = self.view.local.guests.get(self.uuid, NO_REPORT)
+        self._hosts = self.view.cluster.hosts
+        self._owner = self._hosts[self.view.host]
+        self._is_protected = self._local.engine is not None and self._local.engine.state is EngineState.PROTECTED
+        self._needs_learner = self._needs_turn = False
+
+    def decide(self) -> Decision:
+        """Return the next step for a guest that runs."""
+        fault = self._lasting_fault()
+        if self.record.standby is None:
+            return self._choose()
+        standby = self._hosts[self.record.standby]
+        if standby.is_shutting_down or (standby.drain and len(self._hosts) == 2 and not self._owner.drain):
+            return self._give_up(standby)
+        if not self._is_protected:
+            self._needs_learner = self._local.engine is not None  # the engine may only be slow to reply
+            return self._abandon(standby, fault)
+        if self._owner.is_shutting_down and fault in (None, STANDBY_SLOW):
+            return None  # there is no time for another sync
+        if fault or standby.drain or self.spec.move_to not in (None, standby.id):
+            return self._replace(standby, fault)
+        self.memory.chosen = None
+        self._needs_learner = bool(self.spec.learner) and self._was_unfit_recently()
+        return None
+
+    def release(self) -> a.Action | None:
+        """Clear the learner and the turn in the spec, unless this step has needed them. Call this last."""
+        spec, is_syncing = self.spec, self.record.standby is not None and not self._is_protected
+        if spec.learner and not self._needs_learner:
+            spec = replace(spec, learner=None)
+        if spec.move_term and not (self._needs_turn or is_syncing):
+            spec = replace(spec, move_term=0)
+        return None if spec is self.spec else self._write(spec)
+
+    # ------------------------------------------------------------ no standby
+
+    def _choose(self) -> Decision:
+        memory, hosts = self.memory, self._usable()
+        if self.record.cause is Cause.PROTECT:
+            memory.requested = self.spec.preferred_standby
+        if self._has_accepted(hosts):
+            return SetStandby(memory.chosen)
+        if self._awaits_former_owner(hosts):
+            self._needs_turn = True
+            return None
+        if not hosts:
+            refusal = self._refusal()
+            is_drained = self._owner.drain and refusal is None
+            self.problem = problems.drain_blocked(None) if is_drained else problems.no_standby(refusal)
+            return None
+        if awaited := self._awaited(hosts[0]):
+            self.problem = problems.awaiting_host(awaited.name, hosts[0].name)
+            return None
+        return self._prepare(hosts)
+
+    def _awaits_former_owner(self, hosts: list[Host]) -> bool:
+        former = self.placement.leaving_owner(self.uuid)
+        if former is None or (former.drain and not self._may_stay(former, hosts)):
+            return False
+        return self.is_before(self.memory.term_began + HANDOVER_LIMIT + (memory_bytes(self.spec) >> 30) * SECOND)
+
+    def _awaited(self, best: Host) -> Host | None:
+        """Return a host that should soon return, and would then finish much sooner than `best`. No wait is longer than
+        the sync to `best`, so a host that stays away at most doubles the unprotected time.
+        """
+        memory = self.memory
+        if best.id == memory.requested or self._owner.is_shutting_down:
+            return None
+        duration = sync_time(self._cost(best), memory.sync_rate)
+        for host in self._hosts.values():
+            if host == self._owner or not self._is_much_sooner(host, self._cost(best)) or self._failed_until(host):
+                continue
+            if host.drain in (None, Drain.SHUTDOWN) or self._may_stay(host, [best]):
+                reboots = host.id in memory.rebooting
+                limit = min(REBOOT_LIMIT, duration) if reboots else min(RETURN_LIMIT, duration // RETURN_SHARE)
+                if self.is_before(memory.term_began + limit):
+                    return host
+        return None
+
+    # ------------------------------------------------------------ a standby that does not protect the guest yet
+
+    def _abandon(self, standby: Host, fault: Problem | None) -> Decision:
+        """Replace the standby without a learner, if that does not delay the protection."""
+        memory, engine = self.memory, self._local.engine
+        if engine and engine.state is not EngineState.SYNCING:
+            return None
+        usable = self._usable()
+        if fault:
+            return self._change_to(usable)
+        cheap = [host for host in usable if self._is_cheap(host) and not host.drain and host.id not in memory.failures]
+        if standby.drain and cheap:
+            return self._change_to(cheap)
+        remaining = engine.remaining_bytes if engine else 0
+        # After a sync was abandoned in vain, one that is half complete is not put at risk.
+        is_kept = standby.id == memory.requested or (memory.wasted and 2 * remaining < self._cost(standby))
+        sooner = [] if is_kept else [host for host in usable if self._is_much_sooner(host, remaining)]
+        delay = ABANDON_DELAY + (0 if self._owner.is_shutting_down else memory.wasted)
+        decision = self._change_to([host for host in sooner if self.has_lasted(f"{host.id} is sooner", delay)])
+        memory.abandoned |= isinstance(decision, SetStandby)
+        return decision
+
+    def _change_to(self, hosts: list[Host]) -> Decision:
+        """Remove the standby once one of these hosts has accepted. _choose() then takes that host."""
+        return SetStandby(None) if self._has_accepted(hosts) else self._prepare(hosts)
+
+    # ------------------------------------------------------------ a working standby that has to go
+
+    def _give_up(self, standby: Host) -> Decision:
+        """Remove a standby that cannot wait for a learner. The order only matters if a sync follows."""
+        syncs = (not self._is_much_sooner(standby, self._cost(host)) for host in self._usable())
+        if self._is_protected and any(syncs) and ((action := self.request_turn()) or not self.has_turn):
+            return action
+        return SetStandby(None)
+
+    def _replace(self, standby: Host, fault: Problem | None) -> Decision:
+        """Make before break: the standby stays until its successor needs only the memory."""
+        memory, hosts = self.memory, self.successors()
+        is_urgent = fault not in (None, STANDBY_SLOW)  # the guest would not fail over as it is
+        if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
+            hosts = []
+        if fault and hosts:
+            self.problem = problems.standby_replaced(standby.name, fault)
+        elif standby.drain and all(map(self._failed_until, hosts)):
+            self.problem = problems.drain_blocked(self._refusal())
+        if self.spec.info.disks:
+            if (action := self.copy_disks(hosts)) or not self.caught_up:
+                return action
+            hosts = [host for host in hosts if host.id == self.caught_up]
+        if hosts and not is_urgent and ((action := self.request_turn()) or not self.has_turn):
+            memory.chosen = None
+            return action
+        decision = self._change_to(hosts)  # a learner is asked again, because its memory was not reserved
+        if isinstance(decision, SetStandby):
+            memory.successor = memory.chosen
+        return decision
+
+    def _lasting_fault(self) -> Problem | None:
+        """Return why the standby is to be replaced now, if another host accepts the guest."""
+        engine = self._local.engine
+        fault = standby_fault(self.uuid, engine, self.view.peers.get(self.record.standby or ""))
+        protected = engine is not None and engine.guest_state is GuestState.PROTECTED
+        due = self.memory.replacement.observe(self.record, fault, self.now, protected=protected)
+        return None if due is None or self.is_before(due) else fault
+
+    def _was_unfit_recently(self) -> bool:
+        last = self.memory.replacement.last_fault
+        return last is not None and self.is_before(last + LEARNER_HOLD)
+
+    # ------------------------------------------------------------ the learner
+
+    def successors(self) -> list[Host]:
+        """Return the hosts that can replace the standby now, best first."""
+        target = self.spec.move_to if self.spec.move_to != self.record.standby else None
+        return [host for host in self._usable() if not host.drain and target in (None, host.id)]
+
+    def copy_disks(self, hosts: list[Host]) -> a.Action | None:
+        """Keep the learner, or make the first of `hosts` that accepts the learner. See `caught_up` for the result."""
+        learner, chosen = self._hosts.get(self.spec.learner or ""), self.memory.chosen
+        if learner and self._local.learner and (learner in hosts or self._is_briefly_absent(learner)):
+            self._needs_learner = True
+            if not self.caught_up:
+                self.problem = self.problem or problems.learner_sync(learner.name)
+            return None
+        if chosen is None or not self._has_accepted(hosts):
+            return self._prepare(hosts)
+        if chosen != self.spec.learner:
+            return self._write(replace(self.spec, learner=chosen))
+        return a.StartLearner(self.uuid, self.spec, self._hosts[chosen])
+
+    @property
+    def caught_up(self) -> HostId | None:
+        """The learner that copy_disks() has kept, if it has the disks."""
+        report = self._local.learner
+        if self._needs_learner and report and (report.host, report.term) == (self.spec.learner, self.record.term):
+            return report.host if report.state is LearnerState.CAUGHT_UP else None
+        return None
+
+    def _is_briefly_absent(self, learner: Host) -> bool:
+        is_wanted = not learner.drain and self.spec.move_to in (None, learner.id)
+        is_absent = learner not in self.placement.candidates(self.uuid)
+        return is_wanted and is_absent and not self.has_lasted("learner absent", LEARNER_HOLD)
+
+    # ------------------------------------------------------------ one guest at a time
+
+    def request_turn(self) -> a.Action | None:
+        """Return the next step towards the guest's turn (move_queue.py), and set `has_turn` if it may move now."""
+        spec, queue, standby = self.spec, self.queue, self._hosts.get(self.record.standby or "")
+        self._needs_turn = True
+        has_deadline = self._owner.is_shutting_down or (standby is not None and standby.is_shutting_down)
+        if has_deadline and self.has_lasted("queued during a shutdown", move_queue.SHUTDOWN_WAIT):
+            self.has_turn = True
+            return None
+        others = [uuid for uuid, end in queue.turns.items() if uuid != self.uuid and self.is_before(end)]
+        if others or queue.requesting:
+            self.problem = problems.MOVE_QUEUED
+            self._needs_turn = spec.move_term == self.record.term and all(self.uuid < other for other in others)
+        elif spec.move_term == self.record.term:
+            self.has_turn = True
+        else:
+            queue.requesting = self.uuid
+            return self._write(replace(spec, move_term=self.record.term))
+        return None
+
+    # ------------------------------------------------------------ the candidates
+
+    def _usable(self) -> list[Host]:
+        """Return the hosts that can be asked now, best first, without the standby. Those that were unfit or have failed
+        repeatedly come last.
+        """
+        memory, failures = self.memory, self.memory.failures
+        ready = [
+            host
+            for host in self.placement.candidates(self.uuid, drained=True)
+            if host.id not in failures or not self.is_before(failures[host.id].until)
+        ]
+        undrained = [host for host in ready if not host.drain and not self._has_failed_recently(host)]
+        hosts = (host for host in ready if not host.drain or self._may_stay(host, undrained))
+        return sorted(
+            (host for host in hosts if host.id != self.record.standby),
+            key=lambda host: (self._failed_until(host), memory.replacement.replaced.get(host.id, 0)),
+        )
+
+    def _may_stay(self, drained: Host, others: list[Host]) -> bool:
+        """Return whether a drained host is to be the standby until a learner replaces it. One that the guest has left
+        is not used again, because the operator may be working on it, unless the guest would otherwise stop.
+        """
+        is_leaving = self.memory.last_peer in (None, drained.id) and len(self._hosts) > 2
+        is_needed = all(self._is_much_sooner(drained, self._cost(host)) for host in others)
+        return is_needed and (is_leaving or self._owner.is_shutting_down)
+
+    def _cost(self, host: Host) -> int:
+        """Return the bytes of a sync to a host, which may be down."""
+        report = self.view.peers.get(host.id)
+        is_ready = report is not None and report.can_be_standby
+        volumes = self.placement.report(host.id, self.uuid).volumes if is_ready else self.memory.volumes.get(host.id)
+        return bytes_to_sync(self.spec, self._local.volumes, volumes or {})
+
+    def _is_much_sooner(self, host: Host, other_bytes: int) -> bool:
+        return MUCH_SOONER * self._cost(host) <= other_bytes
+
+    def _is_cheap(self, host: Host) -> bool:
+        """Return whether no host could finish much sooner."""
+        return self._cost(host) < MUCH_SOONER * memory_bytes(self.spec)
+
+    def _has_failed_recently(self, host: Host) -> bool:
+        return host.id in self.memory.failures and self.memory.failures[host.id].is_recent(self.now)
+
+    def _failed_until(self, host: Host) -> int:
+        """Return the end of the back-off of a host that has failed repeatedly; otherwise 0."""
+        backoff = self.memory.failures.get(host.id)
+        return backoff.until if backoff and backoff.repeated and backoff.is_recent(self.now) else 0
+
+    def _has_accepted(self, hosts: list[Host]) -> bool:
+        return self.memory.prepared and any(host.id == self.memory.chosen for host in hosts)
+
+    def _prepare(self, hosts: list[Host]) -> a.Action | None:
+        """Ask the first host. If that is busy and not preferred, ask a later one whose sync is no longer."""
+        self.memory.chosen, self.memory.prepared = None, False
+        for host in hosts:
+            if self._cost(host) <= self._cost(hosts[0]) and self.placement.has_capacity(host.id, self.uuid):
+                self.memory.chosen = host.id
+                self.placement.reserve(host.id, self.spec)
+                return a.PrepareStandby(self.uuid, self.spec, host)
+            if host.id == self.spec.preferred_standby:
+                break
+        if hosts and self.record.standby is None:
+            self.problem = problems.SYNC_QUEUED
+        return None
+
+    def _refusal(self) -> Problem | None:
+        """Return why a host that is up does not accept the guest."""
+        for host in self.placement.candidates(self.uuid):
+            if backoff := self.memory.failures.get(host.id):
+                return backoff.problem
+        for id_, peer in self.view.peers.items():
+            if id_ in self._hosts and (fault := peer.problem or peer.guests.get(self.uuid, NO_REPORT).overdue):
+                return problems.standby_refused(self._hosts[id_].name, fault)
+        return None
+
+    def _write(self, spec: GuestSpec) -> a.Action:
+        return a.UpdateSpec(self.uuid, self.spec, spec)
