@@ -18,6 +18,8 @@ from typing import Final, Protocol
 from checkpointd.admin import daemons
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient
 from checkpointd.admin.cluster.guest_commands import Operations
+from checkpointd.admin.cluster.maintenance import Maintenance
+from checkpointd.admin.cluster.procedure import is_waiting
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon import history
@@ -44,6 +46,7 @@ from checkpointd.util.later_effects import continuing, later_effects
 # ns; the default in a pair, where an interrupted handover needs an operator. It allows for a start without a paused
 # domain, in which the toolstack reads all of the guest's memory.
 PAIR_TIMEOUT: Final = 300 * SECOND
+_REQUEST_ENDED: Final = "The request was cancelled or replaced. See `checkpointd history`."
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,10 @@ class _Move(Protocol):
     """A switchover that has been requested."""
 
     name: str  # of the guest
-    interval: float  # s between two polls
+
+    @property
+    def interval(self) -> float:
+        """The s between two polls."""
 
     def poll(self) -> _Moved | str | None:
         """Return the result, or else the current step if it is known. Raises a CheckpointdError if the guest has not
@@ -93,7 +99,7 @@ def switchover(run_dir: Path, state_dir: Path, guest: str, to: str | None, outpu
             _follow(_AgentMove(cluster, guest, to), output, deadline)
 
 
-def return_guests(cluster: Operations, host: str, output: Output, deadline: Deadline) -> None:
+def return_guests(cluster: Maintenance, host: str, output: Output, deadline: Deadline) -> None:
     """Undrain a host, and move back the guests that its drain has moved away. They move one at a time, so that only one
     is unprotected. Raises ClusterError if any has not moved, and ProtectionLostError at the `deadline` of `cluster`.
     """
@@ -241,28 +247,33 @@ class _AgentMove:
     def __init__(self, cluster: Operations, guest: str, to: str | None) -> None:
         self._cluster = cluster
         info, self._owner, self._target = self._cluster.request_move(guest, to)
-        self.name, self._uuid, self.interval = info.name, info.uuid, self._cluster.interval
+        self.name, self._uuid = info.name, info.uuid
+
+    @property
+    def interval(self) -> float:
+        return self._cluster.interval
 
     def poll(self) -> _Moved | str | None:
         uuid, target = self._uuid, self._target
-        if target == self._owner:
-            return _Moved(f"{self.name} already runs on {target.name}.")
         if (survey := self._cluster.poll(f"{self.name} has not moved yet")) is None:
             return None
         now, stored = survey.guest(uuid), survey.state.guests[uuid]
         if stored.record.owner == target.id and survey.is_running(uuid):
+            if target == self._owner:
+                return _Moved(f"{self.name} already runs on {target.name}.")
             return _Moved(f"{self.name} now runs on {target.name}{self._cluster.pause_of(target, uuid)}.")
-        ended = stored.spec.move_to is None and stored.record.owner != target.id
+        ended = target.id not in (stored.spec.move_to, stored.record.owner)
         if ended or self._cluster.is_stuck(survey, uuid):
             # The owner's report may be older than the spec.
             latest = self._cluster.poll(f"{self.name} has not moved yet") or survey
             self._cluster.withdraw_move(latest, uuid, target)
-            reason = latest.report(self._owner.id, uuid).problem or now.detail or "See `checkpointd history`."
+            problem = latest.report(self._owner.id, uuid).problem or now.detail
+            reason = problem if problem and not is_waiting(problem) else _REQUEST_ENDED
             error = ClusterError(f"{self.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
             if not ended:  # only the owner can rule that out
                 error.add_note("The request was withdrawn, but a handover that has already begun continues.")
             raise error
-        return now.detail.message if now.detail else None
+        return now.activity if now.detail or now.learner else None
 
     def report_protection(self) -> None:
         self._cluster.report_protection(self._uuid)

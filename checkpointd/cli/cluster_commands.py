@@ -14,6 +14,7 @@ from checkpointd.daemon.waiting import Deadline
 if TYPE_CHECKING:
     from checkpointd.admin.cluster.guest_commands import Operations
     from checkpointd.admin.cluster.lifecycle_commands import Lifecycle
+    from checkpointd.admin.cluster.maintenance import Maintenance
     from checkpointd.admin.cluster.procedure import Procedure
 
 _Procedure = TypeVar("_Procedure", bound="Procedure")
@@ -34,6 +35,13 @@ def operations(args: argparse.Namespace) -> AbstractContextManager[Operations]:
     from checkpointd.admin.cluster.guest_commands import Operations
 
     return _connected(args, Operations)
+
+
+def maintenance(args: argparse.Namespace) -> AbstractContextManager[Maintenance]:
+    """See _connected()."""
+    from checkpointd.admin.cluster.maintenance import Maintenance
+
+    return _connected(args, Maintenance)
 
 
 def lifecycle(args: argparse.Namespace) -> AbstractContextManager[Lifecycle]:

@@ -10,6 +10,7 @@ from uuid import UUID
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, Role, declare
 from checkpointd.cli.result import Result
+from checkpointd.daemon.units import parse_duration
 from checkpointd.ha import start_rules
 from checkpointd.ha.ownership import AcceptedVolume
 from checkpointd.ha.store import OwnershipStore
@@ -31,7 +32,7 @@ Manage the volumes that hold the disks of guests on this host.
   checkpointd disk resize GUEST
       On the guest's host, or any host of a cluster: grow the running guest's disks to the size of their volumes, and
       protect it again.
-  checkpointd disk quiesce GUEST [--timeout 30] -- COMMAND...
+  checkpointd disk quiesce GUEST [--timeout 30s] -- COMMAND...
       On the secondary's host: keep the volumes at one epoch while COMMAND takes a snapshot of them. The exit code is
       not 0 if COMMAND fails or the snapshot may be inconsistent."""
 GUEST = "name, domain ID or UUID of the guest"
@@ -74,7 +75,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     quiesce = action("quiesce", "keep a replica's volumes at one epoch while a command takes a snapshot")
     quiesce.add_argument("guest", help=GUEST)
     quiesce.add_argument("program", nargs="+", metavar="COMMAND", help="the command and its arguments, after --")
-    quiesce.add_argument("--timeout", type=float, default=30, help="seconds until writes resume (default: 30)")
+    quiesce.add_argument(
+        "--timeout", type=parse_duration, default="30s", metavar="TIME", help="time until writes resume (default: 30s)"
+    )
     declare(quiesce, Kind.CHANGE, on=Role.STANDBY, secret=("program",))
     for name, text in (("add", "attach a disk"), ("remove", "detach a disk"), ("vif", "admit a network interface")):
         added = action(name, f"for Xen's hotplug scripts: {text}")
@@ -95,7 +98,7 @@ def run(args: argparse.Namespace) -> int:
 
         if args.action == "resize":
             return disk_online.resize(args.run_dir, args.guest, args.result)
-        return disk_online.quiesce(args.run_dir, args.guest, args.program, round(args.timeout * 1e9), args.result)
+        return disk_online.quiesce(args.run_dir, args.guest, args.program, args.timeout, args.result)
     if args.action == "list":
         _list(args.state_dir, args.result)
     elif args.action == "accept":

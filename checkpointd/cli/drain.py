@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import argparse
-from typing import Final
 
 from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
-from checkpointd.daemon.units import format_duration, parse_duration
-
-SHUTDOWN_TIMEOUT: Final = parse_duration("5m")  # ns; a guest may first need a copy to a new standby
 
 DESCRIPTION = """\
-Empty a host for maintenance. Each of its guests switches over to its standby, with its connections intact. Guests of
-which it is the standby get another one, or run unprotected if there is none. Stopped guests stay. Run this on any host.
+Empty a host for maintenance. Each of its guests switches over to its standby, with its connections intact. A third host
+then receives the disks while the guests stay protected, and replaces the drained one for one guest at a time. Stopped
+guests move too. Run this on any host.
 
-The host stays drained, also after a reboot, until `checkpointd undrain`. The exit code is 0 once it is empty."""
+The exit code is 0 once the guests are protected without the host. With two hosts they cannot be: the command names them
+first, also with --dry-run.
+
+The host stays drained, also after a reboot. Interrupting this command does not end the drain; `checkpointd undrain`
+does. A reboot alone needs no drain, and copies no disks."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -26,7 +27,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="for checkpointd.service: if this host is shutting down, drain it until its next boot",
     )
-    cluster_commands.add_arguments(parser, f"no limit; {format_duration(SHUTDOWN_TIMEOUT)} with --shutdown")
+    cluster_commands.add_arguments(parser)
     declare(parser, Kind.CHANGE, dry_run=True)
 
 
@@ -34,13 +35,11 @@ def run(args: argparse.Namespace) -> int:
     from checkpointd.cluster.local import services
     from checkpointd.cluster.membership import Membership
 
-    if args.shutdown:  # systemd also runs ExecStop when only the agent is restarted
-        if Membership.load(args.state_dir) is None or not services.is_shutting_down():
-            return 0
-        args.timeout = args.timeout or SHUTDOWN_TIMEOUT
-    with cluster_commands.operations(args) as operations:
+    if args.shutdown and (Membership.load(args.state_dir) is None or not services.is_shutting_down()):
+        return 0  # systemd also runs ExecStop when only the agent is restarted
+    with cluster_commands.maintenance(args) as maintenance:
         if args.shutdown:
-            operations.drain_for_shutdown()
+            maintenance.drain_for_shutdown()
         else:
-            operations.drain(args.host)
+            maintenance.drain(args.host)
     return 0

@@ -27,8 +27,8 @@ Show state changes with their reasons, oldest first. Times are UTC. Each host ke
 acknowledged.
 
 On a member of a cluster, merge the events of all reachable hosts: changes of ownership, failovers and switchovers with
-their duration, and outages of hosts and etcd. Otherwise show the guests that this host is or was the primary or
-secondary of.
+their duration, losses of protection, copies to a learner, and outages of hosts and etcd. Otherwise show the guests that
+this host is or was the primary or secondary of.
 
 Each command that can change something is shown with its user and its outcome."""
 
@@ -101,11 +101,17 @@ def of_guest(guest: str | None, events: Sequence[tuple[str, StateChange]]) -> li
 
 
 def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, StateChange]]:
-    """Return the commands, the agents' events and the daemons' outcomes. An outage is returned only once."""
+    """Return the commands, the agents' events, the daemons' outcomes, and each loss of protection that no new term
+    has shown. An outage is returned only once.
+    """
     shown, last_seen = [], dict[tuple[str, str], float]()
+    protected: dict[str, bool] = {}  # by UUID, according to the events that are shown
     for host, event in events:
         if event.command:
             wanted = True
+        elif _is_unprotected(event):
+            wanted = protected.get(event.uuid, event.before == "protected")
+            protected[event.uuid] = False
         elif event.role != "agent":
             wanted = bool(event.duration_ns) or event.state in ("protected", "failed", *history.COLO_STATES)
             wanted |= event.role == history.DRILL_ROLE
@@ -116,7 +122,15 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
             last_seen[event.state, event.reason] = event.time
         if wanted:
             shown.append((host, event))
+        if event.state in ("protected", "handed-over") or event.state.startswith("term "):
+            protected[event.uuid] = event.state == "protected"
     return shown
+
+
+def _is_unprotected(event: StateChange) -> bool:
+    """Return whether a primary has entered a state in which it does not protect its guest, other than by a handover."""
+    others = ("protected", "handed-over", "failed", *history.COLO_STATES)
+    return event.role == "primary" and event.state not in others and not event.duration_ns
 
 
 def _summarize(event: StateChange) -> str:
@@ -125,6 +139,8 @@ def _summarize(event: StateChange) -> str:
         text = f"Running again after {event.duration_ns / SECOND:.2f} s."
         if event.code == "yielded":  # no other event names the cause
             text += f" {event.reason}"
+    elif _is_unprotected(event):
+        text = f"No longer protected. {event.reason}".strip()
     else:
         text = "Protected." if event.state == "protected" else event.reason
     return f"{event.guest or event.uuid}: {text}" if event.uuid else text

@@ -23,6 +23,7 @@ from checkpointd.daemon.status import (
     queued_note,
 )
 from checkpointd.daemon.units import MINUTE, SECOND, format_share, format_size
+from checkpointd.ha.schema import Drain
 from checkpointd.util.domain_info import ArbiterKind
 
 HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE", "LATENCY")
@@ -30,6 +31,7 @@ HEADING_INDENT: Final = 8  # columns of a label in the heading
 DETAIL_INDENT: Final = 16  # columns of a label in the details
 MIN_WAIT_SHOWN: Final = SECOND  # ns; output always waits for part of an interval
 DROPS_SHOWN_FOR: Final = 10 * MINUTE  # ns after the last dropped packet
+DRAINS: Final = {Drain.OPERATOR: "drained", Drain.SHUTDOWN: "rebooting", Drain.BOTH: "drained, rebooting"}
 LATENCY_LIMITS: Final = {
     LatencyLimit.CHECKPOINT: "the duration of a checkpoint",
     LatencyLimit.MAX_OVERHEAD: "--max-overhead",
@@ -80,7 +82,7 @@ def _host(host: HostSummary) -> str:
     state = {True: "up", False: "down", None: "unknown" if host.id else "not connected"}[host.up]
     if host.problem:
         state = "unfit" if host.reachable else "unreachable"
-    return f"{host.name} {state}{' (drained)' if host.drain else ''}"
+    return f"{host.name} {state}" + (f" ({DRAINS[host.drain]})" if host.drain else "")
 
 
 def _etcd(etcd: EtcdSummary) -> str:
@@ -122,6 +124,7 @@ def _details(guest: GuestSummary, now: float) -> Iterator[Field]:
     yield "State", guest.state
     yield "Host", guest.host
     yield "Standby", guest.standby or "none"
+    yield "Learner", f"{guest.learner.host} ({guest.learner.state})" if guest.learner else ""
     yield "Term", f"{guest.term} ({guest.cause})" if guest.cause else str(guest.term)
     yield "Arbiter", guest.arbiter
     yield "Options", " ".join(guest.options)
@@ -226,6 +229,10 @@ def _general_notes(status: Status) -> Iterator[str]:
 def _guest_notes(guest: GuestSummary) -> Iterator[str]:
     if guest.detail:
         yield str(guest.detail)
+    if guest.learner and guest.learner.note not in str(guest.detail):
+        yield guest.learner.note
+    if guest.moving_to and guest.state is not GuestState.SWITCHING:
+        yield f"A move to {guest.moving_to} is in progress."
     for problem in (guest.split_brain, guest.start_refusal, guest.edited_file):
         if problem and problem.message not in str(guest.detail):
             yield f"On this host: {problem}" if guest.arbiter is ArbiterKind.PAIR else str(problem)

@@ -9,7 +9,8 @@ from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon.waiting import Deadline
 
 DESCRIPTION = """\
-Let a drained host be a standby again. Unprotected guests are copied to it. Run this on any host.
+Let a drained host be a standby again. Unprotected guests are copied to it, and the rest of an incomplete drain is
+cancelled. Run this on any host.
 
 With --return-guests, the guests that its drain or its reboot has moved away switch over to it, one at a time."""
 
@@ -26,11 +27,11 @@ def run(args: argparse.Namespace) -> int:
     from checkpointd.admin.switchover import return_guests
 
     deadline = Deadline(args.timeout)
-    with cluster_commands.operations(args) as operations:
+    with cluster_commands.maintenance(args) as maintenance:
         if args.return_guests:
-            return_guests(operations, args.host, args.result, deadline)
+            return_guests(maintenance, args.host, args.result, deadline)
         else:
-            operations.undrain(args.host)
+            maintenance.undrain(args.host)
         if args.wait:
-            operations.await_all_protected()
+            maintenance.await_all_protected()
     return 0

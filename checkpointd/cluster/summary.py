@@ -19,6 +19,7 @@ from checkpointd.cluster.reports import (
     EngineState,
     GuestReport,
     HostReport,
+    LearnerState,
     ReplicaReport,
     ReplicaState,
 )
@@ -72,6 +73,27 @@ class HostSummary:
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LearnerSummary:
+    """The host that receives a guest's disks in order to become its standby. The guest cannot fail over to it."""
+
+    host: str  # its name
+    state: LearnerState  # `syncing`, `caught-up` or `failed`
+    remaining_bytes: int = 0  # of the disks, still to be compared or copied
+    problem: Problem | None = None  # why the copy has failed, or is interrupted
+
+    @property
+    def note(self) -> str:
+        """The state of the copy, in one or more sentences."""
+        if self.problem:
+            return f"The copy of the disks to {self.host} has stopped. {self.problem.message}"
+        if self.state is LearnerState.CAUGHT_UP:
+            return f"{self.host} has received the disks."
+        left = f": {-(-self.remaining_bytes >> 20):,}MiB left" if self.remaining_bytes else ""
+        return f"Copying the disks to {self.host}{left}."
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GuestSummary:
     """A guest, with its owner and its standby."""
 
@@ -86,6 +108,8 @@ class GuestSummary:
     start_refusal: Problem | None = None  # why a guest of a pair that has no daemon here must not boot here
     host: str  # the name of its owner, or `unknown`
     standby: str | None = None  # the name of its standby
+    learner: LearnerSummary | None = None  # its next standby, during planned work
+    moving_to: str | None = None  # the name of the target of a requested switchover
     term: int = 0  # increases with each change of the owner or the standby
     cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
     lag_ns: int | None = None  # the work that a failover would lose; null also if it would promote the secondary VM
@@ -109,7 +133,28 @@ class GuestSummary:
         """Whether a sync or a change of host is in progress. A resync may block the output until it completes."""
         primary = self.primary
         resyncing = primary and primary.state in _BEFORE_PROTECTION and not primary.peer_lost
-        return bool(resyncing) if self.state is GuestState.BLOCKED else self.state in _IN_PROGRESS
+        if self.state is GuestState.BLOCKED:
+            return bool(resyncing)
+        return self.state in _IN_PROGRESS or (self.learner is not None and self.learner.state is LearnerState.SYNCING)
+
+    @property
+    def remaining_bytes(self) -> int | None:
+        """What is left of the sync to its standby, or else to its learner. None: there is none, or it is not known."""
+        if self.primary and self.primary.sync:
+            return self.primary.sync.remaining_bytes
+        return self.learner.remaining_bytes if self.learner else None
+
+    @property
+    def activity(self) -> str:
+        """What a command that waits for the guest shows as its progress."""
+        if self.learner and (self.detail is None or self.state is GuestState.STOPPED):
+            return self.learner.note
+        return self.detail.message if self.detail else f"It is {self.state}."
+
+    @property
+    def awaits_reboot(self) -> bool:
+        """Whether it gets no standby for now, because the best host has announced its reboot."""
+        return self.detail is not None and self.detail.code == "awaiting-host"
 
     @property
     def needs_only_spare_quorum(self) -> bool:
@@ -312,6 +357,9 @@ class _GuestView:
         overdue = next((each for each in self._guest_obstacles() if each.code == "action-overdue"), None)
         if detail and overdue and detail != overdue:  # a boot that hangs is still a boot
             detail = replace(detail, message=f"{detail.message} {overdue.message}", hint=detail.hint or overdue.hint)
+        learner, target = self._learner(), self._spec.move_to
+        if learner and detail and detail.code == "learner-sync":
+            detail = replace(detail, message=learner.note)
         return GuestSummary(
             name=self._spec.name,
             uuid=self._uuid,
@@ -322,6 +370,8 @@ class _GuestView:
             edited_file=next(self._edited_files(), None),
             host=self._owner_name,
             standby=self._standby_name,
+            learner=learner,
+            moving_to=host_name(self._state, target) if target and target != self.record.owner else None,
             term=self.record.term,
             cause=self.record.cause,
             lag_ns=lag_ns(state, self._primary, self._secondary),
@@ -329,6 +379,17 @@ class _GuestView:
             options=tuple(f"--{name}={value}" for name, value in sorted(self._spec.options.items())),
             primary=self._primary,
             replica=self._secondary,
+        )
+
+    def _learner(self) -> LearnerSummary | None:
+        report = self._owner.learner if self._owner else None
+        if report is None or report.term != self.record.term:
+            return None
+        return LearnerSummary(
+            host=host_name(self._state, report.host),
+            state=report.state,
+            remaining_bytes=report.remaining_bytes,
+            problem=report.problem,
         )
 
     def _guest_obstacles(self) -> Iterator[Problem]:

@@ -14,6 +14,11 @@ def status(text: str) -> str:
     return "STATUS=" + text.replace("\n", " ")
 
 
+def extend_timeout(seconds: float) -> str:
+    """Return the message for notify() that lets the service's start or stop take at least this much longer."""
+    return f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}"
+
+
 def notify(*messages: str) -> bool:
     """Send messages such as READY to systemd. Return False if they cannot be sent, as without systemd."""
     address = os.environ.get("NOTIFY_SOCKET", "")

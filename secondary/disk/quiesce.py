@@ -83,7 +83,7 @@ class VolumeQuiescer:
         StateError if the volumes are not consistent. Raises StateError if they are already quiesced, and UsageError.
         """
         if not 0 < timeout_ns <= MAX_TIMEOUT_NS:
-            raise UsageError(f"--timeout must be between 0 and {MAX_TIMEOUT_NS // 10**9} s.")
+            raise UsageError(f"--timeout must be between 0s and {MAX_TIMEOUT_NS // 10**9}s.")
         if self.holds(journal_full=False):
             raise StateError("The volumes are already quiesced by another command. Retry when it has finished.")
         now = self._clock()

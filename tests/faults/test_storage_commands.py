@@ -63,7 +63,7 @@ def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp
         site.disk(
             "quiesce",
             "--timeout",
-            "300",
+            "300s",
             "--",
             "sh",
             "-c",
@@ -71,9 +71,9 @@ def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp
         )
         == 0
     )
-    assert site.disk("quiesce", "--timeout", "300", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
+    assert site.disk("quiesce", "--timeout", "300s", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
     outlasts = f"cp {volume} {snapshot}; while cmp -s {volume} {snapshot}; do sleep 0.05; done"
-    assert site.disk("quiesce", "--timeout", "0.1", "--", "sh", "-c", outlasts) == StateError.exit_code
+    assert site.disk("quiesce", "--timeout", "100ms", "--", "sh", "-c", outlasts) == StateError.exit_code
 
 
 @pytest.mark.expiring("cli.disk_online.CAPACITY_TIMEOUT", after=0)

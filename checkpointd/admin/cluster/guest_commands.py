@@ -1,6 +1,6 @@
-"""The operator's commands for a cluster: protect, unprotect, drain, undrain, and the request of switchover.
+"""The operator's commands for a cluster: protect, unprotect, and the request of switchover.
 
-A command validates its input, changes one spec or host in etcd, wakes the agents, and then watches their reports. The
+A command validates its input, changes one spec in etcd, wakes the agents, and then watches their reports. The
 agents do the work, so it continues if the command is interrupted. An error that is raised before any change includes
 "Nothing was changed."
 """
@@ -22,7 +22,7 @@ from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import VolumeRecord
-from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host
+from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import selector
 from checkpointd.util.domain_info import DomainInfo
@@ -133,6 +133,8 @@ class Operations(Procedure):
             if survey.guest(uuid).primary:
                 self._require_reloadable(spec, survey.owner(uuid))
         needs_standby = guest.record.standby is None and spec.desired is Desired.RUNNING
+        if wanted is None and survey.guest(uuid).awaits_reboot:  # any other host would need a full copy of the disks
+            needs_standby = False
         prefers_other = wanted is not None and wanted.id not in (guest.record.standby, spec.preferred_standby)
         admits = needs_standby or (wanted is not None and wanted.id != guest.record.standby)
         if wanted and admits:
@@ -324,20 +326,29 @@ class Operations(Procedure):
             heading = "Volumes may remain on these hosts. Repeat the command once that is resolved."
             raise ClusterError("\n  ".join([heading, *failures]))
 
-    # ------------------------------------------------------------ switchover and drain
+    # ------------------------------------------------------------ switchover
 
     def request_move(self, guest: str, to: str | None) -> tuple[DomainInfo, Host, Host]:
         """Request that the owner's agent hands a guest over to the host `to`, by default its standby. The agent first
-        makes `to` the standby. Return the guest, its owner and the target, without waiting for the move. If
-        the guest already runs on `to`, nothing is requested.
+        makes `to` the standby. Return the guest, its owner and the target, without waiting for the move.
+
+        Nothing is requested if that move is in progress. If the guest runs on `to`, any other move is cancelled.
         """
         survey = self._begin()
         uuid = self._select(survey, guest)
-        target = survey.host(to) if to else None
         stored = survey.state.guests[uuid]
-        stays = stored.spec.move_to is None and survey.guest(uuid).state is not GuestState.SWITCHING
-        if target and target.id == stored.record.owner and not target.drain and stays and survey.is_running(uuid):
+        target = survey.host(to) if to else survey.state.hosts.get(stored.spec.move_to or "")
+        owner = survey.state.hosts.get(stored.record.owner)
+        if target and owner and target.id == stored.spec.move_to:
             self._output.plan(None)
+            self._requested(survey, stored.spec)
+            return stored.spec.info, owner, target
+        while target and self._is_switching(survey, uuid):  # too late to cancel; the result decides what is left to do
+            self._deadline.sleep(self.interval, f"{stored.spec.name} is being moved or booted. {UNCHANGED}")
+            survey = self._begin()
+        stays = survey.is_running(uuid) and survey.guest(uuid).state is not GuestState.SWITCHING
+        if target and target.id == survey.state.guests[uuid].record.owner and stays:
+            self._cancel_move(survey, uuid)
             return stored.spec.info, target, target
         while self._may_become_protected(survey, uuid):
             time.sleep(self.interval)
@@ -362,6 +373,21 @@ class Operations(Procedure):
         self._update(survey, uuid, lifecycle.move(spec, target.id), prepared)
         return spec.info, owner, target
 
+    def _is_switching(self, survey: Survey, uuid: str) -> bool:
+        """Return whether to wait for the end of a handover, a failover or a boot."""
+        is_switching = survey.guest(uuid).state is GuestState.SWITCHING
+        return not self._has_lasted(f"switching {uuid}", is_switching) and is_switching
+
+    def _cancel_move(self, survey: Survey, uuid: str) -> None:
+        """Keep a guest on its owner. Raises ClusterError if that is drained."""
+        stored, guest, owner = survey.state.guests[uuid], survey.guest(uuid), survey.owner(uuid)
+        if owner.drain:
+            raise ClusterError(f"{owner.name} is drained. {UNCHANGED} Run `checkpointd undrain {owner.name}`.")
+        self._output.plan(f"cancel the move of {guest.name} to {guest.moving_to}" if guest.moving_to else None)
+        if guest.moving_to:
+            self._update(survey, uuid, replace(stored.spec, move_to=None), record=stored.record)
+            self._output.line(f"The move of {guest.name} to {guest.moving_to} is cancelled.")
+
     def withdraw_move(self, survey: Survey, uuid: str, target: Host) -> None:
         """Withdraw the request of request_move(). A handover that has begun is not affected."""
         self._modify(
@@ -374,7 +400,7 @@ class Operations(Procedure):
             guest = survey.guest(uuid)
             if guest.can_move or guest.state is GuestState.STOPPED or self.is_stuck(survey, uuid):
                 return
-            self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
+            self._output.progress(f"{guest.name}: {guest.activity}")
 
     def _may_become_protected(self, survey: Survey, uuid: str) -> bool:
         """Return whether to wait for a guest that has a standby and is not protected. On a busy host, one late
@@ -383,105 +409,7 @@ class Operations(Procedure):
         guest = survey.guest(uuid)
         settled = (GuestState.PROTECTED, GuestState.SWITCHING, GuestState.STOPPED)
         is_late = guest.standby is not None and guest.state not in settled
-        return is_late and not guest.can_move and not self._has_lasted("late checkpoint", True)
-
-    def drain(self, name: str) -> None:
-        """Move the guests and replicas of a host to the others, and wait until it has none."""
-        survey = self._begin()
-        host = survey.host(name)
-        running = [
-            each.name for each in survey.summary.guests if each.host == name and each.state is not GuestState.STOPPED
-        ]
-        if running and not survey.alternatives_to(host.id):
-            raise ClusterError(
-                f"No other host is up and undrained, so {', '.join(running)} cannot move. {UNCHANGED} Start or undrain "
-                "another host, or shut the guests down."
-            )
-        self._set_drain(survey, host, Drain.OPERATOR)
-        self._await_empty(survey, host, shutdown=False)
-
-    def drain_for_shutdown(self) -> None:
-        """Drain this host until its next boot, unless an operator has drained it."""
-        survey = self._begin()
-        if host := survey.state.hosts.get(self._client.host):
-            self._set_drain(survey, host, host.drain or Drain.SHUTDOWN)
-            self._await_empty(survey, host, shutdown=True)
-
-    def _await_empty(self, survey: Survey, host: Host, *, shutdown: bool) -> None:
-        """Wait until a drained host has no guest or replica."""
-        pending = survey.guests_on(host.id)
-        owned = {uuid for uuid in pending if survey.state.guests[uuid].record.owner == host.id}
-        failures, seen = [], set(pending)
-        for survey in self._surveys(f"{host.name} is not empty yet"):
-            if host.id in survey.state.hosts and not survey.state.hosts[host.id].drain:
-                raise ClusterError(f"Another command has undrained {host.name}. See `checkpointd history`.")
-            pending += [uuid for uuid in survey.guests_on(host.id) if uuid not in seen]  # chosen just before the drain
-            seen.update(pending)
-            for uuid in list(pending):
-                guest, record = survey.guest(uuid), survey.state.guests[uuid].record
-                left = host.name not in (guest.host, guest.standby) and host.id not in (record.owner, record.standby)
-                if guest.state is GuestState.STOPPED:
-                    if record.owner == host.id:
-                        self._output.line(f"{guest.name} is stopped, and stays on {host.name}.")
-                elif left and uuid not in owned:
-                    self._output.line(f"{guest.name}: {host.name} is no longer its standby.")
-                elif left and survey.is_running(uuid) and survey.report(host.id, uuid).domain is DomainState.ABSENT:
-                    pause = self.pause_of(survey.host(guest.host), uuid)
-                    self._output.line(f"{guest.name} -> {guest.host}{pause}.")
-                elif self.is_stuck(survey, uuid):
-                    failures.append(f"{guest.name}: {guest.detail}")
-                else:
-                    continue
-                pending.remove(uuid)
-            if not pending:
-                break
-            self._output.progress(f"Waiting for {', '.join(survey.guest(uuid).name for uuid in pending)}.")
-        ends_at_boot = shutdown and host.drain is not Drain.OPERATOR
-        end = f"{host.name} has booted" if ends_at_boot else f"`checkpointd undrain {host.name}`"
-        if failures:
-            consequence = "Its guests go down with it." if shutdown else f"The agents keep trying, until {end}."
-            heading = f"{host.name} is not empty. {consequence}"
-            raise ClusterError("\n  ".join([heading, *failures]))
-        self._output.line(f"{host.name} is empty.")
-        if len(survey.alternatives_to(host.id)) < 2 and any(map(survey.is_running, survey.state.guests)):
-            self._output.line(f"No other standby is available. The guests are unprotected until {end}.")
-
-    def undrain(self, name: str, *, returning: bool = False) -> list[str]:
-        """Let a host be a standby again. Return the UUIDs of the running guests that its drain has moved away.
-        `returning`: the caller moves them back.
-        """
-        survey = self._begin()
-        host = survey.host(name)
-        guests = sorted(survey.state.guests.values(), key=lambda each: each.spec.name)
-        away = {each.spec.info.uuid: each.spec.name for each in guests if lifecycle.returns_to(each, host.id)}
-        names = ", ".join(away.values())
-        if away and returning:
-            self._output.plan(f"undrain {host.name}, and move {names} to it")
-        self._set_drain(survey, host, None)
-        self._output.line(f"{host.name} can be a standby again.")
-        if away and not returning:
-            self._output.line(f"To move {names} back, run `checkpointd undrain {host.name} --return-guests`.")
-        elif away:
-            self._await_standbys(host.name)
-        elif returning:
-            self._output.line("No running guest has to move back.")
-        return list(away)
-
-    def await_all_protected(self) -> None:
-        """Wait until every guest that should run is protected."""
-        for survey in self._surveys("Not all guests are protected yet"):
-            self._specs = {uuid: guest.spec for uuid, guest in survey.state.guests.items()}
-            pending = [
-                each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
-            ]
-            if not pending:
-                break
-            stuck = [each for each in pending if self._stays_unprotected(survey, each.uuid)]
-            if stuck == pending:
-                reasons = (f"{each.name}: {each.detail}" for each in stuck)
-                raise ProtectionLostError("\n  ".join(["Not all guests are protected.", *reasons]))
-            self._output.progress(f"Waiting for {', '.join(each.name for each in pending)}.")
-        self._output.line("All guests are protected.")
+        return is_late and not guest.can_move and not self._has_lasted(f"late checkpoint {uuid}", True)
 
     def pause_of(self, host: Host, uuid: str) -> str:
         """Format how long the guest's last move to `host` has taken; empty if that is not known."""
@@ -496,9 +424,3 @@ class Operations(Procedure):
             raise ClusterError(f"{host.name} is drained. {UNCHANGED} Run `checkpointd undrain {host.name}`.")
         if host.id not in survey.reports:
             raise ClusterError(f"{host.name} is unreachable. {UNCHANGED} Start it or its agent.")
-
-    def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
-        new = replace(host, drain=drain)
-        self._output.plan(None if new == host else f"{'drain' if drain else 'undrain'} {host.name}")
-        self._commit(survey, new, lambda: new == host or self._client.store.update_host(host, new) == new)
-        self._output.changed |= new != host

@@ -438,6 +438,10 @@ def _require_no_role(state: ClusterState, host: HostId, name: str, *, is_up: Cal
         raise ClusterError(
             f"{name} is the standby of {_listed(replicas)}. Nothing was changed. Run `checkpointd drain {name}` first."
         )
+    if (copies := [each.spec.name for each in managed if each.spec.learner == host]) and is_up():
+        raise ClusterError(
+            f"{name} is the learner of {_listed(copies)}. Nothing was changed. Run `checkpointd drain {name}` first."
+        )
 
 
 def _listed(names: Sequence[str]) -> str:

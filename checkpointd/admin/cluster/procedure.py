@@ -6,27 +6,38 @@ Procedure derives from the entries that it has written what the agents continue 
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Final, Self
 
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
-from checkpointd.cluster.machine import problems
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha import requests
-from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
+from checkpointd.ha.schema import Desired, Drain, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.errors import CheckpointdError, ClusterError, RefusedError
+from checkpointd.util.problem import Problem
 
 POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
+LONG_WAIT: Final = 60.0  # s after which a command is probably waiting for a copy, which can take hours
+LONG_POLL: Final = 2.0  # s between two surveys from then on
 # s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
 # problem from before the command takes as long to disappear.
 PATIENCE: Final = 10.0
 WRITE_ATTEMPTS: Final = 10  # more than the writes of an agent in one failover or boot
-# The details of a guest that waits for its turn.
-_QUEUED: Final = ("awaiting-standby", problems.SYNC_QUEUED.code, problems.AWAITING_FAILOVER.code)
+# The details of a guest that waits for its turn, or for a step that the agents limit.
+_QUEUED: Final = (
+    "awaiting-standby",
+    "sync-queued",
+    "move-queued",
+    "learner-sync",
+    "awaiting-host",
+    "awaiting-failover",
+)
 _CONFLICT: Final = "An agent or another command has just changed the same entry."
 
 
@@ -35,7 +46,7 @@ class Procedure:
 
     def __init__(self, client: ClusterClient, output: Output, deadline: Deadline) -> None:
         self._client, self._output, self._deadline = client, output, deadline
-        self.interval = POLL * client.factor  # s between two polls
+        self._started = time.monotonic()
         self._true_since: dict[str, float] = {}  # see _has_lasted()
         self._latest: Survey | None = None
         self._is_frozen = False  # at the last poll()
@@ -61,6 +72,14 @@ class Procedure:
             )
         elif tasks:
             error.add_note(f"The agents continue to {', and to '.join(tasks)}. See `checkpointd status`.")
+            for command in self._cancelling_commands(self._latest):
+                error.add_note(f"To cancel that, run `checkpointd {command}`.")
+
+    def _cancelling_commands(self, survey: Survey) -> Iterator[str]:
+        yield from (f"undrain {host.name}" for host in self._hosts.values() if host.drain is Drain.OPERATOR)
+        for uuid, spec in self._specs.items():
+            if spec.move_to and spec.move_to != (owner := survey.state.guests[uuid].record.owner):
+                yield f"switchover {shlex.quote(spec.name)} --to {host_name(survey.state, owner)}"
 
     # ------------------------------------------------------------ protection
 
@@ -93,7 +112,7 @@ class Procedure:
                 break
             if self._stays_unprotected(survey, uuid) or guest.state is GuestState.STOPPED:
                 return f"{guest.name} is {guest.state}. {guest.detail}"
-            self._output.progress(f"{guest.name}: {guest.detail.message if guest.detail else guest.state}")
+            self._output.progress(f"{guest.name}: {guest.activity}")
         return None
 
     def report_protection(self, uuid: str) -> None:
@@ -123,8 +142,18 @@ class Procedure:
     ) -> None:
         """Replace the spec that is in `survey`. `record`: only if the guest still has this one."""
         old = survey.state.guests[uuid].spec
-        store = self._client.store
-        self._commit(survey, new, lambda: new == old or store.update_spec(uuid, old, new, record) == new, prepared)
+
+        def write() -> bool:
+            expected = old
+            for _ in range(WRITE_ATTEMPTS):
+                wanted = _with_progress_of(expected, new)
+                found = self._client.store.update_spec(uuid, expected, wanted, record)
+                if found is None or found == expected or found != _with_progress_of(found, old):
+                    return found == wanted
+                expected = found
+            return False
+
+        self._commit(survey, new, lambda: new == old or write(), prepared)
         self._output.changed |= new != old
 
     def _modify(self, survey: Survey, uuid: str, change: Callable[[Guest], GuestSpec]) -> GuestSpec:
@@ -168,6 +197,11 @@ class Procedure:
 
     # ------------------------------------------------------------ waiting
 
+    @property
+    def interval(self) -> float:
+        """The s between two polls."""
+        return (POLL if time.monotonic() - self._started < LONG_WAIT else LONG_POLL) * self._client.factor
+
     def _surveys(self, incomplete: str) -> Iterator[Survey]:
         """Yield the current state at every poll. Raises at the timeout, or if etcd is lost or frozen meanwhile."""
         while True:
@@ -197,7 +231,7 @@ class Procedure:
         problem = guest.detail
         if guest.needs_only_spare_quorum:  # which delays no action of an agent
             problem = survey.report(survey.state.guests[uuid].record.owner, uuid).problem
-        has_problem = problem is not None and problem.code not in _QUEUED
+        has_problem = problem is not None and not is_waiting(problem)
         return self._has_lasted(uuid, has_problem and not guest.is_progressing)
 
     def _stays_unprotected(self, survey: Survey, uuid: str) -> bool:
@@ -211,6 +245,16 @@ class Procedure:
         if not condition:
             self._true_since.pop(key, None)
         return condition and now - self._true_since.setdefault(key, now) >= PATIENCE * self._client.factor
+
+
+def is_waiting(problem: Problem) -> bool:
+    """Return whether a guest's problem ends without an operator."""
+    return problem.code in _QUEUED
+
+
+def _with_progress_of(source: GuestSpec, spec: GuestSpec) -> GuestSpec:
+    """Return `spec` with the fields in which the owner records a move. Their changes conflict with no request."""
+    return replace(spec, learner=source.learner, move_term=source.move_term)
 
 
 def _remaining_task(survey: Survey, spec: GuestSpec) -> str | None:

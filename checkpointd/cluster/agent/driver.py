@@ -645,6 +645,8 @@ class Agent(Closing):
             before = old.guests[uuid].stored if old and uuid in old.guests else None
             if guest.stored and guest.stored.is_owner and not (before and before.record == guest.stored.record):
                 self._events.term_began(self._cache.state, uuid, before.record if before else None, guest.stored.record)
+            self._events.learner(self._cache.state, uuid, guest.learner)
+            self._events.protection(self._cache.state, uuid, guest.engine, self._clock())
 
     def _ensure_secondary(self) -> None:
         if self._has_left():

@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import assert_never
+from typing import Final, assert_never
 
 from checkpointd.cluster.machine import actions as a
+from checkpointd.cluster.reports import EngineReport, EngineState, LearnerReport, LearnerState
 from checkpointd.cluster.summary import host_name
 from checkpointd.daemon.history import StateChange
+from checkpointd.daemon.states import GuestState
+from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import ClusterState, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.problem import Problem
 
 log = logging.getLogger(__name__)
+
+# ns for which a guest that is still replicated must be unprotected until that is recorded. On a busy host, late
+# checkpoints would otherwise displace all other events.
+UNPROTECTED_MIN: Final = 5 * SECOND
 
 
 def _roles(state: ClusterState, record: TermRecord) -> str:
@@ -122,6 +129,8 @@ class EventLog:
         self._failures: dict[str, Problem] = {}  # of that action
         self._problems: dict[str, Problem | None] = {}  # the last one that the reconciler has reported
         self._crashes: dict[str, int] = {}  # the last count that it has reported
+        self._learners: dict[str, LearnerReport] = {}  # as of the last recorded event
+        self._unprotected: dict[str, int | None] = {}  # since when, although replicated; None: that was recorded
         self._down: set[HostId] = set()  # the hosts whose loss was recorded
         self._quorum = True
 
@@ -142,8 +151,54 @@ class EventLog:
 
     def problem(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:
         if problem and problem not in (self._problems.get(uuid), self._failures.get(uuid)):
-            log.warning("%s: %s", _guest_name(state, uuid), problem)
+            if problem.code == "awaiting-host":
+                self._guest_event(state, uuid, "unprotected", "awaiting-host", problem.message, problem.code)
+            else:
+                level = logging.INFO if problem.code in ("learner-sync", "move-queued") else logging.WARNING
+                log.log(level, "%s: %s", _guest_name(state, uuid), problem)
         self._problems[uuid] = problem
+
+    def learner(self, state: ClusterState, uuid: str, report: LearnerReport | None) -> None:
+        """Record the start of a copy to a learner, and its result. A retry that fails again is not recorded."""
+        last, guest = self._learners.get(uuid), state.guests.get(uuid)
+        if report is None:
+            if last and last.state is not LearnerState.FAILED and not (guest and guest.spec.learner == last.host):
+                del self._learners[uuid]
+                if last.state is LearnerState.SYNCING:
+                    reason = f"The copy of the disks to {host_name(state, last.host)} is cancelled."
+                    self._guest_event(state, uuid, "learner-syncing", "no-learner", reason)
+            return
+        is_same_copy = last is not None and (last.host, last.term) == (report.host, report.term)
+        if last and is_same_copy and report.state in (last.state, LearnerState.SYNCING):
+            return
+        name = host_name(state, report.host)
+        reason = {
+            LearnerState.SYNCING: f"Copying the disks to the learner {name}.",
+            LearnerState.CAUGHT_UP: f"The learner {name} has caught up.",
+            LearnerState.FAILED: f"The copy of the disks to {name} has failed. {report.problem}",
+        }[report.state]
+        before = f"learner-{last.state}" if last and is_same_copy else "no-learner"
+        self._guest_event(state, uuid, before, f"learner-{report.state}", reason)
+        self._learners[uuid] = report
+
+    def protection(self, state: ClusterState, uuid: str, engine: EngineReport | None, now_ns: int) -> None:
+        """Record a loss of protection during which replication continues, and its end."""
+        if engine is None or engine.state is not EngineState.PROTECTED:
+            self._unprotected.pop(uuid, None)
+        elif engine.guest_state is GuestState.PROTECTED:
+            if self._unprotected.pop(uuid, now_ns) is None:
+                self._guest_event(state, uuid, "unprotected", "protected", "Protected.")
+        elif (since := self._unprotected.setdefault(uuid, now_ns)) is not None and now_ns - since >= UNPROTECTED_MIN:
+            self._unprotected[uuid] = None
+            message, code = (engine.problem.message, engine.problem.code) if engine.problem else ("", None)
+            self._guest_event(state, uuid, "protected", "unprotected", f"No longer protected. {message}".strip(), code)
+
+    def _guest_event(
+        self, state: ClusterState, uuid: str, before: str, after: str, reason: str, code: str | None = None
+    ) -> None:
+        name = _guest_name(state, uuid)
+        log.info("%s: %s", name, reason)
+        self._record(StateChange("agent", name, uuid, before, after, reason, code=code))
 
     def crashes(self, state: ClusterState, uuid: str, recent: int) -> None:
         """Record a crash if the count of `recent` ones has increased."""
@@ -156,10 +211,8 @@ class EventLog:
 
     def term_began(self, state: ClusterState, uuid: str, before: TermRecord | None, record: TermRecord) -> None:
         """Record a term that this host has adopted as the owner, so that each term is in one host's history."""
-        name, reason = _guest_name(state, uuid), describe_term(state, before, record)
-        log.info("%s: %s", name, reason)
         terms = f"term {before.term}" if before else "unmanaged", f"term {record.term}"
-        self._record(StateChange("agent", name, uuid, *terms, reason, code=record.cause.value))
+        self._guest_event(state, uuid, *terms, describe_term(state, before, record), record.cause.value)
 
     def host_up(self, host: Host) -> None:
         if host.id in self._down:
@@ -184,6 +237,9 @@ class EventLog:
         self._quorum = not error
 
     def state_changed(self, old: ClusterState, new: ClusterState) -> None:
+        for id_, host in new.hosts.items():
+            if host.is_shutting_down and id_ in old.hosts and not old.hosts[id_].is_shutting_down:
+                self._cluster_event(logging.INFO, "host-up", "host-rebooting", f"{host.name} is shutting down.")
         if new.frozen and not old.frozen:
             self._cluster_event(logging.ERROR, "unfrozen", "frozen", str(new.frozen))
         elif old.frozen and not new.frozen:

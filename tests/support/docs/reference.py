@@ -85,6 +85,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "`etcd`": (summary.EtcdSummary,),
     "Entry of `hosts`": (summary.HostSummary,),
     "Entry of `guests`": (summary.GuestSummary,),
+    "`learner` of a guest": (summary.LearnerSummary,),
     "Entry of `daemons`": (registry.DaemonEntry, daemons.DaemonStatus),
     "Guest, in both roles": (status.GuestStatus,),
     "Guest on its primary": (status.PrimaryStatus,),

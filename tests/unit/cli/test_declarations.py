@@ -18,8 +18,9 @@ from checkpointd.cli import command_record, forwarded, main, tables
 from checkpointd.cli.declaration import Declaration, Kind
 from checkpointd.cli.history import of_guest
 from checkpointd.daemon import history, options
-from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.history import Command, StateChange
+from checkpointd.daemon.units import parse_duration
 from checkpointd.util.errors import ClusterError, WrongHostError
 from tests.support import ROOT
 
@@ -77,6 +78,16 @@ def test_command_declares_its_kind_and_its_host(name: str) -> None:
     paths = {dest for dest, each in actions.items() if each.type is Path or each.metavar in ("FILE", "DIR", "PATH")}
     unsafe = {dest for dest in actions if dest.startswith(("unsafe_", "force"))}
     assert not set(declared.forward or ()) & (programs | paths | unsafe)
+
+
+def test_every_duration_option_takes_a_unit() -> None:
+    is_duration = re.compile(r"(timeout|interval|delay|seconds|time)$").search
+    settings = {**options.rows(PrimaryOptions), **options.rows(SecondaryOptions)}
+    assert all("TIME" in row.kind.metavar for dest, row in settings.items() if is_duration(dest))
+    for name, declared in DECLARED.items():
+        for action in (each for each in declared.actions if each.dest not in settings):
+            if is_duration(action.dest) or action.metavar == "TIME" or action.type is float:
+                assert (action.type, action.metavar) == (parse_duration, "TIME"), f"{name} {action.dest}"
 
 
 @pytest.mark.parametrize("name", [name for name in DECLARED if name not in SERVICES])

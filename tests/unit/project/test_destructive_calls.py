@@ -271,7 +271,7 @@ def test_product_destroys_no_volume_without_a_proof() -> None:
 
 
 def test_installed_scripts_remove_only_links_to_units() -> None:
-    patterns = ("debian/checkpointd.p*", "systemd/*", "xen/*checkpointd*")
+    patterns = ("debian/checkpointd.p*", "systemd/*.service", "xen/*checkpointd*")
     files = [file for pattern in patterns for file in (ROOT / "deploy").glob(pattern)]
     lines = (line.strip() for file in files for line in file.read_text("utf-8").splitlines())
     assert [line for line in lines if re.match(rf"[^#]*(\b({PROGRAMS}|rm|mv|cp) |-delete)", line)] == [

@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import re
 import shlex
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, call
 
 import pytest
 
-from checkpointd.admin.cluster import guest_commands, procedure
+from checkpointd.admin.cluster import guest_commands, maintenance, procedure
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
-from checkpointd.cluster.etcd import Endpoint, EndpointError, EtcdClient, EtcdError, exists, put
+from checkpointd.cluster.etcd import Endpoint, EndpointError, EtcdClient, EtcdError, delete, exists, put
 from checkpointd.cluster.local.pair_state import pair_state
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.membership import Membership
@@ -28,17 +29,19 @@ from checkpointd.cluster.reports import (
     EngineState,
     GuestReport,
     HostReport,
+    LearnerReport,
+    LearnerState,
     ReplicaReport,
     ReplicaState,
     StoredRecord,
 )
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.store import frozen_key
-from checkpointd.daemon import waiting
+from checkpointd.daemon import systemd, waiting
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
-from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
+from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus, SyncStatus
 from checkpointd.ha import requests
 from checkpointd.ha.containment import SourceCopy
 from checkpointd.ha.ownership import Copy, Lineage, Ownership, VolumeContent, VolumeRecord
@@ -144,7 +147,12 @@ class FakeAgent:
         guests = self.report().guests.items()
         primaries = [
             PrimaryStatus(
-                uuid=uuid, state=PrimaryState.PROTECTED, since=0, options=self.cluster.options, **READY_PRIMARY
+                uuid=uuid,
+                state=PrimaryState.PROTECTED,
+                since=0,
+                options=self.cluster.options,
+                sync=self.cluster.sync,
+                **READY_PRIMARY,
             )
             for uuid, it in guests
             if it.engine
@@ -169,7 +177,13 @@ class FakeAgent:
         if record.owner == self.host.id and desired is not Desired.STOPPED:
             state = EngineState.SYNCING if self.cluster.monotonic() < self.cluster.late_until else EngineState.PROTECTED
             engine = EngineReport(state=state, term=record.term) if record.standby else None
-            return replace(report, domain=DomainState.RUNNING, engine=engine, problem=self.cluster.problem)
+            return replace(
+                report,
+                domain=DomainState.RUNNING,
+                engine=engine,
+                learner=self.cluster.learner,
+                problem=self.cluster.problem,
+            )
         if record.standby == self.host.id:
             return replace(report, replica=ReplicaReport(state=ReplicaState.STANDBY, term=record.term))
         return report
@@ -185,6 +199,9 @@ class FakeCluster:
         self.problem: Problem | None = None  # while it is set, the agents report it, and take no step
         self.options = OptionsStatus()  # of the guest's primary
         self.late_until = 0.0  # until this time the engine's checkpoint is overdue
+        self.sync: SyncStatus | None = None  # of the guest's primary
+        self.disk_mib = 0  # a learner receives one in each step
+        self.learner: LearnerReport | None = None
         self._now, self._capsys = 0.0, capsys
         self.agents = [FakeAgent(self, name, directory) for name in ("alpha", "beta", "gamma")]
         self.alpha, self.beta, self.gamma = self.agents
@@ -223,6 +240,7 @@ class FakeCluster:
         spec, old = guest.spec, guest.record
         usable = [host.id for host in self.store.read().hosts.values() if not host.drain]
         others = sorted(set(usable) - {old.owner}, key=lambda host: host not in (spec.move_to, spec.preferred_standby))
+        learner, self.learner = self.learner, None
         if not self.problem:
             self.options = replace(self.options, overrides=spec.options)
         if spec.move_to and (self.problem or spec.move_to == old.owner):
@@ -235,7 +253,13 @@ class FakeCluster:
             if others:
                 self.store.compare_and_swap(uuid, old, old.next(old.owner, spec.move_to or others[0], Cause.STANDBY))
         elif old.standby not in usable or spec.move_to not in (None, old.standby):
-            self.store.compare_and_swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
+            left = learner.remaining_bytes - (1 << 20) if learner else self.disk_mib << 20
+            if left and others:
+                self.learner = LearnerReport(
+                    host=others[0], term=old.term, state=LearnerState.SYNCING, remaining_bytes=left
+                )
+            else:
+                self.store.compare_and_swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
         elif spec.move_to or old.owner not in usable:
             self.store.compare_and_swap(uuid, old, old.next(old.standby, None, Cause.SWITCHOVER))
 
@@ -254,6 +278,7 @@ def cluster(
     with ExitStack() as stack:
         fake = FakeCluster(etcd, tmp_path, stack, capsys)
         monkeypatch.setattr(guest_commands, "time", fake)
+        monkeypatch.setattr(maintenance, "time", fake)
         monkeypatch.setattr(procedure, "time", fake)
         monkeypatch.setattr(waiting, "time", fake)
         yield fake
@@ -731,14 +756,83 @@ def test_switchover_that_fails_prints_reason(protected: FakeCluster) -> None:
     assert (code, "Its host is alpha" in output, problems.NOT_TAKEN_OVER.message in output) == (22, True, True)
 
 
-def test_drain_moves_guests_and_replicas_until_no_host_is_left(protected: FakeCluster) -> None:
-    assert protected.run("drain alpha") == (0, "web -> beta.\nalpha is empty.\n")
-    protected.sleep(0)
-    assert "web: gamma is no longer its standby.\ngamma is empty.\nNo other standby" in protected.run("drain gamma")[1]
+@pytest.mark.parametrize("line", ["drain beta", "switchover web --to gamma"])
+def test_long_copy_to_a_learner_is_shown_and_awaited(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    monkeypatch.setattr("checkpointd.cli.result.LOG_PROGRESS_EVERY", 0)
+    protected.disk_mib = 8
+    assert protected.run(f"{line} --timeout 1s")[0] == 14
+    assert "Learner:        gamma (syncing)" in protected.run("status web")[1]
+    (guest,) = json.loads(protected.run("status --json")[1])["guests"]
+    assert (guest["state"], guest["learner"]["remaining_bytes"]) == ("protected", 8 << 20)
+    code, output = protected.run(line)
+    assert (code, "web: Copying the disks to gamma: 3MiB left." in output) == (0, True), output
+
+
+@pytest.mark.parametrize("line", ["drain beta", "switchover web --to gamma"])
+def test_interrupted_move_names_the_command_that_cancels_it(protected: FakeCluster, line: str) -> None:
+    before, protected.disk_mib = protected.store.read(), 8
+    (cancel,) = re.findall(r"To cancel that, run `checkpointd (.*?)`", protected.run(f"{line} --timeout 1s")[1])
+    assert protected.learner
+    assert [json.loads(protected.run(f"{cancel} --json")[1])["changed"] for _ in range(2)] == [True, False]
+    assert protected.store.read() == before
+
+
+@pytest.mark.parametrize(
+    ("line", "owner"),
+    [
+        ("switchover web --to beta", "beta"),
+        ("switchover web --to gamma", "gamma"),
+        ("drain alpha", "beta"),
+        ("drain beta", "alpha"),
+    ],
+)
+def test_request_that_is_repeated_at_each_step_waits_for_the_same_move(
+    protected: FakeCluster, line: str, owner: str
+) -> None:
+    protected.disk_mib, changed = 1, []
+    while (result := json.JSONDecoder().raw_decode(protected.run(f"{line} --timeout 0s --json")[1])[0])["error"]:
+        assert result["error"]["message"].startswith("Timed out")
+        changed.append(result["changed"])
+        protected.sleep(0)
+    (guest,) = json.loads(protected.run("status --json")[1])["guests"]
+    assert (guest["state"], guest["host"], changed.count(True)) == ("protected", owner, 1)
+
+
+def test_request_does_not_conflict_with_the_progress_of_a_move(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(guest_commands.Operations, "_require_mode", lambda *_: edit_spec(protected, move_term=2))
+    assert protected.run("protect web --interval 50ms")[0] == 0
+    assert (protected.web.spec.move_term, protected.web.spec.options) == (2, {"interval": "50ms"})
+
+
+def test_drain_succeeds_only_when_the_guests_are_protected(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        before_each_step(protected, patch, lambda step: setattr(protected, "problem", NO_SPACE if step > 1 else None))
+        for _ in range(2):
+            code, output = protected.run("drain alpha")
+            assert (code, f"not all guests are protected.\n  web: Switched over. {NO_SPACE}" in output) == (14, True)
+    protected.problem = None
+    assert protected.run("drain alpha") == (0, "alpha is empty.\n")
+    assert protected.web.record.standby == protected.gamma.host.id
+    assert "cannot complete until two hosts" in protected.run("drain gamma --dry-run")[1]
+
+
+def test_drain_with_two_hosts_first_names_the_guests_that_will_be_unprotected(protected: FakeCluster) -> None:
+    assert protected.run("switchover web --to gamma")[0] == 0
+    protected.store.client.transaction((), [delete(store.host_key(protected.alpha.host.id))], cluster_id=None)
+    warning = "The cluster has no third host. web will be unprotected until `checkpointd undrain gamma`.\n"
+    assert protected.run("drain gamma --dry-run") == (0, f"{warning}Would drain gamma. Nothing was changed.\n")
+    assert json.loads(protected.run("drain beta --dry-run --json")[1])["unprotected"] == ["web"]
+    result = "web -> beta.\nweb runs on beta, unprotected.\ngamma is empty.\n"
+    assert protected.run("drain gamma") == (0, warning + result)
     protected.refuses("drain beta", 22, "web cannot move")
     assert protected.run("status")[0] == 1
-    assert protected.run("undrain alpha --wait")[1].endswith("All guests are protected.\n")
-    assert protected.web.record.standby == protected.alpha.host.id
+    assert protected.run("undrain gamma --wait")[1].endswith("All guests are protected.\n")
 
 
 def test_drain_when_guest_cannot_move_prints_reason(protected: FakeCluster) -> None:
@@ -757,8 +851,51 @@ def test_drain_for_shutdown_needs_shutdown_and_keeps_operator_drain(
     assert drain_after("drain --shutdown") is None
     monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
     assert drain_after("drain --shutdown") is Drain.SHUTDOWN
+    assert drain_after("drain gamma") is Drain.BOTH
+    assert drain_after("undrain gamma") is None
     assert drain_after("drain gamma") is Drain.OPERATOR
-    assert drain_after("drain --shutdown") is Drain.OPERATOR
+    assert drain_after("drain --shutdown") is Drain.BOTH
+
+
+def before_each_step(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, change: Callable[[int], object]) -> None:
+    """Call `change` with 1, 2, ... whenever a command waits. The agents take their step unless it returns true."""
+    step, numbers = cluster._step, itertools.count(1)
+    monkeypatch.setattr(cluster, "_step", lambda *guest: change(next(numbers)) or step(*guest))
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "moves"),
+    [("advancing sync", True), ("stalled sync", False), ("reboot", True), ("refusal", False)],
+)
+def test_drain_for_shutdown_waits_while_the_guest_can_still_move(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, obstacle: str, moves: bool
+) -> None:
+    stall = int(maintenance.STALL_LIMIT / (procedure.PATIENCE / 2))  # steps
+    steps = stall - 1 if obstacle == "reboot" else stall + 3
+
+    def obstruct(number: int) -> bool:
+        if "sync" in obstacle:
+            protected.sync = SyncStatus(remaining_bytes=steps - number * moves) if number < steps else None
+        else:
+            protected.problem = problems.no_standby(None) if number < steps else None
+        return number < steps
+
+    assert protected.run("switchover web --to gamma")[0] == 0
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
+    monkeypatch.setattr(systemd, "notify", notify := Mock())
+    before_each_step(protected, monkeypatch, obstruct)
+    code, output = protected.run("drain --shutdown")
+    assert (code, "web -> beta" in output, "go down with it" in output) == (0 if moves else 22, moves, not moves)
+    assert notify.call_args_list.count(call("EXTEND_TIMEOUT_USEC=600000000")) >= stall
+
+
+def test_drain_for_shutdown_outlasts_an_outage_of_etcd(protected: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert protected.run("switchover web --to gamma")[0] == 0
+    probe, back = store.ClusterStore.probe, protected.monotonic() + 1.5 * procedure.PATIENCE
+    outage = None, problems.NO_QUORUM
+    monkeypatch.setattr(store.ClusterStore, "probe", lambda it: outage if protected.monotonic() < back else probe(it))
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
+    assert protected.run("drain --shutdown") == (0, "web -> beta.\ngamma is empty.\n")
 
 
 CHANGES = ("protect web --interval 1s", "unprotect web", "start web", "switchover web", "drain alpha", "undrain alpha")

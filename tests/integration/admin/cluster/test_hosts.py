@@ -359,6 +359,15 @@ def test_clone_with_a_corrupt_membership_cannot_repair_it(site: Site) -> None:
     assert site.values() == before
 
 
+def test_learner_cannot_leave(site: Site) -> None:
+    site.add_guest("alpha", None)
+    with site.store("beta") as beta:
+        spec = beta.read().guests[UUID].spec
+        beta.update_spec(UUID, spec, replace(spec, learner=beta.membership.host))
+        with pytest.raises(ClusterError, match="beta is the learner of web1"):
+            hosts.withdraw(beta)
+
+
 def test_owner_that_is_reinstalled_twice_keeps_its_guest(site: Site) -> None:
     site.add_guest("alpha", None)
     for machine in ("second", "third"):

@@ -110,3 +110,10 @@ def test_agent_stops_before_what_a_drain_needs() -> None:
     assert "\nBefore=checkpointd.service\n" in (UNITS / "checkpointd-primary@.service").read_text()
     for unit in UNITS.glob("*.service"):  # these would stop a daemon with the agent
         assert not re.search(r"^(PartOf|BindsTo|Requires)=", unit.read_text(), re.MULTILINE)
+
+
+def test_systemd_does_not_end_a_drain_that_advances() -> None:
+    agent = (UNITS / "checkpointd.service").read_text()
+    assert "\nNotifyAccess=exec\n" in agent  # otherwise ExecStop cannot extend its timeout
+    for target in ("reboot", "poweroff"):
+        assert "\nJobTimeoutSec=1d\n" in (UNITS / f"{target}.target.d/checkpointd.conf").read_text()

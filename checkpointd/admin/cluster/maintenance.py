@@ -1,0 +1,256 @@
+"""The commands drain and undrain. Each changes one host in etcd, and then watches the agents move the guests.
+
+A drain by an operator is complete when the guests are protected without the host. The drain of a shutdown only keeps
+them running: the host is expected back sooner than their disks could be copied.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+from checkpointd.admin.cluster.client import UNCHANGED, Survey
+from checkpointd.admin.cluster.guest_commands import Operations
+from checkpointd.cluster.machine import lifecycle
+from checkpointd.cluster.reports import DomainState
+from checkpointd.cluster.summary import GuestSummary
+from checkpointd.daemon import systemd
+from checkpointd.daemon.states import GuestState
+from checkpointd.ha.schema import Drain, Host
+from checkpointd.util.errors import ClusterError, ProtectionLostError
+
+# s without progress, after which a shutdown takes its guests down. It allows for the reboot of their standby, or of
+# an etcd member.
+STALL_LIMIT: Final = 600.0
+
+
+class Maintenance(Operations):
+    """Runs one command. Each method raises a CheckpointdError if it is refused, or does not reach its goal."""
+
+    # ------------------------------------------------------------ drain
+
+    def drain(self, name: str) -> None:
+        """Move the guests and replicas of a host to the others, and wait until those guests are protected again. In a
+        cluster of two hosts they cannot be, which is reported before the change.
+        """
+        survey = self._begin()
+        host = survey.host(name)
+        guests = _affected(survey, host)
+        owned = [each for each in guests if each.host == name]
+        if owned and not survey.alternatives_to(host.id):
+            raise ClusterError(
+                f"No other host is up and undrained, so {_names(owned)} cannot move. {UNCHANGED} Start or undrain "
+                "another host. To power all hosts off, use `checkpointd cluster shutdown`."
+            )
+        has_third_host = len(survey.state.hosts) > 2
+        self._output.data["unprotected"] = [] if has_third_host else [each.name for each in guests]
+        if guests and not has_third_host:
+            self._output.line(
+                f"The cluster has no third host. {_names(guests)} will be unprotected until "
+                f"`checkpointd undrain {name}`."
+            )
+        elif survey.guests_on(host.id) and len(survey.alternatives_to(host.id)) < 2:
+            self._output.line(f"The drain cannot complete until two hosts besides {name} are up and undrained.")
+        self._set_drain(survey, host, Drain.BOTH if host.is_shutting_down else Drain.OPERATOR)
+        self._await_drained(survey, host, protected=has_third_host)
+
+    def _await_drained(self, before: Survey, host: Host, *, protected: bool) -> None:
+        """Wait until all guests have left a host. `protected`: and are protected, all in the same survey."""
+        owned, unreported = _owned(before, host), set(before.guests_on(host.id))
+        for survey in self._surveys(f"The drain of {host.name} is not complete yet"):
+            if host.id in survey.state.hosts and survey.state.hosts[host.id].drain in (None, Drain.SHUTDOWN):
+                raise ClusterError(f"Another command has undrained {host.name}. See `checkpointd history`.")
+            self._report_moves(survey, host, owned)
+            pending = []
+            for guest in _affected(survey, host):
+                if not (outcome := _outcome(survey, guest, host, protected=protected)):
+                    pending.append(guest)
+                elif guest.uuid in unreported:
+                    unreported.remove(guest.uuid)
+                    self._output.line(outcome)
+            if not pending:
+                break
+            stuck = [each for each in pending if self._stays_unprotected(survey, each.uuid)]
+            is_idle = bool(stuck) and not any(each.is_progressing for each in pending)  # the others are queued
+            if self._has_lasted("idle", is_idle) or stuck == pending:
+                if survey.guests_on(host.id):
+                    raise ClusterError(_reasons(f"{host.name} is not empty.", pending))
+                raise ProtectionLostError(_reasons(f"{host.name} is empty, but not all guests are protected.", pending))
+            self._output.progress(_progress(pending))
+        self._output.line(f"{host.name} {'runs no guest' if survey.guests_on(host.id) else 'is empty'}.")
+
+    def _report_moves(self, survey: Survey, host: Host, owned: set[str]) -> None:
+        """Report each of the guests `owned` that now runs on another host, and remove it from that set."""
+        for guest in survey.summary.guests:
+            if guest.uuid in owned and guest.host != host.name and survey.is_running(guest.uuid):
+                owned.remove(guest.uuid)
+                self._output.line(f"{guest.name} -> {guest.host}{self.pause_of(survey.host(guest.host), guest.uuid)}.")
+
+    # ------------------------------------------------------------ drain --shutdown
+
+    def drain_for_shutdown(self) -> None:
+        """Announce this host's reboot, and wait until no running guest depends on the host.
+
+        A guest that still runs here afterwards goes down. So no problem ends the wait for it, not even the loss of
+        etcd. Only STALL_LIMIT without progress does.
+        """
+        survey, watch = self._client.survey(), _ProgressWatch()
+        if (host := survey.state.hosts.get(self._client.host)) is None:
+            return
+        owned = _owned(survey, host)
+        self._output.plan(None if host.is_shutting_down else f"drain {host.name}")
+        while True:
+            systemd.notify(systemd.extend_timeout(STALL_LIMIT))
+            self._announce_reboot(survey)
+            survey = self._client.survey()
+            self._report_moves(survey, host, owned)
+            running = (each for each in survey.summary.guests if each.state is not GuestState.STOPPED)
+            if not (pending := [each for each in running if not _has_left(survey, each, host)]):
+                break
+            stuck = [each for each in pending if self.is_stuck(survey, each.uuid) and not _may_move(survey, each, host)]
+            if stuck == pending or watch.has_stalled(survey, pending):
+                raise ClusterError(_reasons(f"{host.name} is not empty. Its guests go down with it.", pending))
+            systemd.notify(systemd.status(_progress(pending)))
+            self._output.progress(_progress(pending))
+            self._deadline.sleep(self.interval, f"{host.name} is not empty yet.")
+        self._output.line(f"{host.name} {'runs no guest' if survey.guests_on(host.id) else 'is empty'}.")
+
+    def _announce_reboot(self, survey: Survey) -> None:
+        """Mark this host as shutting down, if etcd accepts that now. `undrain` cannot cancel a shutdown."""
+        host = survey.state.hosts.get(self._client.host)
+        if host and not host.is_shutting_down and survey.summary.etcd.quorum and not survey.state.frozen:
+            self._latest = survey
+            with suppress(ClusterError):  # the next poll retries
+                self._set_drain(survey, host, Drain.BOTH if host.drain else Drain.SHUTDOWN)
+
+    # ------------------------------------------------------------ undrain
+
+    def undrain(self, name: str, *, returning: bool = False) -> list[str]:
+        """Let a host be a standby again, which cancels the rest of its drain. Return the UUIDs of the running guests
+        that the drain has moved away. `returning`: the caller moves them back.
+        """
+        survey = self._begin()
+        host = survey.host(name)
+        guests = sorted(survey.state.guests.values(), key=lambda each: each.spec.name)
+        away = {each.spec.info.uuid: each.spec.name for each in guests if lifecycle.returns_to(each, host.id)}
+        names = ", ".join(away.values())
+        if away and returning:
+            self._output.plan(f"undrain {host.name}, and move {names} to it")
+        self._set_drain(survey, host, None)
+        self._output.line(f"{host.name} can be a standby again.")
+        for guest in map(survey.guest, survey.guests_on(host.id) if host.drain else ()):
+            if guest.learner and not guest.moving_to:
+                self._output.line(f"{guest.name} no longer needs {guest.learner.host} in place of {host.name}.")
+        if away and not returning:
+            self._output.line(f"To move {names} back, run `checkpointd undrain {host.name} --return-guests`.")
+        elif away:
+            self._await_standbys(host.name)
+        elif returning:
+            self._output.line("No running guest has to move back.")
+        return list(away)
+
+    def await_all_protected(self) -> None:
+        """Wait until every guest that should run is protected."""
+        for survey in self._surveys("Not all guests are protected yet"):
+            self._specs = {uuid: guest.spec for uuid, guest in survey.state.guests.items()}
+            pending = [
+                each for each in survey.summary.guests if each.state not in (GuestState.PROTECTED, GuestState.STOPPED)
+            ]
+            if not pending:
+                break
+            stuck = [each for each in pending if self._stays_unprotected(survey, each.uuid)]
+            if stuck == pending:
+                raise ProtectionLostError(_reasons("Not all guests are protected.", stuck))
+            self._output.progress(_progress(pending))
+        self._output.line("All guests are protected.")
+
+    def _set_drain(self, survey: Survey, host: Host, drain: Drain | None) -> None:
+        new = replace(host, drain=drain)
+        self._output.plan(None if new == host else f"{'drain' if drain else 'undrain'} {host.name}")
+        self._commit(survey, new, lambda: new == host or self._client.store.update_host(host, new) == new)
+        self._output.changed |= new != host
+
+
+class _ProgressWatch:
+    """Detects a drain in which nothing advances."""
+
+    def __init__(self) -> None:
+        self._remaining: dict[str, int] = {}  # bytes of each guest's copy at the last call, by UUID
+        self._fewest_pending: int | None = None
+        self._advanced = time.monotonic()
+
+    def has_stalled(self, survey: Survey, pending: Sequence[GuestSummary]) -> bool:
+        """Return whether, for STALL_LIMIT, no guest has left and no copy that the `pending` ones need has advanced."""
+        # A queued sync waits for those of other guests.
+        is_queued = any(each.detail and each.detail.code in ("sync-queued", "move-queued") for each in pending)
+        relevant = survey.summary.guests if is_queued else pending
+        remaining = {each.uuid: each.remaining_bytes for each in relevant if each.remaining_bytes is not None}
+        has_copied = any(now < self._remaining.get(uuid, now) for uuid, now in remaining.items())
+        self._remaining |= remaining
+        if self._fewest_pending is None or len(pending) < self._fewest_pending:
+            self._fewest_pending, self._advanced = len(pending), time.monotonic()
+        if has_copied:
+            self._advanced = time.monotonic()
+        return time.monotonic() - self._advanced >= STALL_LIMIT
+
+
+def _affected(survey: Survey, host: Host) -> list[GuestSummary]:
+    """Return the guests for which a host has or has had a role: an interrupted drain may have left one unprotected.
+    Without the host's report, that may be any guest.
+    """
+    present = survey.guests_on(host.id)
+    return [
+        each
+        for each in survey.summary.guests
+        if each.uuid in survey.state.guests
+        and (each.uuid in present or host.id not in survey.reports or survey.report(host.id, each.uuid).stored)
+    ]
+
+
+def _owned(survey: Survey, host: Host) -> set[str]:
+    return {each.uuid for each in survey.summary.guests if each.host == host.name}
+
+
+def _has_left(survey: Survey, guest: GuestSummary, host: Host) -> bool:
+    """Return whether a host has no role for a guest, and no domain that the new owner could relinquish it to."""
+    has_role = host.name in (guest.host, guest.standby) or guest.uuid in survey.guests_on(host.id)
+    return not has_role and survey.report(host.id, guest.uuid).domain is DomainState.ABSENT
+
+
+def _may_move(survey: Survey, guest: GuestSummary, host: Host) -> bool:
+    """Return whether a guest may still run on a host, and another host is up or has announced its reboot."""
+    runs = host.id not in survey.reports or survey.report(host.id, guest.uuid).domain is not DomainState.ABSENT
+    others = (each for each in survey.state.hosts.values() if each.id != host.id)
+    return guest.host == host.name and runs and any(it.id in survey.reports or it.is_shutting_down for it in others)
+
+
+def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool) -> str | None:
+    """Describe a guest for which the drain of a host is complete; None: it is not."""
+    has_left = _has_left(survey, guest, host)
+    if guest.state is GuestState.STOPPED:
+        if has_left and len(guest.copies) == 2:
+            return f"{guest.name} is stopped. Its disks are on {' and '.join(guest.copies)}."
+        can_start = guest.host != host.name and guest.host in guest.copies
+        return f"{guest.name} is stopped, and can start on {guest.host}." if can_start and not protected else None
+    if has_left and guest.state is GuestState.PROTECTED:
+        return f"{guest.name} is protected by {guest.standby}."
+    if has_left and not protected and survey.is_running(guest.uuid):
+        return f"{guest.name} runs on {guest.host}, unprotected."
+    return None
+
+
+def _progress(pending: Sequence[GuestSummary]) -> str:
+    """Describe the guest whose copy is to complete next, and count the others."""
+    first = min(pending, key=lambda it: (not it.is_progressing, it.learner is not None, it.remaining_bytes or 0))
+    return f"{first.name}: {first.activity}" + f" ({len(pending)} guests left)" * (len(pending) > 1)
+
+
+def _reasons(heading: str, guests: Sequence[GuestSummary]) -> str:
+    return "\n  ".join([heading, *(f"{each.name}: {each.detail or each.activity}" for each in guests)])
+
+
+def _names(guests: Sequence[GuestSummary]) -> str:
+    return ", ".join(each.name for each in guests)
