@@ -20,7 +20,7 @@ import tempfile
 import time
 import urllib.request
 from collections import Counter, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import product
@@ -175,9 +175,10 @@ class Cluster(Closing):
         *,
         members: Sequence[str] = (WITNESS,),
         join: Callable[[Host], Sequence[str]] = lambda host: ("--address", host.link),
+        environment: Mapping[str, str] = {},
     ) -> None:
         """`members`: the machines that run etcd; a name that is not a host's adds a machine. `join` returns a host's
-        further options of `cluster join`.
+        further options of `cluster join`. `environment`: further variables on each host.
         """
         self.guests: list[Guest] = []
         self._bundles = directory / "tls"
@@ -193,6 +194,7 @@ class Cluster(Closing):
                 if name not in self.machines:
                     self.machines[name] = stack.enter_context(Machine(name, number, directory))
             for machine in self.machines.values():
+                machine.environment |= environment
                 machine.boot()
             self._create_certificates(members)
             self.etcd = stack.enter_context(EtcdCluster(directory / "etcd", list(map(self._member, members)))).start()
@@ -217,12 +219,12 @@ class Cluster(Closing):
         machine, bundle = self.machines[name], self._bundles / name
         return Member(name, machine.client_address, tuple(machine.network_prefix), bundle, CLIENT_PORT, PEER_PORT)
 
-    def add_guest(self, host: Host, *options: str) -> Guest:
+    def add_guest(self, host: Host, *options: str, disk: Sequence[str] = ("--disk", "2MiB")) -> Guest:
         """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client."""
         number = len(self.guests)
         name, port, uuid = f"g{number}", FIRST_PORT + number, f"0000000{number}-0000-4000-8000-000000000000"
         names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
-        process = host.start(name, "guest", *names, "--memory", "4MiB", "--disk", "2MiB")
+        process = host.start(name, "guest", *names, "--memory", "4MiB", *disk)
         until(lambda: " runs: " in process.text(), f"the start of {name}")
         self.run(host, "protect", name, *options)
         addresses = {each.name: (each.client_address, port) for each in self.hosts}

@@ -144,6 +144,7 @@ class Machine(Closing):
         self.client_address = f"10.78.0.{number}"  # its address for the guests' clients
         self.boot_id = ""
         self.boots = 0
+        self.environment: dict[str, str] = {}  # further variables of the programs that start from now on
         self.programs: list[Program] = []
         self.history: list[tuple[tuple[str, ...], Program]] = []  # of all boots: each command, with its arguments
         self._started = 0
@@ -253,7 +254,7 @@ class Machine(Closing):
         notify.bind(str(address))
         mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
         mine["CHECKPOINTD_DISK_JOURNAL"] = JOURNAL
-        mine |= {"NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1"}
+        mine |= {"NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1", **self.environment}
         command = module_command("checkpointd.cli.main", *arguments)
         with log.open("wb") as output, in_namespaces_of(self._init):
             try:

@@ -1,0 +1,70 @@
+"""Three hosts in namespaces that are rebooted and drained as in docs/guide/cluster.md."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest.mock import patch
+
+from checkpointd.daemon import history
+from checkpointd.ha.term import Cause
+from tests.support.processes import until
+from tests.support.rigs.namespace_cluster import SETTLE_LIMIT, Cluster, Guest, Host
+
+# No host fails, so only a busy machine could make one of these expire.
+TIMEOUTS = '[secondary]\npeer-timeout = "5m"\n[primary]\npeer-timeout = "4m"\nack-timeout = "4m"\n'
+
+
+class MaintainedCluster(Cluster):
+    def __init__(self, directory: Path) -> None:
+        self._config, self._systemctl = directory / "checkpointd.toml", directory / "bin/systemctl"
+        self._config.write_text(TIMEOUTS)
+        self._systemctl.parent.mkdir()
+        self._systemctl.write_text("#!/bin/sh\necho stopping\n")
+        self._systemctl.chmod(0o755)
+        super().__init__(directory, hosts=3, environment={"CHECKPOINTD_CONFIG": str(self._config)})
+
+    def limit_syncs(self, rate: str) -> None:
+        """Set --sync-rate on all hosts, each of which must run a guest."""
+        self._config.write_text(f'{TIMEOUTS}sync-rate = "{rate}"\n')
+        for host in self.hosts:
+            self.run(host, "reload")
+
+    def shut_down(self, host: Host) -> None:
+        """Do what systemd does at a shutdown, and wait until each guest has served its client without the host."""
+        with patch.dict(host.environment, PATH=f"{self._systemctl.parent}:{os.environ['PATH']}"):
+            self.run(host, "drain", "--shutdown")
+        host.cut_power()
+        for guest in self.guests:
+            guest.wait_served()
+
+    def boot(self, host: Host) -> None:
+        """Power a host on, and wait only for its agent. The guests are not protected by it yet."""
+        self.power_on(host)
+        until(host.start_agent().is_ready, f"the agent of {host.name}", SETTLE_LIMIT)
+
+    def copies(self, guest: Guest) -> set[str]:
+        """Return the names of the hosts that have a volume of a guest."""
+        return {host.name for host in self.hosts if any(host.volumes.glob(f"*/{guest.uuid}.disk"))}
+
+    def unprotected_periods(self, guest: Guest, since: float) -> list[float]:
+        """Return the s of each period without protection that has begun after the Unix time `since`, and has ended."""
+        events = (each for host in self.hosts for each in history.read(host.state_dir) if each.uuid == guest.uuid)
+        periods, began = [], None
+        for event in sorted((each for each in events if each.time > since), key=lambda each: each.time):
+            if event.state == "protected" and began:
+                periods.append(event.time - began)
+                began = None
+            elif event.before == "protected" or event.state.startswith("term "):
+                began = began or event.time
+        return periods
+
+    def assert_undisturbed(self) -> None:
+        """Check that all guests become protected, and that none has booted, failed over or lost a write."""
+        assert self.settle() == []
+        assert self.violations() == []
+        assert [(self.boots(each), each.client.checker.rollbacks) for each in self.guests] == [(1, [])] * len(
+            self.guests
+        )
+        causes = {record.cause for records in self.records().values() for record in records}
+        assert causes <= {Cause.PROTECT, Cause.STANDBY, Cause.SWITCHOVER}
