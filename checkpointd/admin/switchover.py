@@ -247,7 +247,7 @@ class _AgentMove:
     def __init__(self, cluster: Operations, guest: str, to: str | None) -> None:
         self._cluster = cluster
         info, self._owner, self._target = self._cluster.request_move(guest, to)
-        self.name, self._uuid = info.name, info.uuid
+        self.name, self._uuid, self._is_stopped = info.name, info.uuid, False
 
     @property
     def interval(self) -> float:
@@ -262,6 +262,9 @@ class _AgentMove:
             if target == self._owner:
                 return _Moved(f"{self.name} already runs on {target.name}.")
             return _Moved(f"{self.name} now runs on {target.name}{self._cluster.pause_of(target, uuid)}.")
+        if stored.record.owner == target.id and target.name in now.copies:
+            self._is_stopped = True
+            return _Moved(f"{self.name} is stopped on {target.name}.")
         ended = target.id not in (stored.spec.move_to, stored.record.owner)
         if ended or self._cluster.is_stuck(survey, uuid):
             # The owner's report may be older than the spec.
@@ -276,7 +279,8 @@ class _AgentMove:
         return now.activity if now.detail or now.learner else None
 
     def report_protection(self) -> None:
-        self._cluster.report_protection(self._uuid)
+        if not self._is_stopped:
+            self._cluster.report_protection(self._uuid)
 
 
 def _is_same_host(first: str, second: str) -> bool:

@@ -9,7 +9,8 @@ from checkpointd.cli.declaration import Kind, declare
 
 DESCRIPTION = """\
 Boot a guest of the cluster that was shut down or destroyed, and wait until it is protected. It boots from its disks on
-the host on which it last ran. If the boot fails, it stays stopped. Run this on any host.
+its host. If that is down, it boots on its standby, which has the same disks. If the boot fails, it stays stopped. Run
+this on any host.
 
 The guest boots from its stored definition. To apply an edited xl file, use `checkpointd configure`."""
 

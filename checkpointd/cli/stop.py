@@ -11,6 +11,8 @@ DESCRIPTION = """\
 Shut down a guest of the cluster cleanly. It is protected until it is off, so its standby receives all its disk writes.
 It stays stopped until `checkpointd start`, also if its host reboots. Run this on any host.
 
+The cluster keeps two copies of its disks, and `drain` moves them. `xl create` is refused.
+
 If the guest still runs after 10 minutes, the request is cancelled."""
 
 

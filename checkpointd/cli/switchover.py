@@ -19,6 +19,8 @@ In a cluster, run it on any host. If --to is not the standby, it first receives 
 protected. The command returns when the guest is protected again, or cannot be. Repeat it to wait for a move that is in
 progress. To cancel that move, give the guest's present host as --to.
 
+A stopped guest of a cluster moves too, and stays stopped.
+
 In a pair, run it on the guest's host. The primary then exits, and the command prints how to protect the guest in the
 reverse direction."""
 

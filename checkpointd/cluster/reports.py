@@ -111,6 +111,25 @@ class VolumeReport:
     dirty: Mapping[str, int] = field(default_factory=dict)  # written here since the sync point of each session
 
 
+class CopyState(StrEnum):
+    """The volumes of a stopped guest on one host. The first one that applies to any volume counts."""
+
+    MODIFIED = "modified"  # replaced or written to outside checkpointd
+    UNAVAILABLE = "unavailable"  # incomplete, missing, unreadable or without evidence
+    AHEAD = "ahead"  # an operator has changed them in a way that the start gate admits
+    INTACT = "intact"
+
+
+@serializable
+@dataclass(frozen=True, slots=True)
+class CopyReport:
+    """The result of verifying those volumes."""
+
+    state: CopyState
+    generation: str  # Ownership.complete_generation
+    problem: Problem | None = None  # unless they are intact
+
+
 @dataclass(frozen=True, slots=True)
 class StoredRecord:
     """What a host reports of its ownership record. The members are those of Ownership."""
@@ -136,7 +155,7 @@ class StoredRecord:
 
     @property
     def has_claim(self) -> bool:
-        return self.is_standby and self.intent > self.record.term
+        return self.is_standby and self.intent > self.record.term and not self.record.is_stopped
 
 
 @serializable
@@ -162,6 +181,7 @@ class GuestReport:
     engine: EngineReport | None = None
     replica: ReplicaReport | None = None
     learner: LearnerReport | None = None
+    copy: CopyReport | None = None  # if `stored` is the record of a stopped guest; None also until it is verified
     problem: Problem | None = None  # why the agent cannot run or protect it, for `status`
     split_brain: Problem | None = None  # how this host's copy has diverged
     overdue: Problem | None = None  # the agent's action for it has not ended, and no other can start until it does
@@ -172,6 +192,17 @@ class GuestReport:
         is_unreadable = self.restored and self.stored is None
         is_stale = self.problem is not None and self.problem.code == "stale-state"
         return self.overdue or (self.problem if is_unreadable or is_stale else None)
+
+    def copy_in(self, record: TermRecord) -> CopyReport | None:
+        """Return `copy` if it was verified in the term of `record`."""
+        return self.copy if self.stored and self.stored.record == record else None
+
+    def has_final_disks(self, record: TermRecord) -> bool:
+        """Return whether this host, which `record` names, has verified the disks from which the stopped guest boots."""
+        copy = self.copy_in(record)
+        if copy and record.standby is None:
+            return copy.state in (CopyState.INTACT, CopyState.AHEAD)
+        return copy == CopyReport(CopyState.INTACT, record.generation)
 
     @property
     def is_protecting(self) -> bool:
@@ -235,6 +266,12 @@ class HostReport:
     def problem(self) -> Problem | None:
         """Why this host could not change a guest's record now."""
         return self.state_problem or self.etcd_problem
+
+    def cannot_boot(self, uuid: str) -> bool:
+        """Return whether a fault of this host keeps it from booting a stopped guest that it owns."""
+        guest = self.guests.get(uuid, GuestReport())
+        is_unavailable = guest.copy is not None and guest.copy.state is CopyState.UNAVAILABLE
+        return bool(self.problem or guest.obstacle or guest.restored or is_unavailable)
 
     @property
     def can_be_standby(self) -> bool:

@@ -27,7 +27,7 @@ from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
 from checkpointd.daemon.units import format_share
-from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest
+from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.domain_info import ArbiterKind
@@ -111,8 +111,9 @@ class GuestSummary:
     learner: LearnerSummary | None = None  # its next standby, during planned work
     moving_to: str | None = None  # the name of the target of a requested switchover
     term: int = 0  # increases with each change of the owner or the standby
-    cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish` or `forced`
+    cause: Cause | None = None  # `protect`, `standby`, `boot`, `failover`, `switchover`, `relinquish`, `stop`, `forced`
     lag_ns: int | None = None  # the work that a failover would lose; null also if it would promote the secondary VM
+    copies: tuple[str, ...] = ()  # of a stopped guest in a cluster: the hosts that are up, and have verified its disks
     recent_crashes: int = 0  # in a cluster: its crashes since it last ran for 10 minutes
     options: tuple[str, ...] = ()  # the flags that were given to `protect`
     primary: PrimaryStatus | None = None  # the guest on its primary; in a pair, only if that runs on this host
@@ -125,6 +126,8 @@ class GuestSummary:
     @property
     def is_safe(self) -> bool:
         """Whether the guest needs no attention."""
+        if self.state is GuestState.STOPPED and self.arbiter is ArbiterKind.CLUSTER and len(self.copies) < 2:
+            return False
         start_failed = self.detail is not None and self.detail.code == "start-failed"
         return self.state in (GuestState.PROTECTED, GuestState.STOPPED) and not (self.split_brain or start_failed)
 
@@ -343,6 +346,8 @@ class _GuestView:
         self._owner, self._standby = report_of(record.owner), report_of(record.standby)  # None: the agent is down
         self._primary = next((each for each in statuses_of(record.owner) if isinstance(each, PrimaryStatus)), None)
         self._secondary = next((each for each in statuses_of(record.standby) if isinstance(each, ReplicaStatus)), None)
+        named = (record.owner, self._owner), (record.standby, self._standby)
+        self._copies = [host for host, report in named if host and report and report.has_final_disks(record)]
         engine = self._owner.engine if self._owner else None
         self._roles = self._primary or engine, self._secondary or self._replica
 
@@ -375,6 +380,7 @@ class _GuestView:
             term=self.record.term,
             cause=self.record.cause,
             lag_ns=lag_ns(state, self._primary, self._secondary),
+            copies=tuple(host_name(self._state, host) for host in self._copies),
             recent_crashes=self._owner.recent_crashes if self._owner else 0,
             options=tuple(f"--{name}={value}" for name, value in sorted(self._spec.options.items())),
             primary=self._primary,
@@ -408,9 +414,40 @@ class _GuestView:
         if spec.failure and spec.failure.code == "start-failed":
             return replace(spec.failure, hint=f"When that is resolved, run `checkpointd {command}`.")
         message = "Shut down with the cluster." if spec.starts_with_cluster else "Shut down."
-        if spec.change:
+        if spec.change and spec.change.host == self.record.owner:
             message += " Its next boot uses a new definition."
+        elif spec.change:
+            message += f" Its new definition applies only to a boot on {host_name(self._state, spec.change.host)}."
+        fault = next(self._faults_of_copies(), None)
+        if len(self._copies) < 2:
+            holder = f"Only {host_name(self._state, self._copies[0])}" if self._copies else "No host that is up"
+            message += f" {holder} has a verified copy of its disks." + (f" {fault.message}" if fault else "")
+            hint = f"See `checkpointd runbook single-copy`. To boot it, run `checkpointd {command}`."
+            return Problem("single-copy", message, (fault and fault.hint) or hint)
+        if fault:
+            return replace(fault, message=f"{message} {fault.message}")
         return Problem("guest-stopped", message, f"To boot it, run `checkpointd {command}`.")
+
+    def _faults_of_copies(self) -> Iterator[Problem]:
+        """Yield why a stopped guest has fewer than two copies, or has not moved."""
+        for name, report in ((self._owner_name, self._owner), (self._standby_name, self._standby)):
+            if name and report is None:
+                yield Problem("agent-unreachable", f"{name} is unreachable.")
+            elif name and report and report.copy and report.copy.problem:
+                yield on_host(name, report.copy.problem)
+            elif report and report.problem:
+                yield report.problem
+
+    def _starting_on_standby(self) -> Verdict | None:
+        """Return the verdict for a stopped guest that is to boot, if only its standby can do that."""
+        owner, standby, name = self._reports.get(self.record.owner), self._standby, self._standby_name
+        if not (standby and name and self.record.standby in self._copies) or self._spec.shutdown is Shutdown.STOP:
+            return None
+        if owner and not owner.cannot_boot(self._uuid):
+            return None
+        if standby.problem:
+            return GuestState.BLOCKED, on_host(name, standby.problem)
+        return self._pending("booting", f"Booting on {name}, because {self._owner_name} cannot.", self.record.standby)
 
     def _split_brains(self) -> Iterator[Problem]:
         for host, report in self._reports.items():
@@ -434,6 +471,8 @@ class _GuestView:
             return GuestState.BLOCKED, owner_replaced(self._owner_name, self._spec.name)
         if self._spec.desired is Desired.STOPPED and (owner is None or owner.domain is not DomainState.RUNNING):
             return GuestState.STOPPED, self._stopped()
+        if verdict := self._starting_on_standby():
+            return verdict
         if owner is None:
             return self._without_owner()
         if owner.engine and owner.engine.state is EngineState.HANDED_OVER:

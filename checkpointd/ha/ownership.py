@@ -19,6 +19,8 @@ A disk can be removed from the guest, and then its volumes stay behind. So each 
 
 A failover is the same with either arbiter (term.py): the standby stores claimed(), and then adopted() of the next term.
 If the guest cannot start, promotion_cancelled() and a further term relinquish it to the former owner.
+
+No generation begins while a cluster's guest is stopped. So two copies with the same complete_generation are equal.
 """
 
 # ruff: noqa: SLF001 - a transition continues on the instance that its last step has returned
@@ -188,6 +190,7 @@ class Ownership:
     standby: HostId | None = None
     cause: Cause = Cause.PROTECT
     previous: HostId | None = None
+    generation: str = ""
 
     host: HostId = THIS_HOST
     arbiter: ArbiterKind = ArbiterKind.PAIR
@@ -261,7 +264,7 @@ class Ownership:
 
     @property
     def term_record(self) -> TermRecord:
-        return TermRecord(self.term, self.owner, self.standby, self.cause, self.previous)
+        return TermRecord(self.term, self.owner, self.standby, self.cause, self.previous, self.generation)
 
     @property
     def is_stopped(self) -> bool:
@@ -285,7 +288,7 @@ class Ownership:
 
     @property
     def has_claim(self) -> bool:
-        return self.is_standby and self.intent > self.term
+        return self.is_standby and self.intent > self.term and not self.is_stopped
 
     def is_foreign(self, cluster_uuid: str, host: HostId) -> bool:
         """Return whether the record is of another cluster, or of another member, than these."""
@@ -451,6 +454,20 @@ class Ownership:
             raise self._not_in_role("owner", term - 1)
         return replace(self, intent=term)
 
+    def with_disks_claimed(self, term: int) -> Ownership:
+        """Like with_intent(), for either host of a stopped guest. A final replica must have change logs by now. It then
+        equals a former owner's copy, so nothing has to be undone if the request loses. Raises OwnershipError.
+        """
+        if self.is_owner:
+            return self.with_intent(term)
+        if not (self._has_final_disks and term == self.term + 1):
+            raise self._not_in_role("standby", term - 1)
+        return replace(self, intent=term, domain="", volumes=self._relabel(REPLICAS, VolumeContent.GUEST))
+
+    @property
+    def _has_final_disks(self) -> bool:
+        return self.is_stopped and self.is_standby and self.complete_generation == self.generation != ""
+
     def claimed(
         self,
         term: int,
@@ -550,7 +567,7 @@ class Ownership:
                 f"{self.display_name} stays in the cluster, because a failover to this host is in progress. Retry when "
                 "`checkpointd status` shows its result."
             )
-        record = replace(self, arbiter=ArbiterKind.PAIR, cluster_uuid="", host=THIS_HOST, previous=None)
+        record = replace(self, arbiter=ArbiterKind.PAIR, cluster_uuid="", host=THIS_HOST, previous=None, generation="")
         return record._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
 
     def orphaned(self) -> Ownership:
@@ -578,11 +595,13 @@ class Ownership:
 
     def _adopted(self, host: HostId, record: TermRecord, peer: PeerAddress | None) -> Ownership:
         if record.owner != host:
-            new = self._as_other_host()
+            new = self._as_other_host(is_stopped=record.is_stopped)
         elif self.has_claim and self.failover and self.copy is not Copy.UNKNOWN:
             new = self._promoted(record, self.failover)
         else:
             new = self._as_owner(record)
+        if record.generation and record.generation == self.complete_generation:
+            new = replace(new, unbuffered=False)  # another host has every write of this copy
         return replace(new._with_term_record(record), host=host, peer=peer, replicated=False)
 
     def _promoted(self, record: TermRecord, claim: FailoverRecord) -> Ownership:
@@ -601,19 +620,25 @@ class Ownership:
     def _as_owner(self, record: TermRecord) -> Ownership:
         if self.copy is Copy.CURRENT:  # also by default, if the record was removed
             current = self.term > 0 or record.cause is Cause.PROTECT
+        elif record.is_stopped:
+            current = self._has_final_disks and self.intent == record.term and not self.replicas
         else:  # the volumes of a former owner have all writes, unless a session has overwritten them since
             returned = record.cause in (Cause.RELINQUISH, Cause.FORCED)
             current = returned and self.copy is Copy.STALE and not self.replicas and bool(self.generations)
-        if current:
+        if current and record.is_stopped:
+            new = replace(self, copy=Copy.CURRENT)
+        elif current:
             new = self._next_generation(inherit=True, override=record.cause is Cause.FORCED)
         else:  # a replica still needs `failover --force`, which recovers its journal
             new = self if self.replicas and self.copy is Copy.STALE else self.restored()
         return replace(new, promoted=False, failover=None, has_replica=False)
 
-    def _as_other_host(self) -> Ownership:
+    def _as_other_host(self, *, is_stopped: bool = False) -> Ownership:
         if self.failover and self.never_ran:  # the volumes are a replica again, which the owner may overwrite
             volumes = self._relabel((VolumeContent.GUEST,), VolumeContent.REPLICA, generation="")
             new = replace(self, generations=self.failover.generations, since=0.0, domain="", volumes=volumes)
+        elif is_stopped:
+            new = self
         else:
             # The guest may boot elsewhere from now on, so no replica stays final. The domain stays in the record,
             # because the guest may be relinquished to this host.
@@ -622,9 +647,8 @@ class Ownership:
         return replace(new, copy=copy, promoted=False, failover=None)
 
     def _with_term_record(self, new: TermRecord) -> Ownership:
-        return replace(
-            self, term=new.term, owner=new.owner, standby=new.standby, cause=new.cause, previous=new.previous, intent=0
-        )
+        record = replace(self, term=new.term, owner=new.owner, standby=new.standby, cause=new.cause, intent=0)
+        return replace(record, previous=new.previous, generation=new.generation)
 
     def _with_roles(self, owner: HostId, standby: HostId | None) -> Ownership:
         """The roles in a pair follow from the sessions and boots on this host. In a cluster, only etcd assigns them."""

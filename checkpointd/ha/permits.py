@@ -3,7 +3,7 @@
 A host that has just booted may have lost a guest to a failover, whatever its record contains. So a permit is a file in
 the run directory, which a reboot empties. It is issued when this host adopts a *new* term as the owner: no engine has
 run in that term, so no standby has a replica of it. The file contains that term, and is valid from then on for as long
-as this host is the owner.
+as this host is the owner, and until it adopts the record of a stopped guest.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def update(records: OwnershipStore, run_dir: Path, uuid: str, change: Callable[[
 
 def _may_have_permit(record: Ownership) -> bool:
     owns = record.arbiter is ArbiterKind.CLUSTER and record.is_owner and record.copy is not Copy.UNKNOWN
-    return owns and not record.is_promotion_cancelled
+    return owns and not (record.is_promotion_cancelled or record.is_stopped)
 
 
 def _path(records: OwnershipStore, run_dir: Path, uuid: str) -> Path:

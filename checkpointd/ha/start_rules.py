@@ -36,6 +36,7 @@ class RefusalCode:
     SPLIT_BRAIN: Final = "split-brain"  # neither copy descends from the other
     NOT_ASSIGNED: Final = "not-assigned"  # the administrator of this host has not given the volume to the guest
     NO_PERMIT: Final = "no-permit"  # the cluster has not confirmed since this host's boot that it owns the guest
+    STOPPED: Final = "guest-stopped"  # either host of a stopped guest may boot it, so only etcd can permit that
     LATER_TERM: Final = "later-term"  # the standby has adopted a record that this host has not
 
 
@@ -216,6 +217,12 @@ def _not_newest(record: Ownership, probe: VolumeProbe, disk: str) -> Problem:
 def no_permit(record: Ownership) -> Problem:
     """Return the refusal for a guest of a cluster without a permit (permits.py)."""
     guest = shlex.quote(record.display_name)
+    if record.is_stopped:
+        return Problem(
+            RefusalCode.STOPPED,
+            f"{guest} is stopped in the cluster, and another host may start it. The guest is not started.",
+            f"Run `checkpointd start {guest}`. Without etcd, see `checkpointd runbook guest-stopped`.",
+        )
     return Problem(
         RefusalCode.NO_PERMIT,
         f"{guest} belongs to the cluster, and may have failed over while this host was down. The guest is not started.",

@@ -50,6 +50,7 @@ class TermRecord:
     standby: HostId | None
     cause: Cause
     previous: HostId | None = None  # after a failover or switchover: the former owner, to which it can be relinquished
+    generation: str = ""  # of a stopped guest: the one of which the hosts in this record have all writes (ownership.py)
 
     @property
     def is_stopped(self) -> bool:

@@ -15,6 +15,7 @@ ProblemCode: TypeAlias = (
     ], "Cluster guest is blocked"]
     | Annotated[Literal["owner-unreachable", "owner-partitioned"], "Owner is unreachable"]
     | Annotated[Literal["shutdown-failed"], "Guest does not shut down"]
+    | Annotated[Literal["single-copy"], "Stopped guest has a single copy"]
     | Annotated[Literal["start-failed"], "Guest has not started"]
     | Annotated[Literal["config-not-applied", "change-failed"], "Changed definition is not in effect"]
     | Annotated[Literal["guest-crashed"], "Guest has crashed"]

@@ -622,6 +622,17 @@ groups:
             Its memory and connections are lost. A cluster boots it again; a pair follows its on_crash setting. Run
             `checkpointd status {{ $labels.domain }}`, and read its console log.
 
+      - alert: CheckpointdSingleCopy
+        # The time allows for the reboot of a host.
+        expr: max by (domain, uuid) (checkpointd_cluster_stopped_guest_copies) < 2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#stopped-guest-has-a-single-copy"
+          summary: "The stopped guest {{ $labels.domain }} has no second copy of its disks"
+          description: >-
+            The loss of one host may lose its data. Run `checkpointd status {{ $labels.domain }}` for the cause.
+
       - alert: CheckpointdCertificateExpiring
         expr: max by (certificate) (checkpointd_cluster_certificate_expiry_timestamp_seconds) - time() < 30 * 86400
         labels: {severity: warning}

@@ -59,7 +59,7 @@ def test_life_cycle_of_manual_needs_no_command_after_failure() -> None:
         assert alpha.status()["guests"][0]["primary"]["interval_ns"] == 50_000_000
 
         beta.run("guest", "destroy", "web", "--namespace", "beta")
-        until(lambda: roles(alpha) == ("stopped", "beta", None), "the guest to stop")
+        until(lambda: roles(alpha) == ("stopped", "beta", "alpha"), "the guest to stop")
         alpha.run("start", "web")
         assert roles(alpha) == ("protected", "beta", "alpha")
 

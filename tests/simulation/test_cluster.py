@@ -329,7 +329,7 @@ def test_guest_powered_off_stays_stopped_until_started(world: Cluster, start: st
     a = world.hosts[0]
     for _ in range(2):
         a.end_guest(EndReason.POWEROFF)
-        assert (world.serving(20), world.etcd.spec.desired, world.etcd.record.standby) == ([], Desired.STOPPED, None)
+        assert (world.serving(20), world.etcd.spec.desired, world.etcd.record.is_stopped) == ([], Desired.STOPPED, True)
         if start == "xl create":
             assert a.create_domain()
         else:

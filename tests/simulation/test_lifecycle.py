@@ -75,7 +75,7 @@ def interrupted(command: str, fault: str) -> Iterator[Cluster]:
 @pytest.mark.parametrize("command", ["stop-guest", "destroy-guest"])
 def test_stop_ends_guest_without_failover_and_lasts_through_reboots(command: str) -> None:
     world = after(f"{command}; wait 8")
-    assert (world.etcd.spec.desired, world.etcd.record.standby, is_complete(world)) == (Desired.STOPPED, None, True)
+    assert (world.etcd.spec.desired, world.etcd.record.is_stopped, is_complete(world)) == (Desired.STOPPED, True, True)
     apply_all(world, "power-off a; wait 5; power-on a")
     assert world.serving(20) == []
     world.apply("start-guest")

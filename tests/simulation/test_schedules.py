@@ -19,11 +19,12 @@ EXPECTED = {
         *(f"guest {event}" for event in ("boots", "resumes from the replica", "unpaused", "destroyed")),
         *("(peer-fenced)", "(engine-lost)", "start refused", "a write of the record fails"),
     ),
+    "stopped": ("owner b, standby a (stop)", "standby c (stop)", "start refused (guest-stopped)"),
     "cluster": tuple(f"({cause})" for cause in Cause if cause not in (Cause.PROTECT, Cause.FORCED)),
 }
 
 
-@pytest.mark.parametrize(("mode", "schedules"), [("pair", 80), ("cluster", 60)])
+@pytest.mark.parametrize(("mode", "schedules"), [("pair", 80), ("cluster", 60), pytest.param("stopped", 30, marks=pytest.mark.slow)])
 def test_random_faults_violate_nothing_and_end_protected(mode: str, schedules: int) -> None:
     """Any change of the product changes which seeds reach a rare event, so further ones run while one is missing."""
     missing = list(EXPECTED[mode])

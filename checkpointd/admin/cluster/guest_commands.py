@@ -343,6 +343,8 @@ class Operations(Procedure):
             self._output.plan(None)
             self._requested(survey, stored.spec)
             return stored.spec.info, owner, target
+        if owner and stored.record.is_stopped and stored.spec.desired is Desired.STOPPED:
+            return stored.spec.info, owner, self._move_stopped(survey, uuid, owner, target)
         while target and self._is_switching(survey, uuid):  # too late to cancel; the result decides what is left to do
             self._deadline.sleep(self.interval, f"{stored.spec.name} is being moved or booted. {UNCHANGED}")
             survey = self._begin()
@@ -372,6 +374,20 @@ class Operations(Procedure):
         prepared = None if target.id == record.standby else self._admit(survey, spec, owner, target)
         self._update(survey, uuid, lifecycle.move(spec, target.id), prepared)
         return spec.info, owner, target
+
+    def _move_stopped(self, survey: Survey, uuid: str, owner: Host, target: Host | None) -> Host:
+        """Like request_move(), and return the target. The standby can take a stopped guest over without its owner."""
+        stored, guest = survey.state.guests[uuid], survey.guest(uuid)
+        target = target or survey.state.hosts.get(stored.record.standby or "")
+        if target == owner:
+            self._cancel_move(survey, uuid)
+            return owner
+        if target is None or not {owner.name, target.name} & set(guest.copies):
+            raise ProtectionLostError(f"{guest.name} is stopped, and cannot move. {UNCHANGED} {guest.detail}")
+        self._require_available(survey, target, owner, guest.name)
+        self._output.plan(f"move {guest.name} from {owner.name} to {target.name}")
+        self._update(survey, uuid, lifecycle.move(stored.spec, target.id), record=stored.record)
+        return target
 
     def _is_switching(self, survey: Survey, uuid: str) -> bool:
         """Return whether to wait for the end of a handover, a failover or a boot."""

@@ -424,7 +424,9 @@ def _require_no_role(state: ClusterState, host: HostId, name: str, *, is_up: Cal
     managed = [each for each in guests if each.spec.desired is not Desired.UNMANAGED or each.record.standby]
     ids = (host, *state.hosts[host].replaces) if host in state.hosts else (host,)
     if owned := [each for each in managed if each.record.owner in ids]:
-        if not is_up():
+        if all(each.record.is_stopped and each.record.standby for each in owned):
+            advice = f"Run `checkpointd drain {name}` first."
+        elif not is_up():
             advice = (
                 "If it was reinstalled, run `checkpointd cluster join` with --replace there, which keeps its volumes. "
                 "If they are lost, run `checkpointd failover GUEST --force` on the host that has the replica."
@@ -432,8 +434,10 @@ def _require_no_role(state: ClusterState, host: HostId, name: str, *, is_up: Cal
         elif inherited := next((each for each in owned if each.record.owner != host), None):
             advice = str(owner_replaced(name, inherited.spec.name))
         else:
-            advice = f"Run `checkpointd drain {name}` first; a stopped guest must be started or unprotected."
+            advice = f"Run `checkpointd drain {name}` first."
         raise ClusterError(f"{name} owns {_listed([each.spec.name for each in owned])}. Nothing was changed. {advice}")
+    if len(state.hosts) == 2 and host in state.hosts and state.hosts[host].drain:  # no drain can move a second copy
+        managed = [each for each in managed if not each.record.is_stopped]
     if (replicas := [each.spec.name for each in managed if each.record.standby == host]) and is_up():
         raise ClusterError(
             f"{name} is the standby of {_listed(replicas)}. Nothing was changed. Run `checkpointd drain {name}` first."

@@ -18,20 +18,17 @@ from checkpointd.admin.cluster.overwrite import Overwrite, describe
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.reports import DomainState
-from checkpointd.daemon.states import GuestState, PrimaryState
+from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import HostId
-from checkpointd.primary.machine.problems import guest_ended
 from checkpointd.util.definition import Edit
-from checkpointd.util.domain_info import DomainInfo, EndReason
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError, ClusterError, UsageError, VolumeError
 from checkpointd.util.problem import Problem
 
-# The primary's last event if the secondary has confirmed the last writes. Otherwise the text is longer.
-_CONFIRMED_ENDS: Final = tuple(str(guest_ended(each)) for each in (EndReason.POWEROFF, EndReason.DESTROYED))
 _UNLIMITED_WAITS: Final = (problems.REPLICA_KEPT, problems.PEER_AHEAD)
 # Returns a guest's spec without this command's request, given the spec from before the wait and the cause of the
 # failure. The request of another command stays, because that command may have reported that it continues.
@@ -91,9 +88,9 @@ class Lifecycle(Procedure):
             for uuid in uuids:
                 self._modify(survey, uuid, request)
                 self._output.changed |= bool(names)
-            self._await_each(uuids, "Not stopped", lambda now, uuid: self._has_stopped(now, uuid, survey))
+            self._await_each(uuids, "Not stopped", self._has_stopped)
 
-    def _has_stopped(self, survey: Survey, uuid: str, before: Survey) -> bool:
+    def _has_stopped(self, survey: Survey, uuid: str) -> bool:
         guest, now = survey.state.guests[uuid], survey.guest(uuid)
         if lifecycle.is_to_run(guest.spec):
             raise ClusterError(str(guest.spec.failure or "Another command has started it. See `checkpointd history`."))
@@ -102,34 +99,25 @@ class Lifecycle(Procedure):
                 why = now.detail if guest.record.owner in survey.reports else f"{now.host} is unreachable."
                 raise ClusterError(f"{why} The guest stops when that is resolved.")
             return False
-        was, copies = before.guest(uuid), ""
-        if guest.spec.info.disks and was.state is not GuestState.STOPPED:
-            if was.standby and now.term == was.term + 1 and self._has_sent_last_writes(survey, uuid):
-                copies = f" {was.standby} has all its disk writes."
-            else:
-                copies = f" Only {now.host} is known to have its last disk writes."
-        self._output.line(f"{now.name} is stopped on {now.host}.{copies}")
+        # The record names the second copy a moment after the stop, unless the owner reports why it cannot.
+        hosts = [host for host in (guest.record.owner, guest.record.standby) if host]
+        has_fault = survey.report(guest.record.owner, uuid).problem or any(host not in survey.reports for host in hosts)
+        if len(now.copies) < 2 and not has_fault and not self._has_lasted(f"second copy {uuid}", True):
+            return False
+        if len(now.copies) == 2:
+            copies = f" {now.standby} has all its disk writes."
+        else:
+            copies = f" Only {(*now.copies, now.host)[0]} is known to have its last disk writes."
+        self._output.line(f"{now.name} is stopped on {now.host}.{copies if guest.spec.info.disks else ''}")
         return True
-
-    def _has_sent_last_writes(self, survey: Survey, uuid: str) -> bool:
-        """Return whether the guest was protected until its end, and the standby has confirmed that end."""
-        record = survey.state.guests[uuid].record
-        events = self._client.history([host for host in survey.hosts_up if host.id == record.owner], uuid).events
-        since: list[str] | None = None
-        for _, each in events:
-            if each.role == "primary" and each.state == PrimaryState.PROTECTED:
-                since = []
-            elif each.role == "primary" and since is not None:
-                since.append(each.reason)
-        return bool(since) and set(since or ()) <= set(_CONFIRMED_ENDS)
 
     # ------------------------------------------------------------ start and cluster start
 
     def start(self, guest: str) -> None:
-        """Boot a stopped guest on its owner, and wait until it is protected or cannot be."""
+        """Boot a stopped guest, and wait until it is protected or cannot be."""
         survey = self._begin()
         uuid = self._select(survey, guest)
-        owner, spec = survey.owner(uuid), survey.state.guests[uuid].spec
+        owner, spec = _takes_over(survey, uuid) or survey.owner(uuid), survey.state.guests[uuid].spec
         runs = lifecycle.is_to_run(spec) and survey.is_running(uuid)
         self._output.plan(None if runs else f"boot {spec.name} on {owner.name}")
         self._modify(survey, uuid, lambda each: lifecycle.start(each.spec))  # the report may be out of date
@@ -138,7 +126,7 @@ class Lifecycle(Procedure):
 
     def start_cluster(self, host_timeout: int) -> None:
         """Boot the guests that shut_down_cluster() has stopped. `host_timeout`: ns to wait for etcd, and for the hosts
-        with their volumes. After that, a guest starts without its standby, but never without its owner.
+        with their volumes. After that, a guest starts on whichever of its two hosts is up.
         """
         limit = Deadline(host_timeout)
         while (missing := _missing_hosts(self._client.survey())) and not limit.has_expired:
@@ -149,14 +137,14 @@ class Lifecycle(Procedure):
         for uuid, guest in _stopped_with_cluster(survey).items():
             if frozen := survey.state.frozen_guests.get(uuid):
                 failures.append(f"{guest.spec.name}: {frozen}")
-            elif _is_up(survey, guest.record.owner):
+            elif _is_up(survey, guest.record.owner) or _takes_over(survey, uuid):
                 ready.append(uuid)
             else:
-                last = None if guest.spec.change else survey.state.hosts.get(guest.spec.next_standby or "")
+                standby = survey.guest(uuid).standby
                 failures.append(
                     f"{guest.spec.name}: Its host {survey.guest(uuid).host} is down. Start that, and repeat this "
                     "command. If it is lost, see `checkpointd runbook owner-unreachable`."
-                    + (f" Its last standby was {last.name}." if last else "")
+                    + (f" Its second copy, on {standby}, is unavailable too." if standby else "")
                 )
         self._output.plan(f"boot {', '.join(survey.guest(each).name for each in ready)}" if ready else None)
         if not (ready or failures):
@@ -356,16 +344,24 @@ def _is_up(survey: Survey, host: HostId) -> bool:
     return host in survey.reports and not survey.state.hosts[host].is_shutting_down
 
 
+def _takes_over(survey: Survey, uuid: str) -> Host | None:
+    """Return the standby of a stopped guest if it has the final disks, and the owner is down."""
+    record = survey.state.guests[uuid].record
+    if record.standby is None or _is_up(survey, record.owner) or not _is_up(survey, record.standby):
+        return None
+    return survey.state.hosts[record.standby] if survey.report(record.standby, uuid).has_final_disks(record) else None
+
+
 def _missing_hosts(survey: Survey) -> list[str]:
     """Return the names of the hosts that `cluster start` waits for, or "etcd"."""
     if not survey.summary.etcd.quorum:
         return ["etcd"]
     missing = set()
     for guest in _stopped_with_cluster(survey).values():
-        owner, standby = guest.record.owner, guest.spec.next_standby
+        owner, standby = guest.record.owner, guest.record.standby
         if not _is_up(survey, owner) or survey.reports[owner].problem:
             missing.add(owner)
-        elif standby and standby != owner:
+        elif standby:
             is_ready = _is_up(survey, standby) and survey.reports[standby].can_be_standby
             if not is_ready or standby not in survey.reports[owner].peers:
                 missing.add(standby)

@@ -231,6 +231,10 @@ class Procedure:
         problem = guest.detail
         if guest.needs_only_spare_quorum:  # which delays no action of an agent
             problem = survey.report(survey.state.guests[uuid].record.owner, uuid).problem
+        elif guest.state is GuestState.STOPPED:  # its detail is never empty
+            owner = survey.report(survey.state.guests[uuid].record.owner, uuid)
+            # Each term is a step of its move.
+            return self._has_lasted(f"{uuid} {guest.term}", not (owner.problem and is_waiting(owner.problem)))
         has_problem = problem is not None and not is_waiting(problem)
         return self._has_lasted(uuid, has_problem and not guest.is_progressing)
 
@@ -264,7 +268,7 @@ def _remaining_task(survey: Survey, spec: GuestSpec) -> str | None:
         is_held = any(survey.report(host, uuid).stored for host in survey.reports)
         has_left = survey.state.guests[uuid].record.owner in survey.reports and not is_held
         return None if has_left else f"take {name} out of the cluster, without deleting any volume"
-    if spec.desired is Desired.STOPPED:
+    if spec.desired is Desired.STOPPED and not spec.move_to:
         return None
     if spec.shutdown:
         return f"{'restart' if spec.shutdown is Shutdown.RESTART else 'shut down'} {name}"

@@ -174,6 +174,8 @@ class _Decision:
         if self._has_intent(latest.owner, latest):
             return self._assigned_to(latest.owner)
         if latest.standby and self._has_intent(latest.standby, latest):
+            if latest.is_stopped:
+                return replace(latest, term=latest.term + 1, owner=latest.standby, standby=latest.owner)
             return replace(latest.next(latest.standby, None, Cause.FAILOVER), previous=latest.owner)
         return latest
 

@@ -39,6 +39,8 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = "freezing ownership changes"
         case a.StoreIntent(term=term):
             text = f"storing the intent to begin term {term}"
+        case a.ClaimDisks(term=term):
+            text = f"verifying its disks for term {term}"
         case a.Adopt(record=record):
             text = f"adopting {_roles(state, record)}"
         case a.Unmanage():

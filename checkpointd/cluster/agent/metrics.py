@@ -207,6 +207,12 @@ class AgentMetrics(Metrics):
             ),
         )
         yield _gauges(
+            "cluster_stopped_guest_copies",
+            "Hosts that are up, and have a verified copy of the stopped guest's disks. Normally 2.",
+            ["domain", "uuid"],
+            (([guest.name, guest.uuid], len(guest.copies)) for guest in guests if guest.state is GuestState.STOPPED),
+        )
+        yield _gauges(
             "cluster_guest_left_term",
             "The term in which `checkpointd unprotect` has removed the guest from the cluster.",
             ["uuid"],

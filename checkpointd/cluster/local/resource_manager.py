@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, TypeAlias, TypeVar, assert_never
 
 import checkpointd
-from checkpointd.cluster.local import volumes
+from checkpointd.cluster.local import final_disks, volumes
 from checkpointd.cluster.local.learners import StoppedGuestSenders, report_of
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.reconfiguration import replacing
@@ -206,6 +206,7 @@ class LocalHost:
         self._volume_tests: Probes[str, bool] = Probes(STATUS_TIMEOUT * timeout_factor, wake)
         self._volume_reports = VolumeReports(self.records, timeout_factor, wake)
         self._lookups: Probes[_DescriptionKey, DomainInfo] = Probes(0, wake)
+        self._copies = final_disks.CopyMonitor(self.records, STATUS_TIMEOUT * timeout_factor, wake, self._now)
         self._descriptions: dict[_DescriptionKey, DomainInfo] = {}
         self._hypervisor_error = ""  # the last one that was logged
         self._drifts: dict[Service, tuple[DaemonEntry, Mapping[str, str], Drift]] = {}  # the last results of _drift()
@@ -264,6 +265,8 @@ class LocalHost:
                 guests[uuid] = replace(guests[uuid], storage_suspect=True)
             for uuid, measured in self._volume_reports.observe(guests, self._now()).items():
                 guests[uuid] = replace(guests[uuid], volumes=measured)
+            for uuid, copy in self._copies.reports(_stopped_guests(guests, state)).items():
+                guests[uuid] = replace(guests[uuid], copy=copy)
             for (uuid, _), info in self._describe(wanted).items():
                 # The guest controls `nr_pfns`. With an invalid value, the other hosts would reject the entire report.
                 if info.nr_pfns and not info.p2m_problem:
@@ -521,6 +524,8 @@ class LocalHost:
         match action:
             case a.StoreIntent(term=term):
                 self.records.update(uuid, lambda record: record.with_intent(term))
+            case a.ClaimDisks(term=term, disks=disks):
+                final_disks.claim(self.records, uuid, term, disks)
             case a.Adopt(record=record, peer=peer):
                 self._begin_term(uuid, record)
                 address = (
@@ -870,6 +875,16 @@ def _has_lost_engine(guest: GuestReport) -> bool:
     """Return whether this host owns a domain that has no engine, and of which the standby may have a replica."""
     has_standby = guest.stored is not None and guest.stored.is_owner and guest.stored.record.standby is not None
     return has_standby and guest.engine is None and (guest.output_blocked or guest.domain is DomainState.ENDED)
+
+
+def _stopped_guests(guests: Mapping[str, GuestReport], state: ClusterState) -> dict[str, tuple[str, ...]]:
+    """Return the names of the disks of each guest that is stopped, and has no domain here."""
+    return {
+        uuid: tuple(state.guests[uuid].spec.info.disks)
+        for uuid, guest in guests.items()
+        if uuid in state.guests and guest.stored and guest.stored.record.is_stopped
+        if guest.domain is DomainState.ABSENT
+    }
 
 
 def _is_restartable(secondary: SecondaryStatus) -> bool:

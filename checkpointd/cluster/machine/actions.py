@@ -76,6 +76,17 @@ class StoreIntent:
 
 
 @dataclass(frozen=True, slots=True)
+class ClaimDisks:
+    """As either host of a stopped guest: verify the volumes of `disks` again, and make them bootable. Only then store
+    that a compare-and-swap to `term` may be sent.
+    """
+
+    uuid: str
+    term: int
+    disks: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Adopt:
     """Store a record that is or was in etcd, and update the ownership record and the start gate's permit to match.
 
@@ -258,6 +269,7 @@ Action: TypeAlias = (
     | UpdateSpec
     | Freeze
     | StoreIntent
+    | ClaimDisks
     | Adopt
     | Unmanage
     | PrepareStandby

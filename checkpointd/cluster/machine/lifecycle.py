@@ -3,11 +3,11 @@
 A command makes its request with one write, and the guest's owner completes or cancels it:
 
     start                starts_requested  -> the domain is found running, or is booted -> starts_handled
-    stop                 shutdown=STOP     -> the domain ends -> no standby -> STOPPED
+    stop                 shutdown=STOP     -> the domain ends -> a term of a stopped guest (stopped.py)
     configure --restart  shutdown=RESTART  -> the domain ends -> no standby -> boot with `change` -> `info` is updated
 
 `desired` stays RUNNING until the domain has ended, so the guest is protected while it shuts down. The request stays
-until the record has no standby, so it also applies after a failover at the last moment.
+until no standby can resume it, so it also applies after a failover at the last moment.
 """
 
 from __future__ import annotations
@@ -76,12 +76,12 @@ def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
 
 
 def withdraw_start(guest: Guest, cause: Problem | None = None) -> GuestSpec:
-    """Undo start(), unless the guest has a standby: then it has booted, and must be able to fail over.
+    """Undo start(), unless the guest has booted and has a standby: then it must be able to fail over.
 
     A boot may be in progress, so this requests a shutdown. `cause`: why the guest has not booted, if that is known.
     """
     spec = guest.spec
-    if guest.record.standby or not is_to_run(spec):
+    if (guest.record.standby and not guest.record.is_stopped) or not is_to_run(spec):
         return spec
     return replace(
         start_handled(spec), desired=Desired.STOPPED, shutdown=Shutdown.STOP, failure=problems.start_failed(cause)
@@ -115,7 +115,7 @@ def ended(spec: GuestSpec, reason: EndReason | None) -> GuestSpec:
 
 
 def shutdown_completed(spec: GuestSpec) -> GuestSpec:
-    """Return the spec of a guest that was to shut down, and has neither a domain nor a standby."""
+    """Return the spec of a guest that was to shut down, and that no host can resume."""
     return replace(ended(spec, spec.ended), shutdown=None)
 
 

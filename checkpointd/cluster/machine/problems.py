@@ -124,6 +124,10 @@ def standby_lost(host: str) -> Problem:
     return Problem("standby-lost", f"The secondary on {host} is unreachable, or does not accept the guest.")
 
 
+def copy_unverified(host: str) -> Problem:
+    return Problem("volume-unverified", f"{host} has received the disks, and cannot verify them.", "Check its storage.")
+
+
 def standby_replaced(host: str, fault: Problem) -> Problem:
     return Problem(fault.code, f"{host} is being replaced as the standby. {fault.message}", fault.hint)
 

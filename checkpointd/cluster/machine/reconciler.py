@@ -22,6 +22,7 @@ from checkpointd.cluster.machine.move_queue import MoveQueue
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.machine.standby_choice import ChoiceMemory, SetStandby, StandbyChoice
+from checkpointd.cluster.machine.stopped import StoppedGuest
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST, SECOND, Backoff
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, LearnerState, ReplicaState, StoredRecord
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
@@ -316,12 +317,13 @@ class _GuestStep:
         return a.Adopt(self.uuid, record, hosts.get(record.standby) if record.standby else None)
 
     def _compare_and_swap(self, owner: HostId, standby: HostId | None, cause: Cause) -> a.Action | None:
+        new = self.record.next(owner, standby, cause)
+        return self._propose(replace(new, previous=self.record.owner) if cause in _PROMOTIONS else new)
+
+    def _propose(self, new: TermRecord) -> a.Action | None:
         """Replace the adopted record. The intent is stored first: etcd can apply the change at any later time."""
         if obstacle := self.obstacle:
             return self._blocked(obstacle)
-        new = self.record.next(owner, standby, cause)
-        if cause in _PROMOTIONS:
-            new = replace(new, previous=self.record.owner)
         return a.CompareAndSwap(self.uuid, self.record, new) if self._has_intent else a.StoreIntent(self.uuid, new.term)
 
     @property
@@ -343,6 +345,8 @@ class _GuestStep:
 
     def _as_standby(self, stored: StoredRecord) -> a.Action | None:
         replica = self.local.replica
+        if self.record.is_stopped:
+            return self._drop_replica() or self._manage_disks()
         if stored.has_claim:  # it blocks the owner, so it is always completed, even without the replica
             if replica and replica.state in (ReplicaState.CLAIMING, ReplicaState.UNRESPONSIVE):
                 return None
@@ -389,8 +393,10 @@ class _GuestStep:
         return a.PauseGuest(self.uuid) if local.domain is DomainState.RUNNING and not local.held else None
 
     def _owner_has_run_guest(self) -> bool:
-        if self.record.cause is Cause.STANDBY:
-            return True  # only a host that has run the guest chooses a standby, or takes it out of the cluster
+        if self.record.cause in (Cause.STANDBY, Cause.STOP):
+            return (
+                True  # only a host that has run the guest chooses a standby, stops it or unprotects it
+            )
         owner = self._report_of(self.record.owner)
         if owner is None or owner.restored or owner.stored is None or owner.stored.record != self.record:
             return False
@@ -409,6 +415,8 @@ class _GuestStep:
         if self._is_starting_replica():
             return None
         self.memory.restarts.observe(local.domain, local.end, self.now)
+        if record.is_stopped:
+            return self._while_stopped()
         if record.standby is None:  # no other host can start the guest, so the clients come first
             if local.engine:
                 return a.StopEngine(self.uuid)
@@ -563,9 +571,11 @@ class _GuestStep:
 
     def _complete_stop(self) -> a.Action | None:
         """Make sure that no other host resumes the guest. Only then is a request for its shutdown complete."""
-        return (
-            self._remove_standby() if self.record.standby else self._write_spec(lifecycle.shutdown_completed(self.spec))
-        )
+        if not lifecycle.is_to_run(self.spec):
+            return self._remove_standby(Cause.STOP)
+        if self.record.standby:
+            return self._remove_standby()
+        return self._write_spec(lifecycle.shutdown_completed(self.spec))
 
     def _is_replicated_from_elsewhere(self) -> bool:
         """Return whether the standby receives heartbeats in a term that has begun before this machine booted."""
@@ -617,6 +627,32 @@ class _GuestStep:
             return self._write_spec(spec)
         self.in_term.failed_boot = None
         return self._drop_replica() or a.BootGuest(self.uuid, self.spec)
+
+    # ------------------------------------------------------------ a stopped guest
+
+    def _while_stopped(self) -> a.Action | None:
+        local, memory, target = self.local, self.memory, self.spec.move_to
+        if local.engine:
+            return a.StopEngine(self.uuid)
+        if self.spec.desired is Desired.UNMANAGED:
+            return self._unmanage()
+        if local.domain is DomainState.UNKNOWN:
+            return None
+        if local.domain is not DomainState.ABSENT:
+            # The gate has admitted it just before this term. A domain that it refuses is paused, and soon disappears.
+            is_admitted = local.domain is not DomainState.PAUSED or self._has_lasted("paused", PROCESS_LIMIT)
+            return self._remove_standby() if is_admitted else None
+        if target and target != self.view.host and self._is_unavailable(target):
+            memory.move_failure = problems.target_unavailable(self._name_of(target))
+        return (self._update_spec() if memory.move_failure else None) or self._drop_replica() or self._manage_disks()
+
+    def _manage_disks(self) -> a.Action | None:
+        if self.obstacle:
+            return self._blocked(self.obstacle)
+        guest = StoppedGuest(self.choice)
+        decision = guest.as_owner() if self.record.owner == self.view.host else guest.as_standby()
+        self.memory.problem = guest.problem
+        return self._propose(decision) if isinstance(decision, TermRecord) else decision
 
     # ------------------------------------------------------------ the owner with a standby
 
@@ -704,17 +740,17 @@ class _GuestStep:
             return False
         return standby in self.view.cluster.hosts and (report is None or _has_replica(report))
 
-    def _remove_standby(self) -> a.Action | None:
+    def _remove_standby(self, cause: Cause = Cause.STANDBY) -> a.Action | None:
         """Continue alone. Every change of the standby passes through this record, in which the output is unblocked."""
         if self.record.standby and self._has_better_copy(self.record.standby):
             return self._blocked(problems.REPLICA_KEPT)
-        return self._compare_and_swap(self.view.host, None, Cause.STANDBY)
+        return self._compare_and_swap(self.view.host, None, cause)
 
     # ------------------------------------------------------------ placement and switchover
 
     @cached_property
     def choice(self) -> StandbyChoice:
-        """Only for the owner, and without an `obstacle`."""
+        """Only without an `obstacle`, and for the owner or a stopped guest's standby."""
         return StandbyChoice(
             view=self.view,
             uuid=self.uuid,

@@ -170,7 +170,7 @@ class StandbyChoice:
             self._needs_turn = True
             return None
         if not hosts:
-            refusal = self._refusal()
+            refusal = self.refusal()
             is_drained = self._owner.drain and refusal is None
             self.problem = problems.drain_blocked(None) if is_drained else problems.no_standby(refusal)
             return None
@@ -247,7 +247,7 @@ class StandbyChoice:
         if fault and hosts:
             self.problem = problems.standby_replaced(standby.name, fault)
         elif standby.drain and all(map(self._failed_until, hosts)):
-            self.problem = problems.drain_blocked(self._refusal())
+            self.problem = problems.drain_blocked(self.refusal())
         if self.spec.info.disks:
             if (action := self.copy_disks(hosts)) or not self.caught_up:
                 return action
@@ -393,7 +393,7 @@ class StandbyChoice:
             self.problem = problems.SYNC_QUEUED
         return None
 
-    def _refusal(self) -> Problem | None:
+    def refusal(self) -> Problem | None:
         """Return why a host that is up does not accept the guest."""
         for host in self.placement.candidates(self.uuid):
             if backoff := self.memory.failures.get(host.id):

@@ -5,15 +5,13 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
-from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
+from tests.support.rigs.disk_counter import count_on
 
 pytestmark = pytest.mark.slow
 
@@ -25,16 +23,6 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Clus
         rig.hosts["alpha"].create_guest("web", "--memory", "8MiB", "--disk", "4MiB")
         rig.hosts["alpha"].run("protect", "web")
         yield list(rig.hosts.values())
-
-
-def count_on(host: ClusterHost) -> int:
-    """Increment a counter on the disk of the host's guest, and return it."""
-    (info,) = host.hypervisor.domains()
-    with closing(UdpTransport(str(info.config["address"]))) as transport:
-        client = KvClient(transport, uuid4().hex[:8], timeout=COMMAND_LIMIT)
-        value = int(client.incr("counter").value)
-        assert not client.save("counter").error
-    return value
 
 
 def changes(host: ClusterHost, command: str) -> bool:
@@ -55,8 +43,12 @@ def test_configure_keeps_data_and_only_a_stale_readded_disk_needs_overwrite(host
     beta.run(*add)
     beta.run("drain", "beta")
     assert count_on(alpha) == 3
-    for command in ("stop web", "undrain beta", "configure web --disk none", "start web", "switchover web --to beta"):
+    beta.run("stop", "web")
+    volume = alpha.hypervisor.volume_paths(info)["disk"]
+    away = volume.rename(volume.with_name("away"))  # or the disk of the stopped guest would be copied to beta
+    for command in ("undrain beta", "configure web --disk none", "start web", "switchover web --to beta"):
         beta.run(*command.split())
+    away.rename(volume)
     assert "not known to have its last writes" in beta.call(*add).stdout
     beta.run(*add, "--overwrite")
     assert count_on(beta) == 3
@@ -79,7 +71,7 @@ def test_purge_removes_contained_replica_and_overwrite_takes_foreign_volume(host
     assert b"foreign!" not in volume.read_bytes()
 
 
-def test_cluster_start_needs_the_owner_and_resyncs_incrementally(hosts: list[ClusterHost]) -> None:
+def test_cluster_start_keeps_the_owner_and_resyncs_incrementally(hosts: list[ClusterHost]) -> None:
     alpha, beta = hosts
     assert count_on(alpha) == 1
     assert "beta has all its disk writes" in beta.run("cluster", "shutdown")
@@ -87,7 +79,7 @@ def test_cluster_start_needs_the_owner_and_resyncs_incrementally(hosts: list[Clu
     for host in hosts:
         host.power_off()
     beta.power_on()
-    assert "Its host alpha is down" in beta.call("cluster", "start", "--host-timeout", "1ms").stdout
+    assert "Still waiting for alpha" in beta.call("cluster", "start", "--timeout", "1ms").stdout
     alpha.power_on()
     assert [changes(beta, "cluster start") for _ in range(2)] == [True, False]
     assert count_on(alpha) == 2

@@ -11,7 +11,7 @@ import sys
 from tests.support.simulation import planned_work
 from tests.support.simulation.promise import play_round
 from tests.support.simulation.scenarios import SCENARIOS, play
-from tests.support.simulation.schedules import MODES, explore
+from tests.support.simulation.schedules import SCHEDULES, explore
 
 
 def main() -> None:
@@ -19,7 +19,7 @@ def main() -> None:
     commands = parser.add_subparsers(dest="command", required=True)
     for name, run in (("replay", "schedule"), ("promise", "round of partial failures")):
         replay = commands.add_parser(name, help=f"print the trace of each {run}")
-        replay.add_argument("mode", choices=MODES)
+        replay.add_argument("mode", choices=SCHEDULES)
         replay.add_argument("seeds", type=int, nargs="+")
     planned = commands.add_parser("planned-work", help="print the trace of each schedule of planned work")
     planned.add_argument("seeds", type=int, nargs="+")

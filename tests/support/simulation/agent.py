@@ -7,6 +7,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from checkpointd.cluster.agent.driver import EVIDENCE_VALID_NS
+from checkpointd.cluster.agent.heartbeat import LEASE_TTL
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine.reconciler import Reconciler
 from checkpointd.cluster.reports import HostReport, MemberReport
@@ -45,6 +46,8 @@ class Agent(Process):
         self._poll_ns = world.now + round(POLL * SECOND)
         host.start_secondary()
         self.quorum = host.can_write_etcd()
+        if self.quorum:
+            world.etcd.leases[host.id] = world.now + LEASE_TTL * SECOND
         if host.can_read_etcd():
             self._receive(world.etcd.read(), world.now)
             self.members = world.etcd.members.probe(host.name)

@@ -12,11 +12,12 @@ from checkpointd.cluster.machine import actions, placement, reconciler, standby_
 from checkpointd.cluster.machine.standby_choice import StandbyChoice
 from checkpointd.cluster.reports import DomainState
 from checkpointd.daemon import protection, status
-from checkpointd.ha import start_rules
+from checkpointd.ha import permits, start_rules
 from checkpointd.ha.fencing.base import FenceResult
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
 from checkpointd.ha.standby.pair import PairStandbyArbiter
+from checkpointd.ha.term import Cause
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.invalidation import PendingShutdown
@@ -171,6 +172,20 @@ def take_back_after_a_timeout(patch: pytest.MonkeyPatch) -> None:
         return original(self)
 
     patch.setattr(Step, "_as_former_owner", as_former_owner)
+
+
+def keep_the_permit_of_a_stopped_guest(patch: pytest.MonkeyPatch) -> None:
+    original = permits._may_have_permit
+    patch.setattr(permits, "_may_have_permit", lambda record: original(replace(record, cause=Cause.STANDBY)))
+
+
+def take_any_generation_for_the_final_one(patch: pytest.MonkeyPatch) -> None:
+    original = vars(Ownership)["complete_generation"].fget
+    patch.setattr(Ownership, "complete_generation", property(lambda self: original(self) and "any"))
+
+
+def take_a_partial_replica_for_a_final_one(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Ownership, "complete_generation", property(lambda self: "".join(self.generations[-1:])))
 
 
 def ignore_a_restore(patch: pytest.MonkeyPatch) -> None:

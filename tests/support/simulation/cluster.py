@@ -12,6 +12,8 @@ from checkpointd.cluster.local.resource_manager import _with_evidence
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import (
+    CopyReport,
+    CopyState,
     DomainState,
     EngineReport,
     EngineState,
@@ -34,12 +36,14 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo, EndReason
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.util.problem import Problem
+from checkpointd.wire import messages as m
+from checkpointd.wire.server import Peer
 from tests.support.simulation import primary, secondary
 from tests.support.simulation.agent import TIMEOUT, Agent
 from tests.support.simulation.etcd import Etcd
 from tests.support.simulation.etcd_members import Members
 from tests.support.simulation.event_loop import LATENCY, SECOND, Process, require
-from tests.support.simulation.host import UUID, Domain, Host
+from tests.support.simulation.host import FAULT, UUID, Domain, Host
 from tests.support.simulation.learner import LearnerSender
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.world import STABLE, World
@@ -124,6 +128,8 @@ class Cluster(World):
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.OPERATOR)
             case ["undrain", name]:
                 etcd.hosts[host(name).id] = host(name).member
+            case ["volume", name, state]:
+                host(name).copy_state = CopyState(state)
             case ["start-guest"]:
                 etcd.spec = lifecycle.start(etcd.spec)
             case ["stop-guest" | "destroy-guest" | "cluster-shutdown" as command]:
@@ -170,6 +176,7 @@ class ClusterHost(Host):
         self.cached_state = ClusterState()  # the agent's copy on disk
         self.agent: Agent | None = None
         self.learner: LearnerSender | None = None
+        self.copy_state = CopyState.INTACT  # of a complete copy on working storage
         self._permit = False
         self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
@@ -309,6 +316,7 @@ class ClusterHost(Host):
             output_blocked=domain is not None and domain.buffering,
             engine=engine,
             replica=replica,
+            copy=self.verify_copy() if record.is_stopped and state is DomainState.ABSENT else None,
             learner=self.learner.report if self.learner else None,
         )
         ready = self.secondary is not None and not self.secondary.is_frozen
@@ -319,6 +327,19 @@ class ClusterHost(Host):
             etcd_members=self.agent.members if self.agent else {},
             state_problem=self.standby_fitness.state_directory.problem,
         )
+
+    def verify_copy(self) -> CopyReport:
+        generation = self.record.complete_generation
+        state = self.copy_state if generation and self.storage == "works" else CopyState.UNAVAILABLE
+        return CopyReport(state, generation, None if state is CopyState.INTACT else FAULT)
+
+    def store_final_disk(self, disk: Data | None) -> bool:
+        """Complete the replica of a guest that is off. Return whether that was recorded."""
+        self.disk = disk
+        with suppress(StateError):
+            self.update(lambda old: old.without_replica(final=True))
+            return True
+        return False
 
     def _engine_report(self) -> EngineReport | None:
         if (engine := self.engine) is None:
@@ -340,6 +361,10 @@ class ClusterHost(Host):
         match action:
             case a.StoreIntent(_, term):
                 self.update(lambda old: old.with_intent(term))
+            case a.ClaimDisks(_, term):
+                if self.verify_copy().state not in (CopyState.INTACT, CopyState.AHEAD):
+                    return FAULT
+                self.update(lambda old: old.with_disks_claimed(term))
             case a.Adopt(_, record, peer):
                 self._forget_end(record)
                 self.update(
@@ -408,9 +433,27 @@ class ClusterHost(Host):
 
 
 class ClusterSecondary(secondary.Secondary):
-    """Adds the agent's commands."""
+    """Adds the agent's commands, and the last writes of a guest that is shut down."""
 
     host: ClusterHost
+    _final_disk: Data | None = None
+
+    def receive(self, peer: Peer, session: int, term: int, message: m.Message | secondary.Epoch) -> None:
+        engine = self.host.world.host(peer.address).engine  # a supervisor sends no writes
+        if message == m.End(EndReason.POWEROFF) and engine and engine.term == term and self.acked is not None:
+            self._final_disk, message = engine.domain.memory, m.End(EndReason.POWEROFF, disks=True)
+        super().receive(peer, session, term, message)
+
+    def execute(self, step: ev.Instruction) -> None:
+        if isinstance(step, ev.FlushDisks):
+            self.replica_thread.submit(lambda: self.post(ev.DisksFlushed(step.session, None)))
+            return
+        if isinstance(step, ev.DropReplica) and step.ended:
+            self.replica_thread.submit(self._store_final_disk)
+        super().execute(step)
+
+    def _store_final_disk(self) -> None:
+        self.host.store_final_disk(self._final_disk)
 
     def report(self) -> ReplicaReport | None:
         if self.is_frozen:

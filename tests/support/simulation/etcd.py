@@ -22,6 +22,7 @@ class Etcd:
         self._loop, self.members = loop, members
         self.hosts, self.spec, self.history = {host.id: host for host in hosts}, spec, [record]
         self.frozen: Problem | None = None
+        self.leases: dict[str, int] = {}  # ns; when each agent's heartbeat expires
         self.forced_until = 0  # ns; when the lease of `stop --force` expires
         self.quorum = True  # False: an outage, whichever members run
         self.alarm = False  # NOSPACE: reads succeed, and writes are refused
@@ -37,6 +38,7 @@ class Etcd:
             hosts=dict(self.hosts),
             guests={UUID: Guest(self.spec, self.record)},
             frozen=self.frozen,
+            heartbeats=tuple(host for host, until in self.leases.items() if self._loop.now < until),
             forced_stops=(UUID,) if self._loop.now < self.forced_until else (),
         )
 

@@ -22,6 +22,7 @@ class LearnerSender(Process):
     def __init__(self, host: ClusterHost, target: ClusterHost) -> None:
         super().__init__(host.world, "engine", host.frozen)
         self.host, self.target, self._rounds = host, target, 0
+        self._is_final, self._disk = host.record.is_stopped, host.disk
         self.report = LearnerReport(host=target.id, term=host.record.term, state=LearnerState.SYNCING)
 
     def tick(self) -> None:
@@ -35,7 +36,7 @@ class LearnerSender(Process):
             if self._rounds == 1:
                 self._enter(LearnerState.SYNCING if self._open_volume() else LearnerState.FAILED)
             elif self._rounds == ROUNDS:
-                self._enter(LearnerState.CAUGHT_UP)
+                self._enter(LearnerState.CAUGHT_UP if self._finish() else LearnerState.FAILED)
 
     def _open_volume(self) -> bool:
         target, probe, source = self.target, self.target.probe, self.host.record.lineage
@@ -49,6 +50,9 @@ class LearnerSender(Process):
             return False
         target.disk = None  # the copy of a running guest's disk is never consistent
         return True
+
+    def _finish(self) -> bool:
+        return not self._is_final or self.target.store_final_disk(self._disk)
 
     def _enter(self, state: LearnerState) -> None:
         self.report = replace(self.report, state=state)

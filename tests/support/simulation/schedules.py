@@ -85,6 +85,14 @@ CLUSTER = (
     Fault(1, "configure {seconds}"),
     Fault(1, "configure unbootable"),
 )
+STOPPED = (  # in the cluster's schedules, a guest is rarely off for long
+    Fault(30, "stop-guest; wait {seconds}"),
+    Fault(10, "start-guest"),
+    Fault(5, "power-off {host}; start-guest; wait 15", "power-on {host}"),
+    Fault(5, "cut {host} - all; start-guest; wait 15; xl-create {host}", "reconnect {host} - all"),
+    Fault(5, "etcd-takes {seconds}; switchover-to {host}; wait 2; etcd-takes 0; start-guest"),
+    Fault(10, "drain {host}; wait {seconds}", "undrain {host}"),
+)
 
 
 @dataclass(frozen=True)
@@ -98,13 +106,14 @@ MODES = {
     "pair": Mode(Pair, SHARED + PAIR, ("on-peer-loss block", "on-peer-loss fence")),
     "cluster": Mode(Cluster, SHARED + CLUSTER),
 }
+SCHEDULES = MODES | {"stopped": Mode(Cluster, SHARED + CLUSTER + STOPPED, ("stop-guest; wait 3",))}
 
 
 def explore(name: str, seed: int) -> World:
-    """Apply random faults in one of the MODES, repair everything, and wait for protection. Raises ViolationError, or
+    """Apply random faults of one of the SCHEDULES, repair them, and wait for protection. Raises ViolationError, or
     what the product raises, with the trace and the seed as a note.
     """
-    mode = MODES[name]
+    mode = SCHEDULES[name]
     world = mode.create(seed)
     rng, reloads = world.rng, random.Random(f"reloads {seed}")
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):

@@ -154,8 +154,8 @@ CASES: dict[str, tuple[Status, str]] = {
     "booting": (summary(GuestReport(), record=ALONE), "switching booting"),
     "boot has failed": (summary(GuestReport(problem=FULL), record=ALONE), "blocked out-of-space"),
     "paused": (summary(GuestReport(domain=DomainState.PAUSED)), "blocked guest-paused"),
-    "shut down": (summary(GuestReport(), desired=Desired.STOPPED), "stopped guest-stopped"),
-    "shut down, host off": (summary(None, None, desired=Desired.STOPPED), "stopped guest-stopped"),
+    "shut down": (summary(GuestReport(), desired=Desired.STOPPED), "stopped single-copy"),
+    "shut down, host off": (summary(None, None, desired=Desired.STOPPED), "stopped single-copy"),
     "first readiness check": (
         summary(
             statuses=(
@@ -189,7 +189,7 @@ def test_guest_in_situation_has_state_and_code(name: str) -> None:
     (guest,) = cluster.guests
     assert guest.detail
     assert f"{guest.state} {guest.detail.code}" == expected
-    assert cluster.protected == (guest.state is GuestState.STOPPED)
+    assert not cluster.protected
     assert (cluster.health is Health.CRITICAL) == (guest.state is GuestState.BLOCKED)
     assert codec.loads(Status, codec.dumps(cluster)) == cluster
     for lines in (page(cluster), page(cluster, detailed=True)):

@@ -298,6 +298,10 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | series("guest_crashed", SECONDARY, (2, 0), (15, 1)),
         {1: set(), 3: {"GuestCrashed"}, 14: set()},
     ),
+    "cluster: a stopped guest loses a copy": (
+        series("cluster_stopped_guest_copies", SECONDARY, (1, 2), (12, 1), (3, 2)),
+        {9: set(), 12: {"SingleCopy"}, 15: set()},
+    ),
     "a drill fails, and a later one passes": (
         series("drill_failed", SECONDARY, (2, 0), (5, 1), (5, 0)),
         {1: set(), 5: {"DrillFailed"}, 10: set()},

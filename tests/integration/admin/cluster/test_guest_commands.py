@@ -500,7 +500,8 @@ def test_start_that_fails_leaves_guest_stopped(cluster: FakeCluster, monkeypatch
     edit_spec(cluster, shutdown=None)  # as the owner does
     code, output = cluster.run("status")
     assert (code, "HEALTHY" in output, NO_SPACE.message in " ".join(output.split())) == (1, False, True), output
-    assert cluster.run("stop web")[0] == cluster.run("status")[0] == 0
+    assert cluster.run("stop web")[0] == 0
+    assert "has failed" not in " ".join(cluster.run("status")[1].split())
 
 
 def test_failed_start_does_not_withdraw_a_later_start(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -23,6 +23,8 @@ BACKUP = TermRecord(2, C.id, A.id, Cause.STANDBY)
 PAIR = TermRecord(5, A.id, B.id, Cause.STANDBY)
 ALONE = TermRecord(6, A.id, None, Cause.STANDBY)
 FAILED_OVER = TermRecord(6, B.id, None, Cause.FAILOVER, A.id)
+STOPPED = TermRecord(5, A.id, B.id, Cause.STOP, generation="last")
+EXCHANGED = TermRecord(6, B.id, A.id, Cause.STOP, generation="last")
 
 
 def forced(host: Host, term: int = 7) -> TermRecord:
@@ -57,6 +59,7 @@ def decide(
         pytest.param({A: has(A, PAIR), B: has(B, FAILED_OVER)}, FAILED_OVER, id="highest term"),
         pytest.param({B: has(B, FAILED_OVER)}, FAILED_OVER, id="former owner is down"),
         pytest.param({A: has(A, PAIR), B: has(B, PAIR, 6)}, FAILED_OVER, id="claim"),
+        pytest.param({A: has(A, STOPPED), B: has(B, STOPPED, 6)}, EXCHANGED, id="claim of a stopped guest"),
         pytest.param({A: has(A, PAIR, 6), B: has(B, PAIR)}, forced(A, 8), id="intent"),
         pytest.param({A: has(A, PAIR, 6), B: has(B, PAIR, 6)}, forced(A, 8), id="intent and claim"),
         pytest.param({A: has(A, ALONE), B: has(B, PAIR, 6)}, ALONE, id="lost claim"),
@@ -81,6 +84,7 @@ RELINQUISHING = replace(has(B, FAILED_OVER, 7), never_ran=True)
         ({B: has(B, PAIR, 6)}, "rebuild-incomplete", "alpha"),
         ({C: has(C, BACKUP)}, "rebuild-incomplete", "alpha and beta"),
         ({A: has(A, PAIR), B: replace(has(B, PAIR), restored=True)}, "rebuild-incomplete", "beta"),
+        ({A: has(A, STOPPED)}, "rebuild-incomplete", "beta"),
         ({B: RELINQUISHING}, "rebuild-incomplete", "alpha"),
         ({B: has(B, forced(B)), C: has(C, replace(ALONE, term=9))}, "rebuild-incomplete", "alpha"),
         ({A: has(A, ALONE), B: has(B, forced(B))}, "rebuild-conflict", "alpha and beta"),

@@ -1,0 +1,176 @@
+"""Verifies this host's copy of a stopped guest's disks, and makes it bootable. machine/stopped.py decides by it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Collection, Hashable, Mapping
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from checkpointd.cluster.local.probes import Probes
+from checkpointd.cluster.reports import CopyReport, CopyState
+from checkpointd.devices.block import volume as volumes
+from checkpointd.devices.block.journal_superblock import DiskState, journal_of
+from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.ha.ownership import TRACKED, Copy, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util.errors import CheckpointdError, OwnershipError, VolumeError
+from checkpointd.util.problem import Problem
+
+INTACT_INTERVAL: Final = 300.0  # s between two verifications while the kernel shows no write; each reads some MiB
+FAULTY_INTERVAL: Final = 10.0  # s; the same after one has failed
+HUNG_LIMIT: Final = 30.0  # s without a result, after which the copy counts as unavailable
+
+_INCOMPLETE: Final = Problem("volume-unverified", "This host does not have all of the guest's last disk writes.")
+_HUNG: Final = Problem("volume-check-timeout", "The guest's volumes do not respond.", "Check the storage.")
+
+
+def verify(records: OwnershipStore, record: Ownership, disks: Collection[str]) -> CopyReport:
+    """Return the state of the volumes of these disks. Blocks while the storage does. Changes and raises nothing."""
+    generation = record.complete_generation
+    if record.is_accepted and record.is_owner:
+        return CopyReport(CopyState.AHEAD, generation, _ahead(record, "Other volumes were accepted"))
+    found = [each for each in record.volumes if each.disk in disks and each.content in TRACKED]
+    if not generation or len(found) < len(disks):
+        return CopyReport(CopyState.UNAVAILABLE, generation, _INCOMPLETE)
+    faults = dict(filter(None, (_fault_of(records, record, each) for each in found)))
+    worst = next((state for state in CopyState if state in faults), CopyState.INTACT)
+    return CopyReport(worst, generation, faults.get(worst))
+
+
+def _fault_of(records: OwnershipStore, record: Ownership, volume: VolumeRecord) -> tuple[CopyState, Problem] | None:
+    path, changes = Path(volume.path), ChangeLog(records.host_dir, record.uuid, volume.disk)
+    try:
+        if volumes.identity(path) != volume.identity:
+            integrity = Integrity.MODIFIED
+        elif volume.content is VolumeContent.GUEST:
+            integrity = changes.inspect(path).integrity
+            if integrity is Integrity.INTACT and _has_grown(changes, path):
+                return CopyState.AHEAD, _ahead(record, f"{path} was grown")
+        else:
+            integrity = _integrity_of_replica(records, record, volume)
+    except (OSError, ValueError, CheckpointdError):
+        integrity = Integrity.UNKNOWN
+    if integrity is Integrity.INTACT:
+        return None
+    guest, hint = shlex.quote(record.display_name), ""
+    if record.is_owner:
+        hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` on that host to use this one."
+        hint += f" To use the standby's copy, run `checkpointd switchover {guest}`." if record.standby else ""
+    if integrity is Integrity.MODIFIED:
+        return CopyState.MODIFIED, Problem("volume-changed", f"{path} was replaced or modified.", hint)
+    return CopyState.UNAVAILABLE, Problem("volume-unverified", f"{path} is missing, or cannot be verified.", hint)
+
+
+def _has_grown(changes: ChangeLog, path: Path) -> bool:
+    """The start gate admits a raw file that was grown, and cannot detect a write that has followed."""
+    stored = changes.load()
+    return stored is not None and stored.closed and write_evidence.stamp(path).size > stored.stamp.size
+
+
+def _ahead(record: Ownership, what: str) -> Problem:
+    return Problem(
+        "volume-changed",
+        f"{what} while the guest was stopped, so its disks are copied only after its next boot.",
+        f"Run `checkpointd start {shlex.quote(record.display_name)}`.",
+    )
+
+
+def _integrity_of_replica(records: OwnershipStore, record: Ownership, volume: VolumeRecord) -> Integrity:
+    from checkpointd.secondary.disk.baselines import Baselines  # imported late, because an idle agent needs neither
+    from checkpointd.secondary.disk.stored_state import scan_journal
+
+    path = Path(volume.path)
+    write_evidence.sample(path, [(0, write_evidence.SAMPLE_BYTES)])  # scan_journal() skips an unreadable volume
+    journal = scan_journal(journal_of(records.host_dir, record.uuid), {volume.disk: volume.path})
+    if journal and journal.state is DiskState.INCONSISTENT:
+        return Integrity.UNKNOWN
+    # After an interrupted claim(), the change log has the stamp.
+    if ChangeLog(records.host_dir, record.uuid, volume.disk).inspect(path).integrity is Integrity.MODIFIED:
+        return Integrity.MODIFIED
+    return Baselines(records.host_dir, record.uuid).evidence(journal, volume.disk, path).integrity
+
+
+def claim(records: OwnershipStore, uuid: str, term: int, disks: Collection[str]) -> None:
+    """Verify the volumes of these disks, give a replica the change logs that the start gate needs, and store the intent
+    to begin `term`. Can be repeated after a crash. Raises VolumeError, OwnershipError and StateError.
+    """
+    from checkpointd.secondary.disk.recovery import recover  # imported late, because an idle agent does not need it
+
+    before = records.load(uuid)
+    claimed = before.with_disks_claimed(term)
+
+    def require_bootable(record: Ownership) -> None:
+        copy = verify(records, record, disks)
+        if copy.problem and not (copy.state is CopyState.AHEAD and record.copy is Copy.CURRENT):
+            raise VolumeError(str(copy.problem))
+
+    def store(record: Ownership) -> Ownership:
+        if record != before:
+            raise OwnershipError(f"The ownership record of {before.display_name} has just changed. The agent retries.")
+        return claimed
+
+    require_bootable(before)
+    with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
+        if replicas := {disk: Path(path) for disk, path in before.replicas.items()}:
+            files.enter_context(recover(records.host_dir, uuid, replicas))
+            require_bootable(claimed)  # recover() only logs an error of a change log
+        records.update(uuid, store)
+
+
+@dataclass(eq=False, slots=True)
+class _Verification:
+    """The last result for one version of a guest's record."""
+
+    record: Ownership
+    disks: Collection[str]
+    responded: float  # when the volumes last did, in s
+    result: CopyReport | None = None
+    stamps: Hashable = None  # of the volumes, before that result
+    expiry: float = 0.0
+
+
+class CopyMonitor:
+    """Verifies the copies of stopped guests in the background. Not thread-safe."""
+
+    def __init__(
+        self, records: OwnershipStore, timeout: float, arrived: Callable[[], object], now: Callable[[], float]
+    ) -> None:
+        """`timeout`, `arrived`: as for Probes. `now` returns the time in s."""
+        self._records, self._now = records, now
+        self._probes: Probes[_Verification, CopyReport] = Probes(timeout, arrived)
+        self._last: dict[str, _Verification] = {}
+
+    def reports(self, guests: Mapping[str, Collection[str]]) -> dict[str, CopyReport | None]:
+        """Return GuestReport.copy for these guests, given the names of their disks by UUID."""
+        last, self._last = self._last, {}
+        for uuid, disks in guests.items():
+            try:
+                record, known = self._records.load(uuid), last.get(uuid)
+            except CheckpointdError:  # the next report has that error
+                continue
+            is_same = known and (known.record, known.disks) == (record, disks)
+            self._last[uuid] = known if known and is_same else _Verification(record, disks, self._now())
+        self._probes.run({each: partial(self._update, each) for each in self._last.values()})
+        hung, since = CopyReport(CopyState.UNAVAILABLE, "", _HUNG), self._now() - HUNG_LIMIT
+        return {uuid: each.result if each.responded > since else hung for uuid, each in self._last.items()}
+
+    def _update(self, last: _Verification) -> CopyReport | None:
+        stamps = tuple(_stamp_of(Path(each.path)) for each in last.record.volumes)
+        if stamps != last.stamps or self._now() >= last.expiry:
+            last.stamps, last.result = stamps, verify(self._records, last.record, last.disks)
+            last.expiry = self._now() + (FAULTY_INTERVAL if last.result.problem else INTACT_INTERVAL)
+        last.responded = self._now()
+        return last.result
+
+
+def _stamp_of(path: Path) -> Hashable:
+    try:
+        return volumes.identity(path), write_evidence.stamp(path)
+    except (OSError, CheckpointdError):
+        return None

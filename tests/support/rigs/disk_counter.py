@@ -1,0 +1,19 @@
+"""Shows which disk writes the guest of a ClusterHost has."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from uuid import uuid4
+
+from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost
+
+
+def count_on(host: ClusterHost) -> int:
+    """Increment a counter on the disk of the host's guest, and return it."""
+    (info,) = host.hypervisor.domains()
+    with closing(UdpTransport(str(info.config["address"]))) as transport:
+        client = KvClient(transport, uuid4().hex[:8], timeout=COMMAND_LIMIT)
+        value = int(client.incr("counter").value)
+        assert not client.save("counter").error
+    return value
