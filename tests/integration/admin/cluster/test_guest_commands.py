@@ -837,9 +837,9 @@ def test_drain_with_two_hosts_first_names_the_guests_that_will_be_unprotected(pr
 
 
 def test_drain_when_guest_cannot_move_prints_reason(protected: FakeCluster) -> None:
-    protected.problem = problems.DRAIN_BLOCKED
+    protected.problem = problems.drain_blocked(None)
     code, output = protected.run("drain alpha")
-    assert (code, f"web: {problems.DRAIN_BLOCKED}" in output) == (22, True)
+    assert (code, f"web: {problems.drain_blocked(None)}" in output) == (22, True)
 
 
 def test_drain_for_shutdown_needs_shutdown_and_keeps_operator_drain(
