@@ -24,7 +24,9 @@ EXPECTED = {
 }
 
 
-@pytest.mark.parametrize(("mode", "schedules"), [("pair", 80), ("cluster", 60), pytest.param("stopped", 30, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    ("mode", "schedules"), [("pair", 80), ("cluster", 60), pytest.param("stopped", 30, marks=pytest.mark.slow)]
+)
 def test_random_faults_violate_nothing_and_end_protected(mode: str, schedules: int) -> None:
     """Any change of the product changes which seeds reach a rare event, so further ones run while one is missing."""
     missing = list(EXPECTED[mode])

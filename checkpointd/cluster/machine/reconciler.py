@@ -394,9 +394,7 @@ class _GuestStep:
 
     def _owner_has_run_guest(self) -> bool:
         if self.record.cause in (Cause.STANDBY, Cause.STOP):
-            return (
-                True  # only a host that has run the guest chooses a standby, stops it or unprotects it
-            )
+            return True  # only a host that has run the guest chooses a standby, stops it or unprotects it
         owner = self._report_of(self.record.owner)
         if owner is None or owner.restored or owner.stored is None or owner.stored.record != self.record:
             return False

@@ -865,8 +865,7 @@ def before_each_step(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, chan
 
 
 @pytest.mark.parametrize(
-    ("obstacle", "moves"),
-    [("advancing sync", True), ("stalled sync", False), ("reboot", True), ("refusal", False)],
+    ("obstacle", "moves"), [("advancing sync", True), ("stalled sync", False), ("reboot", True), ("refusal", False)]
 )
 def test_drain_for_shutdown_waits_while_the_guest_can_still_move(
     protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, obstacle: str, moves: bool
