@@ -148,7 +148,7 @@ class Agent(Closing):
         self._running: Mapping[str, a.Action] = {}  # by UUID
         self._overdue_ns: dict[str, int] = {}  # by UUID: from when its running action is overdue
         self._unobserved: dict[str, int] = {}  # by UUID: the tick of a completion or request, until it is observed
-        self._unconfirmed: dict[a.Action, int] = {}  # see _confirmed()
+        self._unconfirmed: list[tuple[a.Action, int]] = []  # see _confirmed()
         self._errors: dict[str, str] = {}  # see _log_once()
         self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
         self._edited: Mapping[str, Problem] = {}  # see HostReport.edited_files
@@ -328,16 +328,16 @@ class Agent(Closing):
 
     def _confirmed(self, actions: list[a.Action]) -> list[a.Action]:
         """Return the actions to start now. Some have to be decided again after a new read of etcd."""
-        waiting: dict[a.Action, int] = {}
+        waiting: list[tuple[a.Action, int]] = []  # with the tick of each decision; an action need not be hashable
         ready = []
         for action in actions:
             if a.needs_new_read(action):
-                decided = self._unconfirmed.get(action) or self._tick()
+                decided = next((tick for each, tick in self._unconfirmed if each == action), None) or self._tick()
                 if decided > self._read_began:
-                    waiting[action] = decided
+                    waiting.append((action, decided))
                     continue
             ready.append(action)
-        if waiting.keys() - self._unconfirmed.keys():
+        if any(each not in self._unconfirmed for each in waiting):
             self._etcd.wake()
         self._unconfirmed = waiting
         return ready
