@@ -274,12 +274,10 @@ class Baselines:
     def _inherited(self, store: DiskStore, stored: _SessionsFile, disk: str, merged: bytes) -> tuple[PeerBitmap, ...]:
         if store.has_pending_writes:
             return ()
-        if stored.inherited and stored.inherited.synced == store.synced:
-            bitmaps = stored.inherited.bitmaps.get(disk, ())
-        else:
-            bitmaps = self.inheritance.bitmaps(disk)
-        try:  # also without a merge, because the file has no checksum of its own
-            return tuple(each.including(merged) for each in bitmaps)
+        if stored.inherited is None or stored.inherited.synced != store.synced:
+            return self.inheritance.bitmaps(disk)
+        try:  # also without a merge, because the file has no checksum
+            return tuple(each.including(merged) for each in stored.inherited.bitmaps.get(disk, ()))
         except ValueError:
             return ()
 

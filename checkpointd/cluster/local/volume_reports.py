@@ -47,6 +47,7 @@ class _Guest:
     state: object = None  # _state_of() the guest at `started`
     started: float = 0.0  # s; of the last measurement
     pending: bool = False  # that has not ended
+    settled: bool = False  # it is not the first in that state, which an engine reports before it updates the change log
 
 
 class VolumeReports:
@@ -66,7 +67,8 @@ class VolumeReports:
         for uuid, guest in self._guests.items():
             report = reports[uuid]
             state = _state_of(report)
-            if not guest.pending and (state != guest.state or now - guest.started >= _interval(report, guest.last)):
+            if not guest.pending and (state != guest.state or now - guest.started >= _interval(report, guest)):
+                guest.settled = state == guest.state
                 guest.state, guest.started, guest.pending = state, now, True
             if guest.pending:
                 queries[uuid] = partial(self._measure, uuid, report, guest.last)
@@ -111,9 +113,10 @@ def _state_of(report: GuestReport) -> object:
     return report.stored, report.domain, [each and each.state for each in daemons]
 
 
-def _interval(report: GuestReport, last: _Measurement) -> float:
+def _interval(report: GuestReport, guest: _Guest) -> float:
     is_standby = report.replica is not None and report.replica.state is ReplicaState.STANDBY
-    return IN_USE_INTERVAL if last.inputs and (is_standby or report.domain is DomainState.RUNNING) else INTERVAL
+    in_use = is_standby or report.domain is DomainState.RUNNING
+    return IN_USE_INTERVAL if in_use and guest.settled and guest.last.inputs else INTERVAL
 
 
 def _rounded(nbytes: int) -> int:

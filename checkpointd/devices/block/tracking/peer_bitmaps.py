@@ -60,7 +60,7 @@ def peer_of(session: str) -> str:
 
 def confirmed(bitmaps: Sequence[PeerBitmap], peer: str, theirs: Baseline | None) -> tuple[PeerBitmap, ...]:
     """Return the bitmaps, newest first, that are still needed once `peer` has the baseline `theirs` on stable storage.
-    Of its own bitmaps, that is only the newest one that shares a sync point with it.
+    That peer needs only the newest one that shares a sync point with it.
     """
     shared = (each for each in bitmaps if theirs and overlap(each.points, theirs.points))
     used = next((each for each in shared if each.peer in (peer, FORMER_OWNER)), None)

@@ -105,6 +105,15 @@ def test_owner_reports_inherited_bitmaps_and_a_former_owner_only_its_own(host: H
     assert host.dirty() == {host.session: 1}
 
 
+def test_running_guest_is_measured_again_soon_after_a_change_and_then_rarely(host: Host) -> None:
+    host.promote()
+    era_file, running = host.log.start(host.volume, SIZE, EraMapFormat.FLAT), replace(IDLE, domain=DomainState.RUNNING)
+    host.dirty(running)
+    for session, is_reported in (("d" * 32, True), ("e" * 32, False)):
+        host.log.extend(era_file, SyncPoints(session, 1, 2))
+        assert (session in host.dirty(running, after=volume_reports.INTERVAL)) == is_reported
+
+
 def test_owner_of_a_final_replica_reports_inherited_bitmaps(host: Host) -> None:
     assert host.disks.end(EndReason.POWEROFF)
     with recover(host.records.host_dir, UUID, host.paths):
