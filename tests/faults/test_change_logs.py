@@ -25,6 +25,7 @@ UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
 METER = Path(__file__).parents[1] / "support" / "disk_meter"
 SAVES = 20  # before the failure, in different regions of a large disk
 SMALL = 64 << 20  # bytes
+DATA = 16 << 20  # bytes of a disk that are no holes; more than any resync here may read
 
 
 class Hosts:
@@ -37,7 +38,8 @@ class Hosts:
 
     def boot(self, size: int, faults: str = "") -> Daemon:
         arguments = ("--listen", self._address, "--uuid", UUID, "--memory", "2MiB", "--disk", f"{size >> 20}MiB")
-        return self.rig.guest_is_up(self.rig.guest(4, *arguments, faults=faults))
+        data = ("--disk-data", f"{DATA >> 20}MiB")
+        return self.rig.guest_is_up(self.rig.guest(4, *arguments, *data, faults=faults))
 
     def protect(self, source: str, target: str, *, plant: bool = False) -> tuple[Daemon, Daemon, Counter[str]]:
         """Protect the guest. Return both daemons, and the bytes that both hosts have read and sent for that."""
@@ -95,7 +97,7 @@ class Hosts:
         """Kill the guest's host after a write that does not reach the secondary, and stop the daemons."""
         guest = self.boot(size, faults=f"disk.written@{SAVES + 1}=kill")
         primary, secondary, traffic = self.protect("primary", "secondary")
-        assert traffic["read"] >= 2 * size, "the meter sees a full comparison"
+        assert traffic["read"] >= DATA, "the meter sees a full sync"
         self.save("old", SAVES)
         self.client().set("lost", "value")
         self.await_clean_bitmap("primary")
