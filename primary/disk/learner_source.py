@@ -13,7 +13,7 @@ from typing import Protocol
 
 from checkpointd.devices.block import geometry, sparse
 from checkpointd.devices.block.regions import RegionBitmap, RegionSet, intersection, split, without
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count, union
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, region_count
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.sync_source import SyncSource
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents, Integrity
@@ -180,12 +180,18 @@ class SourceDisk(Closing):
         # Writes since take_writes() may precede the point, or be in flight. So this round and the next one send them.
         self._source.collect(self.number, self._blocks, clear=False)
         # After a failure of the mirror, the write log shows every block as written. The change log stays exact.
-        self.written = without(intersection(self._blocks.regions, differing), self.missing.window(0, self._regions))
+        written = bytearray(self._regions)
+        for some in split(self.number, self._blocks.regions):  # in pieces, because the epoch loop waits for the GIL
+            changed = intersection(some.bitmap, differing[some.first : some.end])
+            written[some.first : some.end] = without(changed, self.missing.window(some.first, len(changed)))
+        self.written = bytes(written)
 
     def advance_baseline(self, point: SyncPoints) -> Baseline:
         """Return what the learner has to store, once it has all data of the rounds before `point`."""
-        dirty = self.missing.window(0, self._regions)
-        self.baseline = Baseline((point,), union(dirty, self.written) if self.written else dirty)
+        dirty = RegionBitmap(self.number)
+        for some in (*self.missing.sets(), *split(self.number, self.written)):
+            dirty.add(some)
+        self.baseline = Baseline((point,), dirty.window(0, self._regions))
         return self.baseline
 
     @property

@@ -39,6 +39,7 @@ from checkpointd.primary.learner_sender import LearnerSender
 from checkpointd.secondary import learners
 from checkpointd.secondary.disk.errors import DiskError
 from checkpointd.secondary.disk.recovery import recover
+from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import ArbiterKind
@@ -184,7 +185,8 @@ class Site:
     def stop(self) -> None:
         if self.sender:
             self.sender.stop()
-        self.await_closed()
+        # On a busy machine, the sender may exit before its INVALIDATE has left.
+        self.lab.secondary.service.commands.evict(UUID, "the test continues", replica=False)
 
     def await_closed(self) -> None:
         until(lambda: not self.lab.secondary.service._learners._sessions, "the end of the session")
@@ -234,6 +236,7 @@ def fail() -> None:
 
 @pytest.fixture
 def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    site: Site
     send_frame = learner_client.LearnerLink.send_frame
 
     def counting(link: learner_client.LearnerLink, kind: Kind, payload: bytes) -> None:
@@ -317,10 +320,14 @@ def test_copy_waits_for_the_sync_of_an_unprotected_guest(site: Site, monkeypatch
     site.await_equal()
 
 
-def test_copy_that_has_caught_up_is_no_replica(site: Site) -> None:
+def test_cancelled_copy_is_closed_and_is_no_replica(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(learner_client, "CLOSE_MS", 60_000)
+    monkeypatch.setattr(learners, "SILENCE_NS", 10**15)
     site.start()
     site.await_equal()
-    site.stop()
+    assert site.sender is not None
+    site.sender.stop()
+    site.await_closed()
     assert (site.learner_record.has_replica, site.learner_record.complete_generation) == (False, "")
     with pytest.raises(DiskError, match="did not complete"):
         site.force()
@@ -376,6 +383,18 @@ def test_volumes_are_released_while_the_sender_hangs(site: Site, cause: str) -> 
         resume.set()
 
 
+def test_learner_whose_storage_hangs_has_failed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    resume = threading.Event()
+    site.hooks["disk.mid-apply", 1] = resume.wait
+    site.start()
+    try:
+        until(lambda: not site.hooks, "the learner's write")
+        monkeypatch.setattr(GuestDisks, "stall", "The volume hangs.")
+        assert "The volume hangs." in str(site.wait(lambda status: status.failed).problem)
+    finally:
+        resume.set()
+
+
 @pytest.mark.parametrize("site", [SIZES, {}], indirect=True, ids=["disks", "no disks"])
 def test_copy_of_a_stopped_guest_is_final_and_boots(site: Site) -> None:
     site.shut_down()
@@ -388,6 +407,7 @@ def test_copy_of_a_stopped_guest_is_final_and_boots(site: Site) -> None:
     assert all(disk.to_resync() for disk in site.disks), "a resync after a boot there is incremental"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", ["disk.mid-apply", "disk.copy-complete", "learner.consistent", "learner.final"])
 def test_interrupted_copy_of_a_stopped_guest_is_final_only_if_complete(site: Site, step: str) -> None:
     site.shut_down()
