@@ -35,7 +35,7 @@ from checkpointd.wire.server import Peer
 
 log = logging.getLogger(__name__)
 
-SILENCE_NS: Final = 60_000_000_000  # after which a session ends. The owner may be flushing its volumes until then
+SESSION_TIMEOUT_NS: Final = 60_000_000_000  # without a message; the owner may be flushing its volumes until then
 CHECK_NS: Final = 1_000_000_000  # between two checks of the term and the volumes
 QUEUED_MAX: Final = 2 * LEARNER_WINDOW  # frames and requests; a sender that observes the window has fewer
 CLOSE_TIMEOUT: Final = 5.0  # s that the daemon's exit waits for a session's batch; an interruption loses one round
@@ -155,7 +155,7 @@ class _Session:
         if stall := self._disks.stall:
             self.end(problem := Problem("disks", str(stall)))
             self._refuse(problem)  # the thread cannot
-        elif now - self._received_ns >= SILENCE_NS:
+        elif now - self._received_ns >= SESSION_TIMEOUT_NS:
             self.end(_TIMED_OUT)
         elif now - self._checked_ns >= CHECK_NS and self._requests.empty():
             self._requests.put(None)

@@ -1,4 +1,4 @@
-"""Determines what a learner lacks of a guest's disks, and reads it from the owner's volumes."""
+"""Determines which disk data a learner needs, and reads it from the owner's volumes."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from checkpointd.util.problem import Problem
 # For which a round copies missing regions. An interruption loses that much progress, and each round costs an era.
 COPY_NS: Final = 10_000_000_000
 ROUND_MIN_NS: Final = 1_000_000_000  # once no region is missing; each round waits for the guest's writes in flight
-LAG_MAX_NS: Final = 5_000_000_000  # of writes that a learner may lack. The guest is unprotected while they are resynced
+LAG_MAX_NS: Final = 5_000_000_000  # of writes that may be missing. The guest is unprotected while they are resynced
 FEW_REGIONS: Final = 64  # are resynced in under a second, however long the round has taken
 RETRY_NS: Final = 30_000_000_000  # without a completed round; outlasts a restart of the learner's secondary
 BURST_NS: Final = 200_000_000  # of unused rate that is kept, so that waiting in steps does not reduce the rate
@@ -42,7 +42,7 @@ class LearnerProgress:
         return LearnerStatus(self._host, self._term, caught_up, self.has_failed, remaining, self._problem)
 
     def round_began(self, now: int, missing_bytes: int, written_bytes: int, regions: int, *, running: bool) -> None:
-        """Record that the learner has stored a sync point, which completes the previous round. It lacks the missing
+        """Record that the learner has stored a sync point, which completes the previous round. It needs the missing
         regions, and the `written_bytes` of that round, which are in this many other `regions`.
         """
         previous, self._round_ns = self._round_ns, now

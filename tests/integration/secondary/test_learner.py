@@ -322,7 +322,7 @@ def test_copy_waits_for_the_sync_of_an_unprotected_guest(site: Site, monkeypatch
 
 def test_cancelled_copy_is_closed_and_is_no_replica(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(learner_client, "CLOSE_MS", 60_000)
-    monkeypatch.setattr(learners, "SILENCE_NS", 10**15)
+    monkeypatch.setattr(learners, "SESSION_TIMEOUT_NS", 10**15)
     site.start()
     site.await_equal()
     assert site.sender is not None
@@ -366,7 +366,7 @@ def test_refused_session_writes_nothing(site: Site, obstacle: str) -> None:
     assert not site.learner_record.replicas
 
 
-@pytest.mark.parametrize("cause", ["term", "silence", "eviction"])
+@pytest.mark.parametrize("cause", ["term", "timeout", "eviction"])
 def test_volumes_are_released_while_the_sender_hangs(site: Site, cause: str) -> None:
     resume, secondary = threading.Event(), site.lab.secondary
     site.hooks["learner.point-acked", 1] = resume.wait
@@ -377,7 +377,7 @@ def test_volumes_are_released_while_the_sender_hangs(site: Site, cause: str) -> 
             site.adopt(site.term.next(site.owner, None, Cause.STANDBY))
         if cause == "eviction":
             secondary.service.commands.evict(UUID, "purge", replica=False)
-        secondary.clock.jump(learners.SILENCE_NS if cause == "silence" else learners.CHECK_NS)
+        secondary.clock.jump(learners.SESSION_TIMEOUT_NS if cause == "timeout" else learners.CHECK_NS)
         site.await_closed()
     finally:
         resume.set()
