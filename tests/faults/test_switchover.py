@@ -29,7 +29,7 @@ DISK = 64 << 20  # bytes
 def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regions(tmp_path: Path) -> None:
     meter = tmp_path / "meter"
     with two_hosts(tmp_path) as (source, target, address, client):
-        source.boot(address, DISK)
+        source.boot(address, DISK, "--disk-data", f"{DISK >> 21}MiB")
         for host in (source, target):
             host.environment |= {"PYTHONPATH": str(METER), "DISK_METER": str(meter), "DISK_METER_PLANT": ""}
         for secondary in [source.serve(), target.serve()]:
@@ -68,7 +68,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             until(lambda: target.record.failover is None, "the end of the promotion")  # noqa: B023
             source, target = target, source
         assert client.get("n").value == "3"
-        assert read[0] >= 2 * DISK, "the meter detects a full comparison"
+        assert read[0] >= DISK // 2, "the meter detects a comparison of all data"
         assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
 
 
