@@ -55,7 +55,7 @@ class ChoiceMemory:
     failed_moves: HoldDown = field(default_factory=lambda: HoldDown(*FAILED_MOVE_HOLD_DOWN))
     chosen: HostId | None = None  # the next standby or learner, until it has that role
     prepared: bool = False  # `chosen` has accepted
-    successor: HostId | None = None  # a working standby was given up for it, and it does not protect the guest yet
+    successor: HostId | None = None  # a working standby was removed for it, and it does not protect the guest yet
     requested: HostId | None = None  # `protect` has chosen it, and it does not protect the guest yet
     last_peer: HostId | None = None  # the other host when the guest was last protected; None: not known
     volumes: dict[HostId, Mapping[str, VolumeReport]] = field(default_factory=dict)  # as each host has last reported
@@ -137,7 +137,7 @@ class StandbyChoice:
             return self._choose()
         standby = self._hosts[self.record.standby]
         if standby.is_shutting_down or (standby.drain and len(self._hosts) == 2 and not self._owner.drain):
-            return self._give_up(standby)
+            return self._remove(standby)
         if not self._is_protected:
             self._needs_learner = self._local.engine is not None  # the engine may only be slow to reply
             return self._abandon(standby, fault)
@@ -231,7 +231,7 @@ class StandbyChoice:
 
     # ------------------------------------------------------------ a working standby that has to go
 
-    def _give_up(self, standby: Host) -> Decision:
+    def _remove(self, standby: Host) -> Decision:
         """Remove a standby that cannot wait for a learner. The order only matters if a sync follows."""
         syncs = (not self._is_much_sooner(standby, self._cost(host)) for host in self._usable())
         if self._is_protected and any(syncs) and ((action := self.request_turn()) or not self.has_turn):
@@ -381,6 +381,9 @@ class StandbyChoice:
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
         """Ask the first host. If that is busy and not preferred, ask a later one whose sync is no longer."""
+        # An action that awaits a new read of etcd is repeated, although its reservation has changed the order.
+        if pending := next((host for host in hosts if host.id == self.memory.chosen), None):
+            return a.PrepareStandby(self.uuid, self.spec, pending)
         self.memory.chosen, self.memory.prepared = None, False
         for host in hosts:
             if self._cost(host) <= self._cost(hosts[0]) and self.placement.has_capacity(host.id, self.uuid):

@@ -521,6 +521,13 @@ def test_former_owner_is_not_awaited(current: a.View) -> None:
     assert first_action(current) == (a.PrepareStandby(UUID, current.cluster.guests[UUID].spec, C), 0)
 
 
+def test_choice_that_awaits_a_read_of_etcd_is_the_same_in_the_next_step() -> None:
+    current, reconciler = view(ALONE, replace(SPEC, move_term=4)), Reconciler()
+    (action,) = reconciler.step(current, 0)
+    assert a.needs_new_read(action)
+    assert reconciler.step(current, 1) == [action]
+
+
 def test_refusing_hosts_are_asked_in_turn_with_a_back_off() -> None:
     current, reconciler, now, asked = view(ALONE), Reconciler(), 0, []
     for _ in range(6):
