@@ -120,7 +120,7 @@ class GuestSpec:
     shutdown: Shutdown | None = None  # the owner clears this and `change` once they have completed or failed
     change: Change | None = None
     failure: Problem | None = None  # why the last of those requests has failed
-    next_standby: HostId | None = None  # has the current volumes of a guest that was shut down, so it is chosen first
+    next_standby: HostId | None = None  # preferred after the next boot; `configure` has prepared its volumes
     starts_with_cluster: bool = False  # `cluster shutdown` has stopped it
     drained_from: HostId | None = None  # where `undrain --return-guests` moves it
 
