@@ -245,7 +245,7 @@ def test_check_without_a_standby_needs_one_host_with_a_spare_quorum(host: Host, 
 def test_placement_prefers_a_standby_with_a_spare_quorum(host: Host, ranking: list[Host]) -> None:
     reports = with_only_member_on(host)
     view = View(host=A.id, cluster=STATE, quorum=True, local=reports[A.id], peers=reports)
-    assert Placement(view).ranking(UUID) == ranking
+    assert Placement(view).candidates(UUID) == ranking
 
 
 @pytest.mark.parametrize("host", [A, B, C], ids=lambda host: host.name)
@@ -253,4 +253,4 @@ def test_placement_of_an_unprotected_guest_ignores_its_former_owner(host: Host) 
     guest, reports = STATE.guests[UUID], with_only_member_on(C)
     state = replace(STATE, guests={UUID: replace(guest, spec=replace(guest.spec, desired=Desired.UNMANAGED))})
     view = View(host=host.id, cluster=state, quorum=True, local=reports[host.id], peers=reports)
-    assert {each.id for each in Placement(view).ranking(UUID)} == {A.id, B.id, C.id} - {host.id}
+    assert {each.id for each in Placement(view).candidates(UUID)} == {A.id, B.id, C.id} - {host.id}
