@@ -250,7 +250,8 @@ def test_placement_prefers_a_standby_with_a_spare_quorum(host: Host, ranking: li
 
 @pytest.mark.parametrize("host", [A, B, C], ids=lambda host: host.name)
 def test_placement_of_an_unprotected_guest_ignores_its_former_owner(host: Host) -> None:
-    guest, reports = STATE.guests[UUID], with_only_member_on(C)
+    guest = STATE.guests[UUID]
+    reports = {id_: replace(report, guests={}) for id_, report in with_only_member_on(C).items()}  # without domains
     state = replace(STATE, guests={UUID: replace(guest, spec=replace(guest.spec, desired=Desired.UNMANAGED))})
     view = View(host=host.id, cluster=state, quorum=True, local=reports[host.id], peers=reports)
     assert {each.id for each in Placement(view).candidates(UUID)} == {A.id, B.id, C.id} - {host.id}
