@@ -8,11 +8,21 @@ from unittest.mock import patch
 
 from checkpointd.daemon import history
 from checkpointd.ha.term import Cause
+from tests.support.chaos.operators.machines import Machine
 from tests.support.processes import until
 from tests.support.rigs.namespace_cluster import SETTLE_LIMIT, Cluster, Guest, Host
 
+COMMAND_LIMIT = 900.0  # s; a drain waits for several slow syncs, one after the other
 # No host fails, so only a busy machine could make one of these expire.
-TIMEOUTS = '[secondary]\npeer-timeout = "5m"\n[primary]\npeer-timeout = "4m"\nack-timeout = "4m"\n'
+TIMEOUTS = """\
+[agent]
+timeout-factor = 2
+[secondary]
+peer-timeout = "5m"
+[primary]
+peer-timeout = "4m"
+ack-timeout = "4m"
+"""
 
 
 class MaintainedCluster(Cluster):
@@ -22,7 +32,13 @@ class MaintainedCluster(Cluster):
         self._systemctl.parent.mkdir()
         self._systemctl.write_text("#!/bin/sh\necho stopping\n")
         self._systemctl.chmod(0o755)
-        super().__init__(directory, hosts=3, environment={"CHECKPOINTD_CONFIG": str(self._config)})
+        super().__init__(
+            directory, hosts=3, environment={"CHECKPOINTD_CONFIG": str(self._config)}, faulty_storage=False
+        )
+
+    @staticmethod
+    def run(host: Machine, *arguments: str, limit: float = COMMAND_LIMIT) -> str:
+        return Cluster.run(host, *arguments, limit=limit)
 
     def limit_syncs(self, rate: str) -> None:
         """Set --sync-rate on all hosts, each of which must run a guest."""
@@ -43,10 +59,6 @@ class MaintainedCluster(Cluster):
         self.power_on(host)
         until(host.start_agent().is_ready, f"the agent of {host.name}", SETTLE_LIMIT)
 
-    def copies(self, guest: Guest) -> set[str]:
-        """Return the names of the hosts that have a volume of a guest."""
-        return {host.name for host in self.hosts if any(host.volumes.glob(f"*/{guest.uuid}.disk"))}
-
     def unprotected_periods(self, guest: Guest, since: float) -> list[float]:
         """Return the s of each period without protection that has begun after the Unix time `since`, and has ended."""
         events = (each for host in self.hosts for each in history.read(host.state_dir) if each.uuid == guest.uuid)
@@ -61,7 +73,7 @@ class MaintainedCluster(Cluster):
 
     def assert_undisturbed(self) -> None:
         """Check that all guests become protected, and that none has booted, failed over or lost a write."""
-        assert self.settle() == []
+        assert self.settle(COMMAND_LIMIT) == []
         assert self.violations() == []
         assert [(self.boots(each), each.client.checker.rollbacks) for each in self.guests] == [(1, [])] * len(
             self.guests

@@ -98,17 +98,23 @@ def parse_status(output: str) -> dict[str, Any]:
 class Host(Machine):
     """A host whose state directory and volumes can fail. Such a fault outlasts a power cut; a pulled cable does not."""
 
-    def __init__(self, name: str, number: int, directory: Path) -> None:
+    def __init__(self, name: str, number: int, directory: Path, *, faulty_storage: bool = True) -> None:
+        """Without `faulty_storage`, the storage cannot fail, and costs much less CPU time."""
         super().__init__(name, number, directory, disk=STATE_SIZE)
-        self.state_storage = FaultyStorage(self.state_dir)
-        self.volume_storage = FaultyStorage(self.volumes, "*.disk*")  # the other files there stand for memory
+        self._storages: tuple[FaultyStorage, ...] = ()
+        if faulty_storage:
+            self.state_storage = FaultyStorage(self.state_dir)
+            self.volume_storage = FaultyStorage(self.volumes, "*.disk*")  # the other files there stand for memory
+            self._storages = self.state_storage, self.volume_storage
         self.kill_member: Callable[[], None] = lambda: None  # its etcd member is outside its PID namespace
 
     def cut_power(self) -> None:
         if self.on:
             self.signal_all(signal.SIGSTOP)  # so that no process acts on the errors below
             self.kill_member()
-            with self.state_storage.without_power(), self.volume_storage.without_power():
+            with ExitStack() as stack:
+                for storage in self._storages:
+                    stack.enter_context(storage.without_power())
                 super().cut_power()
 
     def start_agent(self) -> Program:
@@ -148,8 +154,8 @@ class Host(Machine):
 
     def close(self) -> None:
         self.cut_power()
-        self.state_storage.close()
-        self.volume_storage.close()
+        for storage in self._storages:
+            storage.close()
         super().close()
 
 
@@ -176,6 +182,7 @@ class Cluster(Closing):
         members: Sequence[str] = (WITNESS,),
         join: Callable[[Host], Sequence[str]] = lambda host: ("--address", host.link),
         environment: Mapping[str, str] = {},
+        faulty_storage: bool = True,
     ) -> None:
         """`members`: the machines that run etcd; a name that is not a host's adds a machine. `join` returns a host's
         further options of `cluster join`. `environment`: further variables on each host.
@@ -186,7 +193,10 @@ class Cluster(Closing):
         self._cuts: Counter[tuple[str, str]] = Counter()  # by source and destination address
         with ExitStack() as stack:
             create_bridge()
-            self.hosts = [stack.enter_context(Host(name, n, directory)) for n, name in enumerate(HOSTS[:hosts], 1)]
+            self.hosts = [
+                stack.enter_context(Host(name, n, directory, faulty_storage=faulty_storage))
+                for n, name in enumerate(HOSTS[:hosts], 1)
+            ]
             run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
             stack.callback(run, "umount", str(directory / "etcd"))
             self.machines: dict[str, Machine] = {host.name: host for host in self.hosts}
@@ -232,8 +242,8 @@ class Cluster(Closing):
         return self.guests[-1]
 
     @staticmethod
-    def run(host: Machine, *arguments: str) -> str:
-        code, text = host.call(arguments[0], *arguments, timeout=SETTLE_LIMIT)
+    def run(host: Machine, *arguments: str, limit: float = SETTLE_LIMIT) -> str:
+        code, text = host.call(arguments[0], *arguments, timeout=limit)
         assert code == 0, f"{host.name}: checkpointd {' '.join(arguments)}: exit code {code}\n{text}"
         return text
 
