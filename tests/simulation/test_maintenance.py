@@ -9,6 +9,7 @@ from itertools import count
 import pytest
 
 from checkpointd.cluster.machine import standby_choice
+from checkpointd.cluster.reports import EngineState
 from tests.support.simulation import bugs, planned_work
 from tests.support.simulation.event_loop import SECOND, ViolationError
 from tests.support.simulation.maintenance import GIB, HOUR, SCALED, SERVER, Scale, Site
@@ -72,6 +73,24 @@ def test_cancelled_move_keeps_the_standby(work: str) -> None:
     site.set_faults("b")
     assert (site.settle(), site.longest_exposure) == (["ab"], 0)
     assert "g0: c has caught up" not in site.history
+
+
+def test_slow_standby_is_kept_during_its_resync() -> None:
+    site = begin("slow standby", Site(["ab"]))
+    site.run(HOUR)
+    site.hosts["a"].set_state(site.guests[0], "engine", EngineState.SYNCING)
+    site.run(60)
+    assert (site.guests[0].record.term, [each.is_learner for each in site.syncs]) == (1, [True])
+
+
+@pytest.mark.parametrize(("faults", "standby", "copies"), [((), "c", 0.2), (("port",), "d", 1.1)])
+def test_learner_that_returns_continues_if_it_works(faults: tuple[str, ...], standby: str, copies: float) -> None:
+    site = begin("drain of the standby", Site(["ab"], hosts="abcd"))
+    site.run(0.9 * FULL_COPY)
+    site.reboot("c")
+    site.set_faults("c", *faults)
+    site.wait(lambda: f"g0: protected by {standby}" in site.history, copies * FULL_COPY)
+    assert 0 < site.history.count("g0: learner to d") < 15
 
 
 def test_drained_standby_stays_while_the_third_host_reboots() -> None:
@@ -205,6 +224,17 @@ def test_standby_that_returns_protects_before_a_preferred_host(seconds: int, fau
     assert site.longest_exposure < 2 * seconds + BRIEF
 
 
+@pytest.mark.parametrize("between", [15, 600])
+def test_long_outage_does_not_delay_the_return_after_short_ones(between: int) -> None:
+    site = Site(["ab"])
+    for seconds in (2 * HOUR, 20, 20):
+        site.run(between)
+        site.set_faults("b", "link")
+        site.run(seconds)
+        site.set_faults("b")
+    site.wait(site.is_protected, 300)
+
+
 def test_sync_that_is_nearly_complete_is_not_abandoned() -> None:
     site = Site(["ab"])
     site.set_faults("b", "link")
@@ -216,7 +246,7 @@ def test_sync_that_is_nearly_complete_is_not_abandoned() -> None:
 @pytest.mark.parametrize(("up", "down"), [(15, 60), (120, 600), (600, 3600)])
 def test_flapping_host_does_not_prevent_the_copy_to_another(up: int, down: int) -> None:
     site = Site(["ab"])
-    for _ in range(int(1.5 * FULL_COPY / (up + down))):
+    for _ in range(int(2 * FULL_COPY / (up + down))):
         site.set_faults("b", "link")
         site.run(down)
         site.set_faults("b")

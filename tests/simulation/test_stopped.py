@@ -8,9 +8,10 @@ from itertools import count
 import pytest
 
 from checkpointd.cluster.machine import lifecycle, stopped
+from checkpointd.cluster.reports import VolumeReport
 from checkpointd.cluster.summary import GuestSummary
 from checkpointd.ha.schema import Desired
-from tests.support.simulation import bugs
+from tests.support.simulation import bugs, cluster
 from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.event_loop import SECOND, ViolationError
 from tests.support.simulation.host import UUID
@@ -99,6 +100,26 @@ def test_start_without_owner_boots_on_standby_and_owner_returns_as_standby(fault
 def test_status_reports_a_single_copy(fault: str) -> None:
     guest = status(after(f"{STOP}; {fault}; wait 5"))
     assert (len(guest.copies), guest.is_safe, guest.detail and guest.detail.code) == (1, False, "single-copy")
+
+
+def test_stop_completes_while_the_owner_shuts_down() -> None:
+    world = after(f"announce-reboot a; {STOP}")
+    assert (roles(world), world.etcd.spec.shutdown) == ("ab", None)
+
+
+@pytest.mark.parametrize("work", ["drain b", "drain b; wait 0.5; kill a agent; start-agent a"])
+def test_single_copy_is_first_sent_to_the_drained_host_that_lacks_little(
+    monkeypatch: pytest.MonkeyPatch, work: str
+) -> None:
+    monkeypatch.setattr(cluster, "VolumeReport", lambda **_: VolumeReport(allocated=1 << 40, dirty={"shared": 0}))
+    world = after(f"wait 3; kill a engine; guest a poweroff; {work}; wait 20")
+    standbys = [each.standby for each in world.etcd.history if each.is_stopped]
+    assert standbys == [None, world.host("b").id, world.host("c").id]
+
+
+def test_host_that_the_stopped_guest_has_left_is_not_used_after_its_start() -> None:
+    world = after(f"{STOP}; drain b; wait 10; power-off c; start-guest; wait 20")
+    assert (world.serving(1), world.etcd.record.standby) == ([world.host("a")], None)
 
 
 def test_refused_start_keeps_the_second_copy_for_a_switchover() -> None:

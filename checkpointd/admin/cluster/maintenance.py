@@ -116,6 +116,10 @@ class Maintenance(Operations):
             systemd.notify(systemd.status(_progress(pending)))
             self._output.progress(_progress(pending))
             self._deadline.sleep(self.interval, f"{host.name} is not empty yet.")
+        # Only this host can name the second copy of a guest that has just stopped. No other could start it without.
+        while _owns_single_copy(survey, host) and not self._has_lasted("single copy", True):
+            self._deadline.sleep(self.interval, f"{host.name} has the only copy of a stopped guest.")
+            survey = self._client.survey()
         self._output.line(f"{host.name} {'runs no guest' if survey.guests_on(host.id) else 'is empty'}.")
 
     def _announce_reboot(self, survey: Survey) -> None:
@@ -214,6 +218,12 @@ def _owned(survey: Survey, host: Host) -> set[str]:
     return {each.uuid for each in survey.summary.guests if each.host == host.name}
 
 
+def _owns_single_copy(survey: Survey, host: Host) -> bool:
+    """Return whether a host owns a guest whose record names no second host with its final disks."""
+    records = (survey.state.guests[uuid].record for uuid in survey.guests_on(host.id))
+    return any(each.owner == host.id and not (each.is_stopped and each.standby) for each in records)
+
+
 def _has_left(survey: Survey, guest: GuestSummary, host: Host) -> bool:
     """Return whether a host has no role for a guest, and no domain that the new owner could relinquish it to."""
     has_role = host.name in (guest.host, guest.standby) or guest.uuid in survey.guests_on(host.id)
@@ -229,7 +239,7 @@ def _may_move(survey: Survey, guest: GuestSummary, host: Host) -> bool:
 
 def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool) -> str | None:
     """Describe a guest for which the drain of a host is complete; None: it is not."""
-    has_left = _has_left(survey, guest, host)
+    has_left = _has_left(survey, guest, host) and survey.state.guests[guest.uuid].spec.learner != host.id
     if guest.state is GuestState.STOPPED:
         if has_left and len(guest.copies) == 2:
             return f"{guest.name} is stopped. Its disks are on {' and '.join(guest.copies)}."

@@ -109,10 +109,14 @@ def describe_term(state: ClusterState, before: TermRecord | None, record: TermRe
         case Cause.RELINQUISH:
             text = f"The guest returns to {owner}, because its standby could not start it"
         case Cause.STOP:
-            moved = before is not None and before.owner != record.owner
-            text = f"The stopped guest moves from {former} to {owner}" if moved else f"The guest is stopped on {owner}"
-            if record.standby and not moved:
+            if before and before.owner != record.owner:
+                text = f"The stopped guest moves from {former} to {owner}"
+            elif record.standby:
                 text = f"{host_name(state, record.standby)} has the second copy of the stopped guest's disks"
+            elif before and before.is_stopped and before.standby:
+                text = f"{host_name(state, before.standby)} no longer has the second copy of the stopped guest's disks"
+            else:
+                text = f"The guest is stopped on {owner}"
         case Cause.FORCED:
             text = f"An operator has made {owner} the owner"
     return f"{text} (term {record.term})."

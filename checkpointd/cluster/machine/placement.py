@@ -14,7 +14,7 @@ from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.timers import SECOND
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, VolumeReport
-from checkpointd.ha.schema import Desired, GuestSpec, Host
+from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
 
 # New standbys that one host prepares at a time. Each creates volumes, and its admission cannot allow for the others'
@@ -76,8 +76,8 @@ class Placement:
         the preferred one, those that have volumes, those with a spare quorum, and then by free memory.
         """
         guest = self._view.cluster.guests.get(uuid)
-        if guest and guest.spec.desired is Desired.UNMANAGED:
-            guest = None  # it may have moved since `unprotect`
+        if guest and guest.spec.desired is Desired.UNMANAGED:  # it may have moved, and its preferences have ended
+            guest = Guest(GuestSpec(info=guest.spec.info), guest.record.next(self._view.host, None, Cause.PROTECT))
         owner = guest.record.owner if guest else self._view.host
         hosts = {
             id_: host

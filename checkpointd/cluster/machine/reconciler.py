@@ -544,7 +544,7 @@ class _GuestStep:
     def _without_domain(self) -> a.Action | None:
         local, spec = self.local, self.spec
         self.memory.choice.chosen, self.memory.switching = None, False
-        if self.is_shutting_down:
+        if self.is_shutting_down and lifecycle.is_to_run(spec):
             return None  # the host's shutdown has ended the guest, which is to run again afterwards
         ended = local.permitted and local.end in _REQUESTED_ENDS
         if ended and spec.ended is None:

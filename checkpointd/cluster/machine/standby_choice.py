@@ -31,9 +31,11 @@ RETURN_LIMIT: Final = 10 * SECOND  # for any other host: a daemon restarts, or a
 RETURN_SHARE: Final = 10  # that wait adds at most 1/10 to the sync which it may avoid
 HANDOVER_LIMIT: Final = 10 * SECOND  # for the former owner to destroy its domain; 1 s more for each GiB of it
 ABANDON_DELAY: Final = 3 * SECOND  # for which a host must be the much better one; longer than a poll
+ABANDON_GROWTH: Final = 4  # of that delay with each abandoned sync: 12 s after one, 51 minutes after five
 LEARNER_HOLD: Final = 5 * MINUTE  # a copy of hours continues while its cause or its host's agent is briefly absent
-# The first and the longest time between two planned replacements whose new standby has failed during its sync.
-FAILED_MOVE_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
+# The first and the longest time between two planned replacements whose new standby has failed during its sync, and
+# between two changes from a working learner to a better one.
+MOVE_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,17 +54,17 @@ class ChoiceMemory:
 
     failures: dict[HostId, Backoff] = field(default_factory=dict)
     replacement: Replacement = field(default_factory=Replacement)
-    failed_moves: HoldDown = field(default_factory=lambda: HoldDown(*FAILED_MOVE_HOLD_DOWN))
+    failed_moves: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
+    learner_changes: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
     chosen: HostId | None = None  # the next standby or learner, until it has that role
     prepared: bool = False  # `chosen` has accepted
     successor: HostId | None = None  # a working standby was removed for it, and it does not protect the guest yet
     requested: HostId | None = None  # `protect` has chosen it, and it does not protect the guest yet
-    last_peer: HostId | None = None  # the other host when the guest was last protected; None: not known
+    last_peer: HostId | None = None  # the other host when the guest last had two copies; None: not known
     volumes: dict[HostId, Mapping[str, VolumeReport]] = field(default_factory=dict)  # as each host has last reported
     sync_rate: int | None = None  # as the last engine has reported
-    # The time of the abandoned syncs, less the protected time since. The next sync is abandoned that much later, so a
-    # host that keeps failing cannot prevent the copy to another one.
-    wasted: int = 0
+    wasted: int = 0  # the time of the abandoned syncs, less the protected time since
+    abandoned_syncs: int = 0  # since `wasted` was last 0
     protected_at: int | None = None  # the time of the last step, if the guest was protected then
     # The rest describes the current term.
     term: int = 0
@@ -73,7 +75,9 @@ class ChoiceMemory:
     def observe(self, view: a.View, uuid: str, record: TermRecord, now: int) -> None:
         """Take the reports of a step, in any role. `record`: the adopted one."""
         if record.term != self.term:
-            self.wasted += now - self.term_began if self.abandoned else 0
+            if self.abandoned:
+                self.abandoned_syncs = self.abandoned_syncs + 1 if self.wasted else 1
+                self.wasted += now - self.term_began
             self.term, self.term_began, self.abandoned, self.rebooting = record.term, now, False, set()
         self.rebooting.update(id_ for id_, host in view.cluster.hosts.items() if host.is_shutting_down)
         if self.last_peer in self.rebooting or record.standby in self.rebooting:
@@ -91,10 +95,19 @@ class ChoiceMemory:
                 self.last_peer, self.protected_at, self.requested = record.standby, now, None
                 if record.standby == self.successor:
                     self.successor = None
+        if record.is_stopped and record.standby:
+            self.last_peer = record.standby
         if record.owner != view.host or record.previous:
             self.last_peer = record.previous if record.owner == view.host else record.owner
         if record.owner != view.host or record.standby == self.chosen:
             self.chosen = None
+
+    @property
+    def extra_delay(self) -> int:
+        """How much later the next sync is abandoned, so that a host that keeps failing cannot prevent the copy to
+        another one. One long outage is no evidence of that, and neither are several that have cost little.
+        """
+        return min(self.wasted, int(ABANDON_DELAY * ABANDON_GROWTH**self.abandoned_syncs))
 
     def failed(self, host: HostId, now: int, problem: Problem, first: int = BACKOFF_FIRST) -> None:
         """Count a host's refusal, or its failure as the standby or the learner. `first`: the first back-off."""
@@ -141,7 +154,7 @@ class StandbyChoice:
         if not self._is_protected:
             self._needs_learner = self._local.engine is not None  # the engine may only be slow to reply
             return self._abandon(standby, fault)
-        if self._owner.is_shutting_down and fault in (None, STANDBY_SLOW):
+        if self._owner.is_shutting_down and not _is_unfit(fault):
             return None  # there is no time for another sync
         if fault or standby.drain or self.spec.move_to not in (None, standby.id):
             return self._replace(standby, fault)
@@ -211,7 +224,7 @@ class StandbyChoice:
         if engine and engine.state is not EngineState.SYNCING:
             return None
         usable = self._usable()
-        if fault:
+        if _is_unfit(fault):
             return self._change_to(usable)
         cheap = [host for host in usable if self._is_cheap(host) and not host.drain and host.id not in memory.failures]
         if standby.drain and cheap:
@@ -220,7 +233,7 @@ class StandbyChoice:
         # After a sync was abandoned in vain, one that is half complete is not put at risk.
         is_kept = standby.id == memory.requested or (memory.wasted and 2 * remaining < self._cost(standby))
         sooner = [] if is_kept else [host for host in usable if self._is_much_sooner(host, remaining)]
-        delay = ABANDON_DELAY + (0 if self._owner.is_shutting_down else memory.wasted)
+        delay = ABANDON_DELAY + (0 if self._owner.is_shutting_down else memory.extra_delay)
         decision = self._change_to([host for host in sooner if self.has_lasted(f"{host.id} is sooner", delay)])
         memory.abandoned |= isinstance(decision, SetStandby)
         return decision
@@ -241,7 +254,7 @@ class StandbyChoice:
     def _replace(self, standby: Host, fault: Problem | None) -> Decision:
         """Make before break: the standby stays until its successor needs only the memory."""
         memory, hosts = self.memory, self.successors()
-        is_urgent = fault not in (None, STANDBY_SLOW)  # the guest would not fail over as it is
+        is_urgent = _is_unfit(fault)
         if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
             hosts = []
         if fault and hosts:
@@ -275,18 +288,25 @@ class StandbyChoice:
     # ------------------------------------------------------------ the learner
 
     def successors(self) -> list[Host]:
-        """Return the hosts that can replace the standby now, best first."""
+        """Return the hosts that can replace the standby now, best first. Without one, any second copy comes first."""
+        if self.record.standby is None:
+            return self._usable()
         target = self.spec.move_to if self.spec.move_to != self.record.standby else None
         return [host for host in self._usable() if not host.drain and target in (None, host.id)]
 
     def copy_disks(self, hosts: list[Host]) -> a.Action | None:
-        """Keep the learner, or make the first of `hosts` that accepts the learner. See `caught_up` for the result."""
+        """Make the first of `hosts` that accepts the learner. A present one is kept, unless that host would finish
+        much sooner. See `caught_up` for the result.
+        """
         learner, chosen = self._hosts.get(self.spec.learner or ""), self.memory.chosen
         if learner and self._local.learner and (learner in hosts or self._is_briefly_absent(learner)):
             self._needs_learner = True
-            if not self.caught_up:
-                self.problem = self.problem or problems.learner_sync(learner.name)
-            return None
+            if self.caught_up:
+                return None
+            self.problem = self.problem or problems.learner_sync(learner.name)
+            hosts = [best for best in hosts[:1] if self._is_better_learner(best, learner)]
+            if self._has_accepted(hosts):
+                self.memory.learner_changes.start(self.now)
         if chosen is None or not self._has_accepted(hosts):
             return self._prepare(hosts)
         if chosen != self.spec.learner:
@@ -300,6 +320,14 @@ class StandbyChoice:
         if self._needs_learner and report and (report.host, report.term) == (self.spec.learner, self.record.term):
             return report.host if report.state is LearnerState.CAUGHT_UP else None
         return None
+
+    def _is_better_learner(self, host: Host, learner: Host) -> bool:
+        """Return whether a host would catch up much sooner. The learner keeps its progress, so little is at risk."""
+        assert self._local.learner is not None
+        remaining = min(self._cost(learner), memory_bytes(self.spec) + self._local.learner.remaining_bytes)
+        if not self._is_much_sooner(host, remaining) or self.is_before(self.memory.learner_changes.until):
+            return False
+        return self.has_lasted(f"{host.id} is sooner", ABANDON_DELAY)
 
     def _is_briefly_absent(self, learner: Host) -> bool:
         is_wanted = not learner.drain and self.spec.move_to in (None, learner.id)
@@ -408,3 +436,8 @@ class StandbyChoice:
 
     def _write(self, spec: GuestSpec) -> a.Action:
         return a.UpdateSpec(self.uuid, self.spec, spec)
+
+
+def _is_unfit(fault: Problem | None) -> bool:
+    """Return whether the guest would not fail over to a standby with this fault."""
+    return fault not in (None, STANDBY_SLOW)

@@ -126,6 +126,8 @@ class Cluster(World):
                 etcd.edit_spec(options={"policy": name})
             case ["drain", name]:
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.OPERATOR)
+            case ["announce-reboot", name]:
+                etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.SHUTDOWN)
             case ["undrain", name]:
                 etcd.hosts[host(name).id] = host(name).member
             case ["volume", name, state]:

@@ -360,8 +360,9 @@ class Host:
         if now > self._refreshed + 2 * SECOND:  # the values that change with time
             self._refreshed = now
             for sync in self.world.syncs:
-                if sync.source is self and not sync.is_learner and (engine := self.report(sync.guest).engine):
-                    self._store(sync.guest, engine=replace(engine, remaining_bytes=sync.remaining_at(now)))
+                role = "learner" if sync.is_learner else "engine"
+                if sync.source is self and (sender := getattr(self.report(sync.guest), role)):
+                    self._store(sync.guest, **{role: replace(sender, remaining_bytes=sync.remaining_at(now))})
         return HostReport(secondary_ready=self._secondary_ready, guests=dict(self._reports))
 
     def new_engine(self, guest: Guest, state: EngineState) -> EngineReport:
@@ -445,7 +446,8 @@ class Host:
                 world.expose(guest)
             case a.StartLearner(host=host):
                 term = self._stored(guest).record.term
-                self.update(guest, learner=LearnerReport(host=host.id, term=term, state=LearnerState.SYNCING))
+                learner = LearnerReport(host=host.id, term=term, state=LearnerState.SYNCING)
+                self.update(guest, learner=replace(learner, remaining_bytes=world.scale.disk))  # until it connects
                 world.start_sync(guest, self, world.by_id[host.id], is_learner=True)
             case a.StopLearner():
                 self._stop_learner(guest)

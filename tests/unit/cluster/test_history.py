@@ -7,11 +7,12 @@ import itertools
 import pytest
 
 from checkpointd.cli import history
-from checkpointd.cluster.agent.events import UNPROTECTED_MIN, EventLog
+from checkpointd.cluster.agent.events import UNPROTECTED_MIN, EventLog, describe_term
 from checkpointd.cluster.reports import EngineReport, EngineState, LearnerReport, LearnerState
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha.schema import ClusterState
+from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 
 STATE = ClusterState()
@@ -72,3 +73,11 @@ def test_wait_for_a_reboot_is_recorded_once() -> None:
     for _ in range(2):
         log.problem(STATE, "web", Problem("awaiting-host", "Waiting for beta."))
     assert shown(events) == ["Waiting for beta."]
+
+
+@pytest.mark.parametrize(
+    ("cause", "text"), [(Cause.STANDBY, "is stopped on"), (Cause.STOP, "no longer has the second")]
+)
+def test_loss_of_the_second_copy_is_not_shown_as_a_stop(cause: Cause, text: str) -> None:
+    before = TermRecord(4, "a", "b", cause)
+    assert text in describe_term(STATE, before, before.next("a", None, Cause.STOP))

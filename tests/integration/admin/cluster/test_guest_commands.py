@@ -889,6 +889,27 @@ def test_drain_for_shutdown_waits_while_the_guest_can_still_move(
     assert notify.call_args_list.count(call("EXTEND_TIMEOUT_USEC=600000000")) >= stall
 
 
+def test_drain_waits_until_the_host_is_no_learner(protected: FakeCluster) -> None:
+    edit_spec(protected, learner=protected.gamma.host.id)
+    assert protected.run("drain gamma --timeout 1s")[0] == 14
+    edit_spec(protected, learner=None)
+    assert protected.run("drain gamma") == (0, "gamma is empty.\n")
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_drain_for_shutdown_briefly_waits_for_the_record_of_a_second_copy(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, *, is_named: bool
+) -> None:
+    edit_spec(protected, desired=Desired.STOPPED)
+    old, standby = protected.web.record, protected.beta.host.id if is_named else None
+    protected.store.compare_and_swap(WEB.uuid, old, old.next(protected.gamma.host.id, standby, Cause.STOP))
+    protected.sleep(0)
+    monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
+    began = protected.monotonic()
+    assert protected.run("drain --shutdown") == (0, "gamma runs no guest.\n")
+    assert protected.monotonic() - began == (0 if is_named else procedure.PATIENCE)
+
+
 def test_drain_for_shutdown_outlasts_an_outage_of_etcd(protected: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     assert protected.run("switchover web --to gamma")[0] == 0
     probe, back = store.ClusterStore.probe, protected.monotonic() + 1.5 * procedure.PATIENCE

@@ -475,6 +475,15 @@ def test_preference_applies_only_among_similar_syncs(cause: Cause, dirty_on_c: d
     assert first_action(current) == (a.PrepareStandby(UUID, spec, first), 0)
 
 
+@pytest.mark.parametrize(("current_host", "stale_host"), [(B, C), (C, B)])
+def test_guest_that_has_left_the_cluster_is_placed_by_bytes_to_sync(current_host: Host, stale_host: Host) -> None:
+    spec = GuestSpec(info=replace(SPEC.info, disks={"xvda": 99 * GIB}), desired=Desired.UNMANAGED)
+    shared = {"xvda": VolumeReport(allocated=99 * GIB, dirty={"shared": 0})}
+    current = with_peer(view(ALONE, spec, volumes=shared), current_host, volumes=shared)
+    current = with_peer(current, stale_host, volumes={"xvda": VolumeReport(allocated=99 * GIB)})
+    assert placement.Placement(current).candidates(UUID) == [current_host, stale_host]
+
+
 def test_candidates_exclude_hosts_that_cannot_be_the_standby() -> None:
     current = view(ALONE)
     for without_b in (
