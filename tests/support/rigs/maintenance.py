@@ -22,6 +22,7 @@ peer-timeout = "5m"
 [primary]
 peer-timeout = "4m"
 ack-timeout = "4m"
+heartbeat = "500ms"
 """
 
 
