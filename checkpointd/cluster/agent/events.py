@@ -137,6 +137,7 @@ class EventLog:
         self._crashes: dict[str, int] = {}  # the last count that it has reported
         self._learners: dict[str, LearnerReport] = {}  # as of the last recorded event
         self._unprotected: dict[str, int | None] = {}  # since when, although replicated; None: that was recorded
+        self._awaiting: set[str] = set()  # the guests whose wait for a host was recorded in their present term
         self._down: set[HostId] = set()  # the hosts whose loss was recorded
         self._quorum = True
 
@@ -157,7 +158,8 @@ class EventLog:
 
     def problem(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:
         if problem and problem not in (self._problems.get(uuid), self._failures.get(uuid)):
-            if problem.code == "awaiting-host":
+            if problem.code == "awaiting-host" and uuid not in self._awaiting:
+                self._awaiting.add(uuid)
                 self._guest_event(state, uuid, "unprotected", "awaiting-host", problem.message, problem.code)
             else:
                 level = logging.INFO if problem.code in ("learner-sync", "move-queued") else logging.WARNING
@@ -217,6 +219,7 @@ class EventLog:
 
     def term_began(self, state: ClusterState, uuid: str, before: TermRecord | None, record: TermRecord) -> None:
         """Record a term that this host has adopted as the owner, so that each term is in one host's history."""
+        self._awaiting.discard(uuid)
         terms = f"term {before.term}" if before else "unmanaged", f"term {record.term}"
         self._guest_event(state, uuid, *terms, describe_term(state, before, record), record.cause.value)
 

@@ -350,6 +350,8 @@ class _GuestStep:
         if stored.has_claim:  # it blocks the owner, so it is always completed, even without the replica
             if replica and replica.state in (ReplicaState.CLAIMING, ReplicaState.UNRESPONSIVE):
                 return None
+            if replica and replica.state is ReplicaState.STANDBY and not self._has_lasted("old status", PEER_GRACE):
+                return None  # it was read before the claim, so it does not show whether that has followed a handover
             return self._compare_and_swap(
                 self.view.host, None, Cause.SWITCHOVER if replica and replica.handover else Cause.FAILOVER
             )

@@ -72,6 +72,7 @@ def test_wait_for_a_reboot_is_recorded_once() -> None:
     log = EventLog(events.append)
     for _ in range(2):
         log.problem(STATE, "web", Problem("awaiting-host", "Waiting for beta."))
+        log.problem(STATE, "web", None)  # during another action
     assert shown(events) == ["Waiting for beta."]
 
 

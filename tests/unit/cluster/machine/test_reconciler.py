@@ -642,3 +642,13 @@ def test_fault_of_every_standby_causes_few_replacements_in_a_day(fault: Problem,
         if due is not None and due <= now:
             record = record.next(A.id, C.id if record.standby == B.id else B.id, Cause.STANDBY)
     assert 2 < record.term - PAIRED.term <= most
+
+
+def test_claim_with_an_older_status_of_its_replica_waits_for_its_cause() -> None:
+    def claimed(state: ReplicaState, *, handover: bool) -> a.View:
+        return view(PAIRED, host=B, intent=6, replica=ReplicaReport(state=state, term=5, handover=handover))
+
+    action, time = first_action(claimed(ReplicaState.STANDBY, handover=False))
+    assert (action, time > 0) == (a.CompareAndSwap(UUID, PAIRED, WON), True)
+    switchover = a.CompareAndSwap(UUID, PAIRED, replace(WON, cause=Cause.SWITCHOVER))
+    assert first_action(claimed(ReplicaState.CLAIMED, handover=True)) == (switchover, 0)
