@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from functools import partial
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_NS: Final = 5_000_000_000  # each poll reads one file for each disk
+# Reads of the era maps take at most a tenth of the time. Each starts an era, and costs more while the kernel is behind
+# with merging those (dm_era.py), so this also bounds that backlog.
+READ_SHARE: Final = 10
 BYTES_MAX: Final = 4 << 20  # of all bitmaps in a part; they delay its ack by at most 35 ms at 1 Gb/s
 
 _Points: TypeAlias = frozenset[tuple[int, tuple[SyncPoints, ...]]]  # disk number and sync points of each bitmap
@@ -37,6 +41,7 @@ class InheritanceSender:
         """For the arguments see ChangeTracking."""
         self._trackers = trackers
         self._run = run
+        self._read_ns = 0  # CPU time of the last read
         self.restart("")
 
     def restart(self, session: str) -> None:
@@ -52,6 +57,7 @@ class InheritanceSender:
         if self._reading is not None:
             if self._reading.done():
                 payloads, self._reading = self._reading.result(), None
+                self._due_ns += max(0, READ_SHARE * self._read_ns - POLL_INTERVAL_NS)
                 if payloads is not None:
                     return payloads
                 self._marked = frozenset()  # the next poll retries
@@ -87,7 +93,7 @@ class InheritanceSender:
         )
 
     def _read(self, peer: str, points: _Points) -> list[bytes]:
-        payloads, available = [], BYTES_MAX
+        payloads, available, began = [], BYTES_MAX, time.thread_time_ns()
         for disk, tracker in self._trackers.items():
             tracker.next_era()  # a write in flight can be in a part before it is in the era map
             changes = tracker.log.changes(tracker.era_file, tracker.read)
@@ -96,4 +102,5 @@ class InheritanceSender:
                 if (payload := peer_bitmaps.pack(disk, bitmap)) and len(payload) <= available:
                     payloads.append(payload)
                     available -= len(payload)
+        self._read_ns = time.thread_time_ns() - began
         return payloads

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 from checkpointd.devices.block import geometry, sparse
 from checkpointd.devices.block.regions import RegionBitmap, RegionSet, intersection, split, without
@@ -24,6 +24,9 @@ from checkpointd.hypervisor.base import Disks, DomainInfo
 from checkpointd.native.write_log import WrittenBlocks
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
+
+# A round of more than 1/1024 of the disk reads the era map. For 2 TiB that takes 1 s, and the round 20 s at 1 Gb/s.
+LARGE_ROUND: Final = 1024
 
 
 class LearnerSource(Protocol):
@@ -156,7 +159,8 @@ class SourceDisk(Closing):
     def start_first_round(self, point: SyncPoints) -> None:
         """Create a sync point, and find the missing regions."""
         self.take_writes()
-        differing = self.sync.start(point, self.baseline)
+        self.sync.start(point, self.baseline)
+        differing = self.sync.differing(self.baseline)
         for regions in split(self.number, b"\1" * self._regions if differing is None else differing):
             self.missing.add(regions)
 
@@ -174,14 +178,17 @@ class SourceDisk(Closing):
 
     def start_round(self, point: SyncPoints) -> None:
         """Create the next sync point, after take_writes(). That waits until those writes are on the volume."""
-        differing = self.sync.start(point, self.baseline)
-        if differing is None:
-            raise ValueError("the change log has lost its sync point")
+        self.sync.start(point, self.baseline)
         # Writes since take_writes() may precede the point, or be in flight. So this round and the next one send them.
         self._source.collect(self.number, self._blocks, clear=False)
         # After a failure of the mirror, the write log shows every block as written. The change log stays exact.
+        marked = self._blocks.regions
+        is_large = self._blocks.size_in(marked) > max(REGION_BYTES, self.size // LARGE_ROUND)
+        differing = self.sync.differing(self.baseline) if is_large else marked
+        if differing is None:
+            raise ValueError("the change log has lost its sync point")
         written = bytearray(self._regions)
-        for some in split(self.number, self._blocks.regions):  # in pieces, because the epoch loop waits for the GIL
+        for some in split(self.number, marked):  # in pieces, because the epoch loop waits for the GIL
             changed = intersection(some.bitmap, differing[some.first : some.end])
             written[some.first : some.end] = without(changed, self.missing.window(some.first, len(changed)))
         self.written = bytes(written)

@@ -137,12 +137,15 @@ class DiskResync:
         return written
 
     def _logged(self, disk: int, first: int) -> bytes:
-        """Return the bitmap from the region `first` on that the change logs show; b"": they exclude no region."""
+        """Return the bitmap from the region `first` on that the change logs show. The regions beyond its end are
+        to be compared.
+        """
         dirty = (self._dirty(disk) or b"")[first:]
         if 0 not in dirty:
             return b""
         log.info("Disk %d: the change logs show %d of %d MiB as dirty.", disk, dirty.count(1), len(dirty))
-        return dirty
+        end = dirty.rfind(0) + 1  # the space by which a disk has grown is dirty, but probably a hole on both hosts
+        return dirty[:end] if len(dirty) - end > AHEAD else dirty
 
     def _find_holes(self) -> None:
         if self._windows:

@@ -193,6 +193,14 @@ class Baselines:
         self._reported = {**self._reported, [*self._sizes].index(disk): baseline._replace(dirty=dirty)}
         self._dirty[disk] = bytearray(dirty)
 
+    def will_roll_back(self, disks: Iterable[str]) -> None:
+        """Void the baselines, because the undo log also restores regions that store_baseline() has made clean. Raises
+        DiskFailedError.
+        """
+        with self._errors():
+            for disk in disks:
+                self._log(disk).drop_points()
+
     def close_change_logs(self, paths: Mapping[str, Path]) -> None:
         """Make any later write to these inconsistent volumes void their baselines."""
         for disk, path in paths.items():

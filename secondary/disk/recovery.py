@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from checkpointd.devices.block.journal_superblock import DiskState, EpochId, journal_of, mark_of
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, UndoState, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError
 from checkpointd.secondary.disk.files import OverlayFile, UndoFile, WriteSpillFile, open_exclusively
@@ -61,8 +61,10 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
             )
         stamps.remove()
         store = DiskStore(journal, volumes, undo_file, overlay_file, spill_file, untouched=True, mark=mark_of(path))
-        consistent = store.state is DiskState.CONSISTENT or store.roll_back()
         baselines = Baselines(state_dir, uuid)
+        if store.undo is UndoState.ACTIVE:
+            baselines.will_roll_back(paths)
+        consistent = store.state is DiskState.CONSISTENT or store.roll_back()
         merged = consistent and store.merge_log(partial(baselines.will_merge, store, store.synced.number))
         epoch = store.hand_over()
         baselines.start_change_logs(store, paths)

@@ -17,6 +17,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -37,6 +38,7 @@ from checkpointd.primary import learner_sender, sync_driver
 from checkpointd.primary.disk.learner_source import LearnerSource, RunningSource, StoppedSource
 from checkpointd.primary.learner_sender import LearnerSender
 from checkpointd.secondary import learners
+from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -72,9 +74,12 @@ class Disk:
             path.touch()
             os.truncate(path, size)
         self.log = ChangeLog(site.records.host_dir, UUID, name)
-        self.era_file = self.log.start(self.volume, size, EraMapFormat.FLAT)
+        self.boot()
+
+    def boot(self) -> None:
+        self.era_file = self.log.start(self.volume, self.size, EraMapFormat.FLAT)
         read = partial(era_map.read, self.era_file, EraMapFormat.FLAT)
-        self.tracker = Tracker(self.log, self.era_file, self.volume, size, 1.0, read, self._next_era)
+        self.tracker = Tracker(self.log, self.era_file, self.volume, self.size, 1.0, read, self._next_era)
         self._era = 1
         self._in_flight: list[tuple[int, bytes]] = []
 
@@ -168,6 +173,11 @@ class Site:
             disk.drain()
             disk.log.stop(disk.era_file, disk.volume)
         self.adopt(self.term.next(self.owner, None, Cause.STOP))
+
+    def boot(self) -> None:
+        self.adopt(self.term.next(self.owner, None, Cause.BOOT))
+        for disk in self.disks:
+            disk.boot()
 
     def start(self) -> None:
         self.stop()
@@ -263,6 +273,17 @@ def test_scattered_writes_in_flight_are_copied_by_block(site: Site) -> None:
     assert site.sent_bytes < len(site.disks) * 1.3 * MIB + writes * 4 * MASK_BLOCK_BYTES
 
 
+def test_round_of_few_writes_does_not_read_the_era_map(site: Site) -> None:
+    disk, tracker = site.disks[0], site.disks[0].tracker
+    disk.tracker = tracker._replace(read=(read := Mock(wraps=tracker.read)))
+    site.writes_left = 12
+    with site.lock:  # only the sender's reads count
+        site.start()
+        disk.tracker = tracker
+    site.await_equal()
+    assert read.call_count == site.hits["learner.opened"]
+
+
 @pytest.mark.parametrize("everywhere", [False, True], ids=["mirror copies", "mirror has failed"])
 def test_write_that_bypasses_the_write_log_is_copied(site: Site, everywhere: bool) -> None:
     site.start()
@@ -331,6 +352,24 @@ def test_cancelled_copy_is_closed_and_is_no_replica(site: Site, monkeypatch: pyt
     assert (site.learner_record.has_replica, site.learner_record.complete_generation) == (False, "")
     with pytest.raises(DiskError, match="did not complete"):
         site.force()
+
+
+def test_interrupted_rollback_leaves_no_old_data_in_the_next_copy(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    site.shut_down()
+    site.start()
+    site.await_equal()
+    site.boot()
+    site.disks[0].submit(0, b"x" * 512)
+    monkeypatch.setattr(Baselines, "close_change_logs", lambda *_: None)  # as if the secondary were killed
+    site.start()
+    site.await_equal()
+    site.stop()
+    site.hooks["disk.mid-rollback", 1] = fail
+    with pytest.raises(failpoints.InjectedFault):
+        site.force()
+    assert (site.disks[0].differing(), site.violations) == ({0}, [])
+    site.start()
+    site.await_equal()
 
 
 def test_foreign_write_between_sessions_is_found_by_comparison(site: Site) -> None:

@@ -273,9 +273,7 @@ class ChangeLog:
         """
         for delay in READ_DELAYS:
             time.sleep(delay)
-            record = self.load()  # first: the map only grows, so it is complete for any earlier record
-            if record is None or record.map_name != (era_file.name if era_file else "") or not (read or record.closed):
-                raise ValueError("the change log is missing, or belongs to another run of the guest")
+            record = self._load_run(era_file)  # first: the map only grows, so it is complete for any earlier record
             changes = Changes(record, read() if read else None)
             if not self._map_overwritten(record):
                 return changes
@@ -374,7 +372,7 @@ class ChangeLog:
 
     def add_point(self, era_file: Path | None, point: SyncPoints, era: int, size: int, theirs: Baseline | None) -> None:
         """Start a bitmap for the content at the start of `era`, which must be on stable storage. For `era_file` see
-        changes(), and for the rest SyncSource.start().
+        changes(), and for the rest SyncSource.start(). Raises ValueError as changes() does.
         """
         peer = peer_of(point.session)
 
@@ -387,7 +385,8 @@ class ChangeLog:
                 record = _extended(record, point)
             return replace(record, peers=peers)
 
-        self._update(era_file, lambda record: added(record) if era_file or record.closed else record)
+        with self._locked():
+            self._store(added(self._load_run(era_file)))
 
     # ------------------------------------------------------------ while this host is the secondary
 
@@ -406,6 +405,13 @@ class ChangeLog:
     def mark(self, dirty: bytes) -> None:
         """Replace the bitmap that reopen() returned by a superset."""
         self._update(None, lambda record: replace(record, dirty=dirty))
+
+    def drop_points(self) -> None:
+        """Void the baseline before writes that mark() does not precede. If that cannot be stored, remove the log."""
+        try:
+            self._update(None, lambda record: replace(record, points=()))
+        except OSError:
+            self.remove()
 
     def rebase(self, volume: Path, baseline: Baseline) -> None:
         """Replace or create the baseline of a volume that is being overwritten. Its clean regions must be on stable
@@ -487,6 +493,12 @@ class ChangeLog:
         with suppress(FileNotFoundError):  # reported when the map is read
             if record.map_name and identity(self._directory / record.map_name) != record.map_id:
                 raise ValueError("its era map was copied, or restored from a backup")
+        return record
+
+    def _load_run(self, era_file: Path | None) -> ChangeRecord:
+        record = self.load()
+        if record is None or record.map_name != (era_file.name if era_file else "") or not (era_file or record.closed):
+            raise ValueError("the change log is missing, or belongs to another run of the guest")
         return record
 
     def dirty_regions(self, record: ChangeRecord) -> bytes:

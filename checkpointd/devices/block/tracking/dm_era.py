@@ -6,6 +6,9 @@
 The target commits a region's era to its metadata before it passes on the first write to that region in an era, and
 needs no process. If it cannot be set up, the guest's device is directly over the volume, and a resync compares all of
 the disk. See Documentation/admin-guide/device-mapper/era.rst of Linux.
+
+Each era leaves a *write set* in the metadata, which the kernel merges into the era array: only 100 regions per commit
+while the guest writes. On a large disk, frequent eras would fill the metadata, and the guest's writes would then fail.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from checkpointd.devices.block import dm, loop, open_volume
+from checkpointd.devices.block import dm, geometry, loop, open_volume
 from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, region_count
@@ -158,7 +161,8 @@ def tracker(device: str, size: int, drain: Callable[[], None]) -> Tracker | None
 
 def _next_era(name: str, era_file: Path, drain: Callable[[], None]) -> int:
     with _exclusive(era_file):
-        dm.message(name, "checkpoint")
+        if not _usage(name).has_backlog:
+            dm.message(name, "checkpoint")
         era = int(dm.status(name)[2])  # "block size, used/total blocks, current era, snapshot"
     drain()
     return era
@@ -166,13 +170,22 @@ def _next_era(name: str, era_file: Path, drain: Callable[[], None]) -> int:
 
 def _read(name: str, era_file: Path) -> Sequence[int]:
     with _exclusive(era_file):
-        if dm.status(name)[3] != "-":  # left by an engine that was killed
-            dm.message(name, "drop_metadata_snap")
-        dm.message(name, "take_metadata_snap")
+        if not _usage(name).fits_snapshot:
+            raise OSError(errno.ENOSPC, "the era map is full until the kernel has merged its past eras")
+        dm.message(name, "take_metadata_snap")  # also starts an era
         try:
             return era_map.read(era_file, EraMapFormat.DM_ERA, int(dm.status(name)[3]))
         finally:
             dm.message(name, "drop_metadata_snap")
+
+
+def _usage(name: str) -> era_map.Usage:
+    """Return the usage of an era device's metadata. The caller holds _exclusive()."""
+    if dm.status(name)[3] != "-":  # left by an engine that was killed
+        dm.message(name, "drop_metadata_snap")
+    # A second query, because the first one has also counted the blocks that its own commit freed.
+    used, total = map(int, dm.status(name)[1].split("/"))
+    return era_map.Usage(region_count(geometry.of_device(*dm.number(name)).size), used, total)
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from enum import StrEnum
 from functools import cache
 from itertools import chain
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 
 from checkpointd.devices.block.regions import unpack_bits, without
 
@@ -41,6 +41,29 @@ _SUPERBLOCK_XOR, _NODE_XOR, _ARRAY_XOR = 146538381, 121107, 595846735  # each ki
 _POLYNOMIAL: Final = 0x82F63B78  # of CRC-32C, with the lowest bit first
 _GROUP: Final = 8192  # regions whose eras are processed at once, or skipped if all are 0
 _UNWRITTEN: Final = bytes(4 * _GROUP)
+
+
+class Usage(NamedTuple):
+    """The space in a DM_ERA map without a snapshot."""
+
+    regions: int
+    used: int  # blocks
+    total: int  # blocks
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether the write sets of several past eras are not merged yet."""
+        return self.used > self._normal
+
+    @property
+    def fits_snapshot(self) -> bool:
+        """Whether both a snapshot and the open transaction can keep an old copy of each block."""
+        return self.total - self.used >= 2 * self._normal
+
+    @property
+    def _normal(self) -> int:
+        """The blocks of the era array and two write sets, with a margin for headers, B-trees and the space map."""
+        return (4 * self.regions + 2 * self.regions // 8) * 102 // 100 // _BLOCK + 32
 
 
 def size_of(kind: EraMapFormat, regions: int) -> int:

@@ -1,7 +1,7 @@
 """Creates sync points outside the epoch stream, for a peer that receives a volume in rounds.
 
-A round begins with start(). The peer stores the result as its dirty bitmap for the new point, and only then receives
-those regions. What it receives may be newer than the point. So whenever it clears regions, it adds written().
+A round begins with start(). The peer stores its dirty bitmap for the new point, and only then receives those regions.
+What it receives may be newer than the point. So a region that was written since must not become clean for that point.
 """
 
 from __future__ import annotations
@@ -34,15 +34,19 @@ class SyncSource:
         log.close(volume)
         return cls(log, volume, size, None)
 
-    def start(self, point: SyncPoints, theirs: Baseline | None) -> bytes | None:
+    def start(self, point: SyncPoints, theirs: Baseline | None) -> None:
         """Make the volume's content the sync point `point`, which is one epoch that its session has not used before.
-        Return the bitmap of the regions in which the peer can differ from it; None: anywhere.
 
         `theirs`: the baseline that the peer has on stable storage. Its bitmap is kept until the next round.
         """
         era = self._tracker.next_era() if self._tracker else 1
         write_evidence.flush(self._volume)  # a write that a power failure undoes would not count as dirty
         self._log.add_point(self._run[0], point, era, self._size, theirs)
+
+    def differing(self, theirs: Baseline | None) -> bytes | None:
+        """Return the bitmap of the regions in which the peer can differ from the last start(); None: anywhere. Reads
+        the whole era map.
+        """
         changes = self._log.changes(*self._run)
         return difference(theirs and changes.baseline_for(theirs), theirs, region_count(self._size))
 

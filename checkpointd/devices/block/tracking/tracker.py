@@ -23,4 +23,5 @@ class Tracker(NamedTuple):
     period: float
     read: Callable[[], Sequence[int]]  # returns the era of each region; raises ValueError if the map is damaged
     # Starts a new era, and returns its number once all writes of earlier eras are recorded and have completed.
+    # If the map cannot take another era yet, the present one continues. This still waits for the writes in flight.
     next_era: Callable[[], int]

@@ -6,15 +6,20 @@ import mmap
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture import resize
 from checkpointd.devices.block.capture.mirror import MirroredDisks
+from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking import dm_era, era_map
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.change_log import ChangeLog
@@ -22,8 +27,10 @@ from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.hypervisor.xen.devices import hotplug
+from checkpointd.primary.disk.learner_source import RunningSource, SourceDisk
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.support.fakes.disks import listed
+from tests.support.fakes.sparse_pair import get
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
 from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
@@ -157,6 +164,91 @@ def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0:
     dom0.remove()
     write(dom0.volume, 4)
     assert dom0.log.inspect(dom0.volume).integrity is Integrity.MODIFIED
+
+
+@pytest.mark.parametrize("dom0", ["file"], indirect=True)
+def test_learner_gets_every_write_while_the_standby_starts_eras_and_resyncs(dom0: Dom0, tmp_path: Path) -> None:
+    device, regions, copy = dom0.add(), (1, 2, 33_000), tmp_path / "learner"
+    points = (SyncPoints("c" * 32, epoch, epoch) for epoch in count(1))
+    chosen = ",".join(map(str, regions))
+    command = [sys.executable, str(Path(__file__).with_name("disk_writer.py")), str(device), chosen]
+
+    def send_round() -> None:
+        disk.take_writes()
+        disk.start_round(point := next(points))
+        disk.advance_baseline(point)
+        assert {*listed(disk.written)} <= {*regions}
+        missing = [(disk.missing.pop() * REGION_BYTES, REGION_BYTES)] if disk.missing.count else []
+        for offset, length in (*disk.written_extents(), *missing):
+            os.pwrite(learner.fileno(), disk.read(offset, length), offset)
+
+    def advance_standby() -> None:
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, [])
+        tracker.read()
+
+    def require_equal() -> None:
+        send_round()
+        assert [region for region in regions if get(copy, region) != get(dom0.volume, region)] == []
+
+    with dom0.engine() as disks, copy.open("wb") as learner, ThreadPoolExecutor(1) as disk_thread:
+        tracker = disks.trackers[0]
+        disks.write_log.stop()  # nothing takes its records
+        learner.truncate(tracker.size)
+        source = RunningSource(Mock(), Mock(), Mock(disks={"xvda": tracker.size}), disks, {"xvda": dom0.volume})
+        with SourceDisk(source, 0, None) as disk:
+            with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as guest:
+                assert guest.stdout is not None
+                guest.stdout.readline()
+                disk.start_first_round(first := next(points))
+                disk.skip_holes(RegionSet(0, 0, b"\1" * REGIONS))
+                assert dirty(disk.advance_baseline(first)) == [*regions]
+                for _ in range(8):
+                    advanced = disk_thread.submit(advance_standby)
+                    send_round()
+                    advanced.result()
+                assert int(guest.communicate()[0]) > len(regions)
+            require_equal()
+
+            dom0.host.nbd.detach()
+            write(device, 2)  # bypasses the write log
+            with pytest.raises(OSError, match="not in sync"):
+                tracker.next_era()
+            disks.watch()
+            require_equal()
+
+            os.truncate(dom0.volume, tracker.size + REGION_BYTES)
+            with device.open("rb"):
+                resize.grow(dom0.run_dir, UUID)
+                with pytest.raises(OSError, match="not in sync"):
+                    send_round()
+
+
+@pytest.mark.parametrize("dom0", ["file"], indirect=True)
+def test_eras_that_end_faster_than_the_kernel_merges_them_fail_no_write(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    regions = 2 << 20
+    os.truncate(dom0.volume, regions * REGION_BYTES)
+    device, tracker = dom0.add(), dom0.tracker()
+
+    def use(operation: Callable[[], object], times: int) -> int:
+        """Return the blocks of metadata in use afterwards."""
+        for region in range(times):
+            with suppress(OSError):
+                operation()
+            write(device, region)
+        return int(dm.status(dm_era.name_of(DEVICE))[1].partition("/")[0])
+
+    before = use(tracker.next_era, 0)
+    assert use(tracker.next_era, 40) < before + 4 * regions // 8 // 4096
+    era = tracker.next_era()
+    until(lambda: tracker.next_era() > era, "the merge")
+    dom0.remove()
+    with monkeypatch.context() as patch:
+        patch.setattr(era_map, "size_of", lambda *_: 13 * regions)  # 70 write sets fill it
+        device, tracker = dom0.add(), dom0.tracker()
+        patch.setattr(era_map, "read", lambda *_: [])
+        use(tracker.read, 120)
 
 
 def test_offline_write_to_a_clean_region_invalidates_the_change_log(dom0: Dom0) -> None:

@@ -261,7 +261,8 @@ class Cluster:
         source, number = source or SyncSource.running(self.tracker), next(self.numbers)
         theirs = host.begin(number)
         point = SyncPoints(host.baselines.session, number, number)
-        dirty = source.start(point, theirs) or ALL
+        source.start(point, theirs)
+        dirty = source.differing(theirs) or ALL
         self.require_covered(host, dirty)
         if limit:
             host.begin_resync()
@@ -536,3 +537,13 @@ def test_inherited_bitmap_that_is_damaged_is_dropped_at_the_failover(cluster: Cl
     c.baselines.inheritance.replace({DISK: [PeerBitmap("b" * 16, (SyncPoints("b" * 32, 1, 2),), b"junk")]})
     cluster.fail_over()
     assert cluster.sync(a) == []
+
+
+def test_expensive_read_of_the_bitmaps_delays_the_next_one(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.thread_time_ns", count(0, POLL_INTERVAL_NS).__next__)
+    sender, markers = InheritanceSender({0: cluster.tracker}, lambda call: call()), 0
+    sender.restart(cluster.hosts[2].baselines.session)
+    for poll in range(12):
+        cluster.learn(cluster.hosts[3], limit=0)
+        markers += sender.take(poll * POLL_INTERVAL_NS) == [peer_bitmaps.MARKER]
+    assert markers == 2

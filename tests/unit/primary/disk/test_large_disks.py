@@ -96,6 +96,17 @@ def test_first_sync_counts_and_reads_only_regions_with_data_on_either_host(make:
     assert pair.guest.read.call_count == 2
 
 
+def test_resync_of_a_grown_disk_skips_the_added_holes(make: MakePair) -> None:
+    pair, written = make(LARGE), (5, LARGE // 2)
+    for region in written:
+        put(pair.source, region, DATA)
+    pair.share_sync_point((bytes(5) + b"\1" + bytes(SMALL)).ljust(LARGE, b"\1"), b"")
+    pair.connect()
+    pair.finish()
+    assert all(get(pair.target, region).startswith(DATA) for region in written)
+    assert pair.guest.read.call_count == 1
+
+
 @pytest.mark.parametrize("overflow", [False, True])
 @pytest.mark.parametrize("after", range(5))
 def test_write_to_a_hole_at_each_step_of_the_search_arrives(make: MakePair, after: int, *, overflow: bool) -> None:
