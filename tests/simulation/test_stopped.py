@@ -108,7 +108,7 @@ def test_stop_completes_while_the_owner_shuts_down() -> None:
 
 
 @pytest.mark.parametrize("work", ["drain b", "drain b; wait 0.5; kill a agent; start-agent a"])
-def test_single_copy_is_first_sent_to_the_drained_host_that_lacks_little(
+def test_single_copy_is_first_sent_to_the_drained_host_with_recent_volumes(
     monkeypatch: pytest.MonkeyPatch, work: str
 ) -> None:
     monkeypatch.setattr(cluster, "VolumeReport", lambda **_: VolumeReport(allocated=1 << 40, dirty={"shared": 0}))

@@ -205,7 +205,7 @@ def _require_no_other_copy(record: Ownership, state: ClusterState, reports: Mapp
         is_outdated = not record.is_accepted and record.complete_generation != other.stored.record.generation
         if is_outdated and other.stored.is_standby and other.has_final_disks(other.stored.record):
             raise OwnershipError(
-                f"{name} has the last disk writes of {guest}, which the copy here may lack. Nothing was changed. Run "
+                f"{name} has the last disk writes of {guest}, which may be missing here. Nothing was changed. Run "
                 f"`checkpointd start {guest}`, or without etcd, override on {name}. To abandon that copy, run "
                 f"`checkpointd discard {guest}` there first."
             )
