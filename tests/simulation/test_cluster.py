@@ -324,16 +324,13 @@ def test_guest_reboots_without_agent_and_etcd(world: Cluster) -> None:
     assert world.serving(5) == [a]
 
 
-@pytest.mark.parametrize("start", ["checkpointd start", "xl create"])
-def test_guest_powered_off_stays_stopped_until_started(world: Cluster, start: str) -> None:
+def test_guest_powered_off_stays_stopped_until_started(world: Cluster) -> None:
     a = world.hosts[0]
     for _ in range(2):
         a.end_guest(EndReason.POWEROFF)
         assert (world.serving(20), world.etcd.spec.desired, world.etcd.record.is_stopped) == ([], Desired.STOPPED, True)
-        if start == "xl create":
-            assert a.create_domain()
-        else:
-            world.etcd.edit_spec(desired=Desired.RUNNING)
+        assert not a.create_domain()  # the standby could start it too
+        world.etcd.edit_spec(desired=Desired.RUNNING)
         assert world.settle() is a
 
 
@@ -355,7 +352,7 @@ def test_guest_crashes_during_another_fault_and_is_protected_again(world: Cluste
         ("drain a; drain b; drain c; wait 5", "a"),
         ("freeze b secondary", "a"),
         ("guest a poweroff; wait 20; start-guest; wait 5", "a"),
-        ("guest a poweroff; wait 20; kill a agent; xl-create a; wait 1", "a"),
+        ("kill a agent; guest a poweroff; wait 20; xl-create a; wait 1", "a"),
     ],
 )
 def test_guest_that_crashes_during_a_transition_serves_again(world: Cluster, commands: str, owner: str) -> None:

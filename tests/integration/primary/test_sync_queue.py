@@ -23,7 +23,7 @@ def test_queued_guest_serves_clients_and_then_gets_an_exact_replica(
     monkeypatch.setattr(sync_queue, "EXPIRY_NS", 1 << 60)
     monkeypatch.setattr(sync_driver, "PERIOD_NS", 50_000_000)
     monkeypatch.setattr(full_sync, "SHORT_BYTES", short)
-    guest, secondary = pair.guest(disk=disk), pair.secondary()
+    guest, secondary = pair.guest(disk=disk, data=disk), pair.secondary()
     ahead = {"": SyncRequest(1)}
     real = sync_queue.grant
     monkeypatch.setattr(sync_queue, "grant", lambda uuid, requests, rate: real(uuid, {**requests, **ahead}, rate))

@@ -73,8 +73,8 @@ POLL = 0.002  # s
 class Guest:
     """A newly booted embedded guest in a separate host process."""
 
-    def __init__(self, run_dir: Path, program: str, memory: int, domid: int = 4, disk: int = 0) -> None:
-        """`memory` and `disk` in bytes; 0: it has no disk."""
+    def __init__(self, run_dir: Path, program: str, memory: int, domid: int = 4, disk: int = 0, data: int = 0) -> None:
+        """`memory` and `disk` in bytes; 0: it has no disk. `data`: the bytes of the disk that are no holes."""
         self.run_dir = run_dir
         fresh = BootConfig(
             namespace=str(namespace_directory("primary", run_dir)),
@@ -82,6 +82,7 @@ class Guest:
             memory=memory,
             domid=domid,
             disk=disk,
+            disk_data=data,
             state_dir=str(run_dir.with_name("state")),
             address=f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}",
         )
@@ -638,8 +639,8 @@ class Pair:
         self.directory = directory
         self._stack = ExitStack()
 
-    def guest(self, program: str = "kv", memory: int = 2 << 20, domid: int = 4, disk: int = 0) -> Guest:
-        guest = Guest(self.directory / "run", program, memory, domid, disk)
+    def guest(self, program: str = "kv", memory: int = 2 << 20, domid: int = 4, disk: int = 0, data: int = 0) -> Guest:
+        guest = Guest(self.directory / "run", program, memory, domid, disk, data)
         self._stack.callback(guest.close)
         return guest
 
