@@ -15,7 +15,7 @@ MIB = 1 << 20
 
 
 @pytest.mark.parametrize(
-    ("disk", "short"), [(0, 0), (8 * MIB, 0), (8 * MIB, 8 * MIB)], ids=["no disk", "before the disk", "after the disk"]
+    ("disk", "short"), [(0, 0), (2 * MIB, 0), (2 * MIB, 2 * MIB)], ids=["no disk", "before the disk", "after the disk"]
 )
 def test_queued_guest_serves_clients_and_then_gets_an_exact_replica(
     pair: Pair, monkeypatch: pytest.MonkeyPatch, disk: int, short: int
