@@ -152,7 +152,7 @@ class LearnerStatus:
     host: str  # the ID of that host
     term: int  # which the copy serves
     caught_up: bool  # whether only the writes of the last seconds are missing
-    failed: bool  # whether the copy has been given up
+    failed: bool  # whether the copy has been aborted
     remaining_bytes: int  # still to be compared or copied
     problem: Problem | None  # why it has failed, is being retried, or does not catch up
 

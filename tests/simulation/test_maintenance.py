@@ -174,7 +174,7 @@ def test_shutdown_with_ten_large_guests_takes_under_a_minute(host: str, disk: in
 def test_owner_that_shuts_down_during_a_copy_hands_over_to_its_standby(work: str) -> None:
     site = begin(work, Site(["ab"]))
     site.run(HOUR)
-    owner, standby = site.guests[0].hosts
+    owner, standby = tuple(site.guests[0].hosts)
     site.shut_down(owner, limit=20)
     assert site.guests[0].hosts == standby
 
