@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -60,10 +61,12 @@ def test_database_is_switched_over_and_back_without_resending_its_memory_and_the
         reverse = stack.enter_context(Rig(rig.b, rig.a))
         for host in (rig.a, rig.b):  # equal volumes shorten the first sync
             stack.enter_context(database.plugged_in(host, shutil.copyfile(file_system, tmp_path / host.name)))
-        rig.assign(database.UUID, database.DRIVE, discard=True)
-        rig.secondary()
+        with ThreadPoolExecutor() as pool:  # each host needs minutes
+            booted = pool.submit(database.boot, rig, rig.a)
+            rig.assign(database.UUID, database.DRIVE, discard=True)
+            rig.secondary()
+        running = booted.result()
         reverse.secondary(fence=False)
-        running = database.boot(rig, rig.a)
         wire.run(*PSQL, f"--command={TABLES}")
         primary, full = protect(rig, running, "first")
         resent = []
