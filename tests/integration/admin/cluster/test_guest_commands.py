@@ -238,8 +238,11 @@ class FakeCluster:
 
     def _step(self, uuid: str, guest: Guest) -> None:
         spec, old = guest.spec, guest.record
-        usable = [host.id for host in self.store.read().hosts.values() if not host.drain]
-        others = sorted(set(usable) - {old.owner}, key=lambda host: host not in (spec.move_to, spec.preferred_standby))
+        usable = {host.id: host.name for host in self.store.read().hosts.values() if not host.drain}
+        others = sorted(  # finally by name, because the IDs are random
+            usable.keys() - {old.owner},
+            key=lambda host: (host != spec.move_to, host != spec.preferred_standby, usable[host]),
+        )
         learner, self.learner = self.learner, None
         if not self.problem:
             self.options = replace(self.options, overrides=spec.options)
