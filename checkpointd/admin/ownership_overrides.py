@@ -67,7 +67,10 @@ class OverrideReport:
 
 def age(when: float | None) -> str:
     """Describe data that was current at `when`, in s since 1970; None: not known."""
-    return "of unknown age" if when is None else f"as of {utc(when)}, {max(0, round(time.time() - when))} s old"
+    if when is None:
+        return "of unknown age"
+    seconds = round(time.time() - when)
+    return f"as of {utc(when)}, " + (f"{seconds} s old" if seconds >= 0 else "of unknown age (the clock was set back)")
 
 
 @dataclass(frozen=True, slots=True)

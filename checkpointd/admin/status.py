@@ -295,7 +295,7 @@ class _LocalGuest:
             return False
         if self._was_refused:
             return True
-        if last is None or self._start_refusal() or self._local.now - last.since <= ENDED_LISTED_FOR:
+        if last is None or self._start_refusal() or abs(self._local.now - last.since) <= ENDED_LISTED_FOR:
             return False
         return last.state is SecondaryState.ENDED or (last.reason is not None and last.reason.code in _ENDED_BY_REQUEST)
 

@@ -204,8 +204,11 @@ class _DirectMove:
                 self._status = self._handover.status()
             return str(self._status.reason) if self._status.reason else None
         last = history.last_of("primary", self._state_dir).get(self._status.uuid)
-        began = min(self._began, time.time() - (time.monotonic() - self._began_monotonic))  # the clock may be set back
-        if last is None or last.time < began or last.code != problems.switched_over(None).code:
+        # The event must be from this command's time, by the clock at its start or by the present one. One from an
+        # earlier boot can have any time.
+        now, elapsed = time.time(), time.monotonic() - self._began_monotonic
+        began, ended = min(self._began, now - elapsed), max(self._began + elapsed, now)
+        if last is None or not began <= last.time <= ended or last.code != problems.switched_over(None).code:
             raise _PrimaryExitedError(
                 f"The primary of {self.name} has exited during the switchover. Run `checkpointd status` on "
                 f"{self._peer}. If the guest is still on this host, start its primary again, which completes or "

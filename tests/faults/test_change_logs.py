@@ -8,10 +8,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.hypervisor.embedded.domain import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
@@ -195,3 +199,21 @@ def test_resync_of_a_former_standby_after_a_failover_to_a_third_host_reads_only_
     _, _, traffic = hosts.protect("secondary", "former")
     until(lambda: hosts.volume("former").read_bytes() == hosts.volume("secondary").read_bytes(), "equal volumes")
     assert 0 < traffic["read"] < 8 * REGION_BYTES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", ["agent", "secondary"])
+def test_daemon_stamps_the_volumes_that_an_earlier_boot_has_left_open(hosts: Hosts, role: str) -> None:
+    state, volume = hosts.rig.directory / "state", hosts.rig.directory / "volume"
+    volume.write_bytes(bytes(REGION_BYTES))
+    log = ChangeLog(state if role == "agent" else hosts.hypervisor(role).records(state).host_dir, UUID, "disk")
+    with patch.object(write_evidence, "machine_boot", return_value="an earlier boot"):
+        log.start(volume, REGION_BYTES, EraMapFormat.FLAT)
+    if role == "agent":
+        hosts.rig.start(role, role, "--metrics", f"127.0.0.1:{hosts.rig.ports['metrics']}").ready()
+    else:
+        hosts.rig.secondary("--namespace", role).ready()
+    until(lambda: (record := log.load()) and record.closed, "the stamp")
+    assert log.inspect(volume).integrity is write_evidence.Integrity.INTACT
+    os.utime(volume, (1, 1))  # as after a write with the clock behind
+    assert log.inspect(volume).integrity is write_evidence.Integrity.MODIFIED

@@ -262,3 +262,7 @@ def test_forced_leave_is_checked_again_after_the_prompt(monkeypatch: pytest.Monk
     monkeypatch.setattr(arguments, "confirm", confirm)
     with pytest.raises(ClusterError, match="owns web" if etcd_returns else "just changed"):
         cluster._withdraw(Mock(force=True), Mock())
+
+
+def test_data_is_not_reported_as_current_if_the_clock_is_behind() -> None:
+    assert "of unknown age" in ownership_overrides.age(1e10)

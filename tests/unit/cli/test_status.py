@@ -433,12 +433,15 @@ def test_buffered_and_dropped_packets_are_noted(fake: FakeDaemons, run: Run) -> 
     assert "overflowed" not in run()[1]
 
 
-def test_guest_whose_protection_was_ended_long_ago_is_listed_only_on_request(fake: FakeDaemons, run: Run) -> None:
+@pytest.mark.parametrize("periods", [2, -2], ids=["correct clock", "clock behind"])
+def test_guest_whose_protection_was_ended_long_ago_is_listed_only_on_request(
+    fake: FakeDaemons, run: Run, periods: int
+) -> None:
     old = replace(
         STANDBY,
         domain="old",
         state=SecondaryState.INVALIDATED,
-        since=time.time() - 2 * ENDED_LISTED_FOR,
+        since=time.time() - periods * ENDED_LISTED_FOR,
         reason=STOPPED,
     )
     fake.secondary(old, replace(STANDBY, uuid=OTHER))
