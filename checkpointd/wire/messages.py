@@ -117,10 +117,10 @@ class _PackedBaseline(NamedTuple):
 
 
 def _pack_baselines(baselines: Mapping[int, Baseline]) -> dict[int, _PackedBaseline]:
-    """Compress the bitmaps, and omit the baselines that would exceed BITMAPS_MAX."""
+    """Compress the bitmaps, coarsely if necessary, and omit the baselines that would still exceed BITMAPS_MAX."""
     packed, available = {}, BITMAPS_MAX
-    for disk, each in baselines.items():
-        dirty = baseline.compress(each.dirty)
+    compressed = baseline.compress_within((each.dirty for each in baselines.values()), BITMAPS_MAX)
+    for (disk, each), dirty in zip(baselines.items(), compressed, strict=True):
         if len(dirty) <= available and len(each.dirty) <= baseline.REGIONS_MAX:
             available -= len(dirty)
             packed[disk] = _PackedBaseline(each.points, dirty)

@@ -6,6 +6,7 @@ import secrets
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from typing import NamedTuple
 
 from checkpointd.daemon.status import ScrubStatus
 from checkpointd.devices.block.capture.out_of_sync import OutOfSync
@@ -31,6 +32,15 @@ from checkpointd.wire.resync_state import ResumePoint, Span
 MAX_UNSYNCED = 1024
 # Between two resume points in final parts. Each costs a frame, and an older one only lengthens an interrupted resync.
 PROGRESS_INTERVAL_NS = 1_000_000_000
+
+
+class _Part(NamedTuple):
+    frames: list[Frame]
+    mark: int  # of the write log; frees the records of the frames
+    epoch: int | None  # if it is a final part
+
+
+_NO_PART = _Part([], 0, None)
 
 
 class DiskCapture:
@@ -60,12 +70,12 @@ class DiskCapture:
         self._clock = clock
         self._session = b""  # the secondary's identifier for this session; b"": none
         self._consistent = False  # the secondary's volumes were consistent when the session began
+        self._first_epoch = 0  # of the session's first final part; 0: there is none yet
         # The secondary has, or will receive, all writes up to this write log epoch, except for a resync in progress.
         self._since = 0
         self._point: ResumePoint | None = None  # the secondary's resume point after all parts captured so far
         self._point_due_ns = 0  # a final part has no resume point before this time
-        # Per arena: the part's frames, and the write log mark that frees their records.
-        self._parts: list[tuple[list[Frame], int]] = [([], 0)] * arenas
+        self._parts = [_NO_PART] * arenas
         self._changed = False  # a disk has changed since the last epoch in `_unsynced`
         self._durable: scrub.DurableEpoch | None = None  # the secondary's last durable epoch; None: unknown
         self._scrub = scrub.Scrub(disks, comparer)
@@ -118,7 +128,7 @@ class DiskCapture:
         stored = self._write_log.synced
         self._session = bytes.fromhex(peer.session) if peer else b""
         self._consistent = bool(peer and peer.epoch)
-        self._since = 0
+        self._since = self._first_epoch = 0
         self._unsent = OutOfSync(self._write_log.sizes)
         self._durable = None
         self._unsynced.clear()
@@ -189,10 +199,11 @@ class DiskCapture:
             for payload in self._inheritance.take(now):
                 frames.append(Frame(Kind.BITMAPS, memoryview(payload), key.digest(payload)))
         # Without new writes, the mark covers records of an earlier part, which may still be in flight.
-        self._parts[arena] = (frames, mark if pieces else 0)
+        self._parts[arena] = _Part(frames, mark if pieces else 0, epoch)
         self._changed |= bool(pieces)
         self._tracking.wrote(pieces)
         if epoch is not None:
+            self._first_epoch = self._first_epoch or epoch
             self._tracking.closed(epoch, now / 1e9, changed=self._changed)
             if self._consistent and self._durable is None:  # if nothing differs, the secondary reports no synced epoch
                 self._durable = scrub.DurableEpoch(0, closed)
@@ -222,18 +233,21 @@ class DiskCapture:
 
     def frames(self, arena: int) -> list[Frame]:
         """Return the frames of the part in `arena`, in write order."""
-        return self._parts[arena][0]
+        return self._parts[arena].frames
 
     def release(self, arena: int) -> None:
         """Free the records of the acked part in `arena`."""
-        _, mark = self._parts[arena]
-        self._parts[arena] = ([], 0)
-        self._write_log.reclaim(mark)
+        part, self._parts[arena] = self._parts[arena], _NO_PART
+        self._write_log.reclaim(part.mark)
+        # Inconsistent volumes are synced before this ack. If the secondary stopped before its next HEARTBEAT_ACK, the
+        # next session would otherwise repeat the entire sync.
+        if part.epoch == self._first_epoch and not self._consistent and self._durable is None:
+            self.synced(self._first_epoch)
 
     def discard(self) -> None:
         """Stop the write log, and discard all parts in flight. Call start_resync() before the next part."""
         self._write_log.stop()
-        self._parts = [([], 0)] * len(self._parts)
+        self._parts = [_NO_PART] * len(self._parts)
         self._changed = False
 
     def synced(self, epoch: int) -> None:

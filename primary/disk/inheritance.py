@@ -4,6 +4,9 @@
 2  If the sync points have changed, a part gets a marker. The secondary tracks the writes of all later parts.
 3  The bitmaps for those points are read. They have all writes of the earlier parts.
 4  A later part gets them. They hold from its commit, because that epoch was closed after each of the points.
+
+A learner that has caught up replaces its sync point more often than these steps can run. But a bitmap also holds for
+the later sync points of its session. So each of those is sent too, without a bitmap.
 """
 
 from __future__ import annotations
@@ -51,9 +54,21 @@ class InheritanceSender:
         self._marked: _Points = frozenset()  # as of the last marker
         self._polling: Future[_Points | None] | None = None
         self._reading: Future[list[bytes] | None] | None = None
+        self._seen: list[tuple[int, SyncPoints]] = []  # each disk's last sync point for a learner, at the last part
+        self._sent = self._seen
 
     def take(self, now_ns: int) -> list[bytes]:
         """Return the payloads for a part whose writes were just taken. No resync may be in progress."""
+        payloads = self._take_bitmaps(now_ns)
+        # Only a point that the previous part has seen is known to precede this part's checkpoint. New bitmaps may have
+        # an older one.
+        if self._peer and (payloads or self._seen != self._sent):
+            payloads += [peer_bitmaps.pack_point(*each) for each in self._seen]
+            self._sent = self._seen
+        self._seen = [(disk, point) for disk, tracker in self._trackers.items() if (point := tracker.log.last_point)]
+        return payloads
+
+    def _take_bitmaps(self, now_ns: int) -> list[bytes]:
         if self._reading is not None:
             if self._reading.done():
                 payloads, self._reading = self._reading.result(), None

@@ -28,6 +28,7 @@ from checkpointd.devices.block.tracking.baseline import (
     SyncPoints,
     compress,
     decompress,
+    mark,
     region_count,
     resized,
 )
@@ -173,13 +174,7 @@ class Baselines:
 
     def will_write(self, spans: Iterable[tuple[str, int, int]]) -> None:
         """Mark the regions of a resync's WriteSet.spans() as dirty, before they are written. Raises DiskFailedError."""
-        changed = set()
-        for disk, start, end in spans:
-            dirty = self._dirty.get(disk, bytearray())
-            first, last = start // REGION_BYTES, min(len(dirty), region_count(end))
-            if dirty.find(0, first, last) >= 0:
-                dirty[first:last] = b"\1" * (last - first)
-                changed.add(disk)
+        changed = {disk for disk, start, end in spans if disk in self._dirty and mark(self._dirty[disk], start, end)}
         with self._errors():
             for disk in changed:
                 self._log(disk).mark(bytes(self._dirty[disk]))
@@ -233,8 +228,7 @@ class Baselines:
         for layer in layers:
             self.inheritance.will_write(layer)
             for disk, start, end in layer.spans():
-                first, last = start // REGION_BYTES, region_count(end)
-                dirty[disk][first:last] = b"\1" * (last - first)
+                mark(dirty[disk], start, end)
         merge = _Merge(store.synced, checkpoint, {disk: bytes(bitmap) for disk, bitmap in dirty.items()})
         try:
             self._store(replace(old, merge=merge))

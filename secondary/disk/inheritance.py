@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from checkpointd.devices.block.tracking import peer_bitmaps
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES, region_count
+from checkpointd.devices.block.tracking.baseline import SyncPoints, mark, region_count
 from checkpointd.devices.block.tracking.peer_bitmaps import PeerBitmap
 from checkpointd.devices.block.write_set import WriteSet
 
@@ -20,14 +20,13 @@ class _Tracked:
     def __init__(self, sizes: Mapping[str, int]) -> None:
         self.bitmaps: dict[str, tuple[PeerBitmap, ...]] = {}
         self.written = {disk: bytearray(region_count(size)) for disk, size in sizes.items()}
+        # After a resync, `written` may omit a region that the guest has changed and then restored. The bitmaps still
+        # hold for their sync points, but not for one between those two writes.
+        self.has_all_writes = True
 
     def mark(self, writes: WriteSet) -> None:
         for disk, start, end in writes.spans():
-            first, last = start // REGION_BYTES, (end - 1) // REGION_BYTES
-            if first == last:
-                self.written[disk][first] = 1
-            else:
-                self.written[disk][first : last + 1] = b"\1" * (last + 1 - first)
+            mark(self.written[disk], start, end)
 
 
 class Inheritance:
@@ -37,10 +36,18 @@ class Inheritance:
         self._sizes: Mapping[str, int] = {}
         self._committed: _Tracked | None = None
         self._pending: _Tracked | None = None  # from a marker until the commit of its bitmaps
+        self._later: dict[str, SyncPoints] = {}  # by disk: a learner's sync point that holds from the next commit
 
     def begin(self, sizes: Mapping[str, int]) -> None:
         """Start a session for disks of these sizes, in bytes."""
-        self._sizes, self._pending = sizes, None
+        self._sizes = sizes
+        self.will_resync()
+
+    def will_resync(self) -> None:
+        """Accept no further sync point before the next marker."""
+        self._pending, self._later = None, {}
+        if self._committed:
+            self._committed.has_all_writes = False
 
     def clear(self) -> None:
         """Drop all bitmaps, because the volumes are closed."""
@@ -57,15 +64,21 @@ class Inheritance:
         """Accept the verified BITMAPS payloads of a part, after its writes."""
         if peer_bitmaps.MARKER in payloads:
             self._pending = _Tracked(self._sizes)
-        elif payloads and self._pending:
-            received = [*map(peer_bitmaps.unpack, payloads)]
-            for number, disk in enumerate(self._sizes):
-                self._pending.bitmaps[disk] = peer_bitmaps.newest(each for of, each in received if of == number)
+        received = [peer_bitmaps.unpack(each) for each in payloads if each != peer_bitmaps.MARKER]
+        names = [*self._sizes]
+        self._later |= {names[of]: each.points[0] for of, each in received if not each.compressed}
+        if self._pending and (bitmaps := [(of, each) for of, each in received if each.compressed]):
+            for number, disk in enumerate(names):
+                self._pending.bitmaps[disk] = peer_bitmaps.newest(each for of, each in bitmaps if of == number)
 
     def commit(self) -> None:
-        """Replace the bitmaps by the admitted ones, if there are any."""
+        """Replace the bitmaps by the admitted ones, if there are any, and add the admitted sync points."""
         if self._pending and self._pending.bitmaps:
             self._committed, self._pending = self._pending, None
+        while self._later:
+            disk, point = self._later.popitem()
+            if (tracked := self._committed) and tracked.has_all_writes:
+                tracked.bitmaps[disk] = tuple(each.extended_to(point) for each in tracked.bitmaps[disk])
 
     def replace(self, bitmaps: Mapping[str, Sequence[PeerBitmap]]) -> None:
         """Replace the bitmaps, by disk, because the volumes are an exact copy of those that they describe."""

@@ -100,7 +100,7 @@ class LearnerVolumes:
         self.verify()
         self._store.finish_resync(EpochId(term, self._epoch))
         self._disks.baselines.resynced()
-        self._disks.inheritance.replace(self._inherited)
+        self._disks.baselines.inheritance.replace(self._inherited)
         self._disks.end()
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from checkpointd.devices.block.capture.out_of_sync import OutOfSync
 from checkpointd.devices.block.regions import RegionBitmap, RegionSet, split, without
-from checkpointd.devices.block.tracking.baseline import Baseline, region_count, resized
+from checkpointd.devices.block.tracking.baseline import Baseline, mark, region_count, resized
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk.errors import DiskError
 from checkpointd.wire.frames import DIGESTS_KEPT
@@ -83,12 +83,12 @@ class ResyncTracker:
 
     def report_holes(self, data: RegionSet, pending: Iterable[tuple[int, int]]) -> bytes:
         """Record and return the bitmap of the regions that have neither `data` nor a write in DiskStore.pending()."""
-        holes = bytearray(without(b"\1" * len(data.bitmap), data.bitmap))
-        for start, stop in pending:
-            first, end = start // REGION_BYTES - data.first, region_count(stop) - data.first
-            holes[first:end] = bytes(end - first)
-        self._holes[data.disk].add(data._replace(bitmap=bytes(holes)))
-        return bytes(holes)
+        used, offset = bytearray(data.bitmap), data.first * REGION_BYTES
+        for start, end in pending:
+            mark(used, start - offset, end - offset)
+        holes = without(b"\1" * len(used), bytes(used))
+        self._holes[data.disk].add(data._replace(bitmap=holes))
+        return holes
 
     def written(self, spans: Iterable[tuple[str, int, int]]) -> None:
         """Record the WriteSet.spans() of admitted writes."""

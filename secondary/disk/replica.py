@@ -100,8 +100,7 @@ class GuestDisks:
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
-        self._baselines = Baselines(state_dir, uuid)
-        self.inheritance = self._baselines.inheritance
+        self.baselines = Baselines(state_dir, uuid)
         self._area = area
         self._undo_limit = undo_limit
         self._undo_lost = ""  # the last value of DiskStore.undo_lost that was logged
@@ -321,11 +320,6 @@ class GuestDisks:
         return self._store
 
     @property
-    def baselines(self) -> Baselines:
-        """For a learner, which stores them itself."""
-        return self._baselines
-
-    @property
     def are_open(self) -> bool:
         return self._store is not None
 
@@ -354,10 +348,10 @@ class GuestDisks:
         no disks.
         """
         store, synced = self._store, self.synced
-        if store is None or not self._baselines.session:
+        if store is None or not self.baselines.session:
             return None
-        baselines = self._baselines.current(store)
-        return SyncedDisks(self._baselines.session, synced.number if synced else 0, baselines, store.resume)
+        baselines = self.baselines.current(store)
+        return SyncedDisks(self.baselines.session, synced.number if synced else 0, baselines, store.resume)
 
     @property
     def synced_epoch(self) -> int:
@@ -466,7 +460,7 @@ class GuestDisks:
             self._stored = None
             self._store.discard_admitted()
             self._resize_reservation(self._store)
-            self._baselines.begin(self._store, info.disks, paths, EpochId(term, first_epoch))
+            self.baselines.begin(self._store, info.disks, paths, EpochId(term, first_epoch))
         self._accepting = True
 
     def refuse(self) -> None:
@@ -529,7 +523,8 @@ class GuestDisks:
             if point:
                 self._regions.check(point)
             if resync:
-                self._regions.announced(resync, self._baselines.current(store))
+                self.baselines.inheritance.will_resync()
+                self._regions.announced(resync, self.baselines.current(store))
             for region in unchanged:
                 self._regions.unchanged(*region)
             for regions in holes:
@@ -558,7 +553,7 @@ class GuestDisks:
         """Add the admitted writes to the replica. sync() flushes them to the volumes."""
         if self._store is not None:
             self._store.commit(EpochId(self._term, epoch))
-            self.inheritance.commit()
+            self.baselines.inheritance.commit()
             self._replica, self._closed, self._merged = epoch, self._seen, False
             self._committed_point, self.retained_overlay = self._point, None
             self._large_resync = False
@@ -594,16 +589,16 @@ class GuestDisks:
             writes = self._writes(frames)
             if store.state is DiskState.CONSISTENT:
                 store.sync()
-                self._baselines.will_resync(store, self._paths)
+                self.baselines.will_resync(store, self._paths)
             if store.state is not DiskState.INCONSISTENT:
                 store.begin_resync(self._committed_point)
-            self._baselines.will_write(writes.spans())
+            self.baselines.will_write(writes.spans())
             self._account(lambda new: store.queue_resync(new, self._point), writes, final=final)
             if not reserved:
                 store.sync()  # now, because these writes may not wait in memory
             if final:
                 store.finish_resync(EpochId(self._term, self._epoch))
-                self._baselines.resynced()
+                self.baselines.resynced()
         except DiskError as error:
             self._error = error
             raise
@@ -615,7 +610,7 @@ class GuestDisks:
         DiskError if a final part leaves a region missing.
         """
         spans = [*writes.spans()] if self._regions.missing_bytes else []
-        self.inheritance.will_write(writes)
+        self.baselines.inheritance.will_write(writes)
         accept(writes)
         self._regions.written(spans)
         if final and self._regions.missing_bytes:
@@ -691,7 +686,7 @@ class GuestDisks:
             )
 
         def will_merge(layers: list[WriteSet]) -> None:
-            self._baselines.will_merge(store, checkpoint, layers)
+            self.baselines.will_merge(store, checkpoint, layers)
             self._merged = True
 
         self._accepting = False
@@ -725,7 +720,7 @@ class GuestDisks:
         hand_over(), and after a crash in between the guest must still boot.
         """
         if self._store is not None:
-            self._baselines.start_change_logs(self._store, self._paths)
+            self.baselines.start_change_logs(self._store, self._paths)
 
     def hand_over(self) -> None:
         """Mark the volumes as in use by the guest, and close them. Call this immediately before the guest is started,
@@ -770,13 +765,13 @@ class GuestDisks:
         try:
             if ended and copied:
                 store.finish_resync(last)
-                self._baselines.resynced()
+                self.baselines.resynced()
             elif ended and self._final_pending:
                 store.commit(last)
             store.sync(final=True)
             if store.state is DiskState.CONSISTENT:
                 ReplicaStamps(self._journal).store(self._volumes.values())
-                self._baselines.store_inheritance(store)
+                self.baselines.store_inheritance(store)
             final, self._final_pending = self._final_pending not in (None, EndReason.MOVED), None
         finally:
             if self._final_pending is None:
@@ -793,7 +788,7 @@ class GuestDisks:
         with self._sizing:
             self._memory.release()
         self._replica = self.retained_overlay = None
-        self.inheritance.clear()
+        self.baselines.inheritance.clear()
         self._accepting = False
         self.sync_problem = None
 

@@ -257,7 +257,7 @@ class ReplicaWorker:
             no_replica=replica.epoch is None,
         )
         if bitmaps := part[BITMAPS]:
-            self.disks.inheritance.admit(bitmaps)
+            self.disks.baselines.inheritance.admit(bitmaps)
         replica.admit(part, self._key)
         if not part.final:  # otherwise the commit does this, after the ack
             self.nbytes = replica.size

@@ -16,10 +16,12 @@ import pytest
 from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.tracking.storage_probe import volume_problem
+from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.volume import path_of
 from checkpointd.primary.machine import yield_policy
 from tests.support.processes import until
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
+from tests.support.rigs.small_file_system import filled, small_file_system
 
 DISK = 8 << 20  # bytes
 
@@ -77,6 +79,21 @@ def test_owner_fails_writes_to_some_blocks_guest_moves(pair: Pair) -> None:
     resource.prlimit(guest.info.host.pid, resource.RLIMIT_FSIZE, (DISK // 2, DISK // 2))  # larger than its input log
     await_move(guest, secondary, engine)
     assert "handed-over" in engine.states
+
+
+@pytest.mark.slow
+def test_owner_pool_is_full_guest_moves_with_its_confirmed_writes(pair: Pair) -> None:
+    volumes = namespace_directory("primary", pair.directory / "run")
+    with small_file_system(volumes, 96 << 20):  # also holds the write log
+        guest, secondary, engine = fit(pair)
+        client = guest.client("before")
+        client.set("key", "confirmed")
+        client.save("key")
+        with filled(volumes):
+            await_move(guest, secondary, engine)
+        assert b"confirmed" in secondary.volume(guest).read_bytes()
+        assert guest.client("after").get("key").value == "confirmed"
+        pair.close()
 
 
 @pytest.mark.slow

@@ -83,8 +83,8 @@ class SparsePair:
             log, eras, self.source, size, 60, lambda: era_map.read(eras, EraMapFormat.FLAT), lambda: 2
         )
 
-    def connect(self) -> None:
-        self.disks.begin(self._info, 1, 1, ANY_VOLUME)
+    def connect(self, first_epoch: int = 1) -> None:
+        self.disks.begin(self._info, 1, first_epoch, ANY_VOLUME)
         synced = self.disks.synced_disks
         assert synced
         document = codec.encode(synced)

@@ -430,7 +430,7 @@ def test_decode_oversized_payload_raises_frame_error() -> None:
 
 def test_hello_ack_with_largest_baselines_fits_frame_and_omits_excess() -> None:
     points = (SyncPoints("f" * 32, 2**63, 2**63),) * POINTS_MAX
-    bitmap = bytes(Random(0).choices((0, 1), k=BITMAPS_MAX // 2))
+    bitmap = b"".join(Random(0).choices((bytes(8), b"\1" * 8), k=BITMAPS_MAX // 2))
     disks = SyncedDisks("f" * 32, 1, dict.fromkeys(range(DISKS_MAX), Baseline(points, bitmap)))
     decoded = round_trip(replace(HELLO_ACK, disks=disks))
     assert isinstance(decoded, HelloAck)

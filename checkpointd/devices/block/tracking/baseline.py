@@ -11,6 +11,8 @@ A set of regions is a *bitmap*: `bytes` with one byte for each region, 1 if it i
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
+from functools import cache
 from typing import Final, NamedTuple
 
 from checkpointd.devices.block.geometry import REGION_BYTES as REGION_BYTES
@@ -64,11 +66,44 @@ def union(a: bytes, b: bytes) -> bytes:
     return (int.from_bytes(a, "little") | int.from_bytes(b, "little")).to_bytes(len(a), "little")
 
 
+def mark(bitmap: bytearray, start: int, end: int) -> bool:
+    """Make the regions of a range of bytes dirty, and return whether any was clean. The bitmap does not grow."""
+    first, stop = start // REGION_BYTES, -(-end // REGION_BYTES)
+    if (last := bitmap.rfind(0, first, stop)) < 0:
+        return False
+    bitmap[first : last + 1] = b"\1" * (last + 1 - first)
+    return True
+
+
 def compress(bitmap: bytes) -> bytes:
     """Return a bitmap in the form in which it is stored and sent."""
-    # One more bit marks the end. zlib's default search for matches is slow on scattered bits, and gains nothing.
+    return _deflate(pack_bits(bitmap + b"\1"))  # one more bit marks the end
+
+
+def compress_within(bitmaps: Iterable[bytes], limit: int) -> list[bytes]:
+    """Compress bitmaps, or supersets of them if they would exceed `limit` bytes in all. In a superset, aligned groups
+    of 2, 4 or 8 regions are dirty together. The coarsest is returned even if it is too large.
+    """
+    exact = [pack_bits(bitmap + b"\1") for bitmap in bitmaps]
+    for group in (1, 2, 4, 8):
+        # The last byte stays exact, because it marks the end.
+        compressed = [_deflate(bits[:-1].translate(_coarsening(group)) + bits[-1:]) for bits in exact]
+        if sum(map(len, compressed)) <= limit:
+            break
+    return compressed
+
+
+@cache
+def _coarsening(group: int) -> bytes:
+    """Return the table for bytes.translate() that sets all bits of each group that has one."""
+    masks = [((1 << group) - 1) << shift for shift in range(0, 8, group)]
+    return bytes(sum(mask for mask in masks if byte & mask) for byte in range(256))
+
+
+def _deflate(bits: bytes) -> bytes:
+    # zlib's default search for matches is slow on scattered bits, and gains nothing.
     stream = zlib.compressobj(strategy=zlib.Z_RLE)
-    return stream.compress(pack_bits(bitmap + b"\1")) + stream.flush()
+    return stream.compress(bits) + stream.flush()
 
 
 def decompress(data: bytes) -> bytes:

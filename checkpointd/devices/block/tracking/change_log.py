@@ -139,6 +139,7 @@ class ChangeLog:
         self._directory = directory = journal_of(host_dir, uuid).parent
         self._stem = f"{uuid}.{disk}"
         self._path = directory / f"{self._stem}.changes"
+        self.last_point: SyncPoints | None = None  # of this object's last add_point(), for a thread that may not block
 
     @classmethod
     def of(cls, era_file: Path) -> ChangeLog:
@@ -387,6 +388,7 @@ class ChangeLog:
 
         with self._locked():
             self._store(added(self._load_run(era_file)))
+            self.last_point = point
 
     # ------------------------------------------------------------ while this host is the secondary
 

@@ -52,6 +52,16 @@ class PeerBitmap:
         """Return a copy in which the regions of `written` are dirty too. Raises ValueError."""
         return replace(self, compressed=compress(self.baseline(written).dirty))
 
+    def extended_to(self, point: SyncPoints) -> PeerBitmap:
+        """Return a copy that also has the sync points up to a later one of the same session. That holds if the bitmap
+        has every write since its own sync point, and the volume has every write before `point`.
+        """
+        points = (
+            each._replace(last=max(each.last, point.last)) if each.session == point.session else each
+            for each in self.points
+        )
+        return replace(self, points=tuple(points))
+
 
 def peer_of(session: str) -> str:
     """Return the name of a session's secondary or learner. Both this and its journal's name begin with it."""
@@ -81,13 +91,18 @@ def pack(disk: int, bitmap: PeerBitmap) -> bytes | None:
     return payload if len(payload) <= PACKED_MAX else None
 
 
+def pack_point(disk: int, point: SyncPoints) -> bytes:
+    """Return the BITMAPS payload for PeerBitmap.extended_to(). It has no bitmap."""
+    return _HEAD.pack(disk, 1, b"", b"") + _POINTS.pack(bytes.fromhex(point.session), point.first, point.last)
+
+
 def unpack(payload: bytes) -> tuple[int, PeerBitmap]:
-    """Reverse pack(), without decompressing anything. Raises ValueError."""
+    """Reverse pack() or pack_point(), without decompressing anything. Raises ValueError."""
     if len(payload) < _HEAD.size:
         raise ValueError("is too short")
     disk, count, peer, since = _HEAD.unpack_from(payload)
     end = _HEAD.size + count * _POINTS.size
-    if not 1 <= count <= SESSIONS_MAX or len(payload) <= end:
+    if not 1 <= count <= SESSIONS_MAX or len(payload) < end:
         raise ValueError(f"cannot have {count} ranges of sync points")
     ranges = _POINTS.iter_unpack(payload[_HEAD.size : end])
     points = tuple(SyncPoints(session.hex(), first, last) for session, first, last in ranges)

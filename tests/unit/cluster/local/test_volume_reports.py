@@ -49,11 +49,11 @@ class Host:
         disks = GuestDisks(UUID, self.records.host_dir, 64 << 10, Budget(SIZE), lambda _: self.paths, undo_limit=SIZE)
         disks.begin(INFO, 1, 1, ANY_VOLUME)
         disks.admit(1, [zeroed(0, 0, SIZE)], resync=[RegionSet.only(0, 0)], final=True, no_replica=True)
-        disks.inheritance.admit([peer_bitmaps.MARKER])
+        disks.baselines.inheritance.admit([peer_bitmaps.MARKER])
         disks.commit(1)
         disks.admit(2, [written(0, REGION_BYTES, b"w" * 512, 2)], final=True, no_replica=False)
         third = peer_bitmaps.PeerBitmap(THIRD[:16], (SyncPoints(THIRD, 1, 1),), compress(b"\1\0\0\0"))
-        disks.inheritance.admit([peer_bitmaps.pack(0, third) or b""])
+        disks.baselines.inheritance.admit([peer_bitmaps.pack(0, third) or b""])
         disks.commit(2)
         disks.sync()
         assert disks.synced_disks

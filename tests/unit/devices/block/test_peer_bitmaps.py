@@ -16,6 +16,7 @@ from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -491,6 +492,54 @@ def test_interrupted_first_round_keeps_its_progress_across_a_failover(cluster: C
     assert cluster.sync(cluster.hosts[3]) == [5, REGIONS - 1]
 
 
+def next_round(cluster: Cluster, region: int) -> None:
+    """Write to a region, and copy it in the session of the learner d, which has caught up."""
+    host = cluster.hosts[3]
+    theirs = host.baseline()
+    cluster.write(region)
+    point = SyncPoints(host.baselines.session, number := next(cluster.numbers), number)
+    SyncSource.running(cluster.tracker).start(point, theirs)
+    host.apply({region: cluster.owner.content[region]})
+    host.baselines.store_baseline(DISK, host.volume, Baseline((point,), bytes(REGIONS)))
+
+
+def test_failover_keeps_the_progress_of_a_learner_whose_rounds_outpace_the_inheritance(cluster: Cluster) -> None:
+    cluster.learn(cluster.hosts[3])
+    cluster.settle()
+    for region in (5, 6, 7):
+        next_round(cluster, region)
+        for _ in range(2):  # the disk thread does not run
+            cluster.capture()
+            cluster.deliver()
+    cluster.fail_over()
+    assert cluster.sync(cluster.hosts[3]) == [5, 6, 7]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_later_sync_points_of_a_learner_cover_each_difference(cluster: Cluster, seed: int) -> None:
+    rng = random.Random(seed)
+    cluster.learn(cluster.hosts[3])
+    cluster.settle()
+    for region in range(5, 25):
+        meanwhile = partial(next_round, cluster, region) if rng.random() < 0.5 else cluster.run_calls
+        cluster.capture(final=rng.random() < 0.7, meanwhile=meanwhile)
+        cluster.deliver()
+        cluster.check()
+
+
+def test_bitmap_from_before_a_resync_gets_no_later_sync_point(cluster: Cluster) -> None:
+    cluster.learn(cluster.hosts[3])
+    cluster.settle()
+    next_round(cluster, 5)
+    cluster.in_flight[5] = 0  # the guest restores the content, so a comparison skips the region
+    with patch.object(cluster.tracking, "dirty", return_value=None):
+        cluster.sync(cluster.hosts[2])
+    for _ in range(2):
+        cluster.capture()
+        cluster.deliver()
+    cluster.check()
+
+
 def test_two_hosts_keep_and_inherit_no_further_bitmap(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
     cluster.protect(cluster.hosts[1])
@@ -527,7 +576,7 @@ def test_unpack_reverses_pack_and_rejects_each_truncated_head() -> None:
     payload = peer_bitmaps.pack(3, bitmap)
     assert payload
     assert peer_bitmaps.unpack(payload) == (3, bitmap)
-    for length in range(len(payload) - len(bitmap.compressed) + 1):
+    for length in range(len(payload) - len(bitmap.compressed)):
         with pytest.raises(ValueError, match=r"short|ranges"):
             peer_bitmaps.unpack(payload[:length])
 
@@ -545,5 +594,5 @@ def test_expensive_read_of_the_bitmaps_delays_the_next_one(cluster: Cluster, mon
     sender.restart(cluster.hosts[2].baselines.session)
     for poll in range(12):
         cluster.learn(cluster.hosts[3], limit=0)
-        markers += sender.take(poll * POLL_INTERVAL_NS) == [peer_bitmaps.MARKER]
+        markers += peer_bitmaps.MARKER in sender.take(poll * POLL_INTERVAL_NS)
     assert markers == 2

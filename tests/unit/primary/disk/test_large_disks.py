@@ -10,8 +10,9 @@ from random import Random
 
 import pytest
 
-from checkpointd.devices.block.regions import RegionSet, unpack_bits
-from checkpointd.devices.block.tracking.baseline import REGION_BYTES
+from checkpointd.devices.block.regions import RegionSet, unpack_bits, without
+from checkpointd.devices.block.tracking.baseline import REGION_BYTES, SyncPoints, compress_within, decompress
+from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.primary.disk.resync import PART_REGIONS, REQUESTS_MAX
 from checkpointd.primary.disk.scrub import BATCH, DurableEpoch, Scrub
 from checkpointd.secondary.disk import DiskError
@@ -38,7 +39,8 @@ def make(tmp_path: Path) -> Iterator[MakePair]:
 )
 def test_resync_of_one_region_costs_about_the_same_on_a_large_disk(make: MakePair, source: str, more_sent: int) -> None:
     def resync(pair: SparsePair) -> tuple[int, int, int]:
-        start, last = pair.connect, pair.regions - 1
+        start: Callable[[], None] = pair.connect
+        last = pair.regions - 1
         if source == "write log":
             pair.connect()
             pair.finish()
@@ -69,6 +71,26 @@ def test_resync_of_a_million_ranges_takes_no_step_for_each(make: MakePair, patte
     assert memory < 2 * MEMORY
     assert pair.sent < LARGE // 7
     assert cost_of(pair.step).steps < STEPS // 8
+
+
+def scattered(regions: int) -> bytes:
+    """Return a bitmap in which a random eighth is dirty."""
+    return Random(0).randbytes(regions).translate(bytes(value < 32 for value in range(256)))
+
+
+def test_secondary_with_more_scattered_regions_than_fit_hello_ack_gets_no_full_comparison(make: MakePair) -> None:
+    pair, dirty = make(LARGE), scattered(LARGE)
+    pair.share_sync_point(b"", dirty)
+    pair.connect()
+    assert dirty.count(1) <= pair.capture.to_copy // REGION_BYTES <= 2 * dirty.count(1)
+
+
+@pytest.mark.parametrize("limit", range(0, 700, 100))
+def test_coarse_bitmap_keeps_its_length_and_each_dirty_region(limit: int) -> None:
+    exact = [scattered(1000 + more) for more in range(8)]
+    for dirty, coarse in zip(exact, map(decompress, compress_within(exact, limit)), strict=True):
+        assert len(coarse) == len(dirty)
+        assert 1 not in without(dirty, coarse)
 
 
 def test_comparison_of_scattered_regions_limits_its_requests_and_unverified_digests(make: MakePair) -> None:
@@ -158,3 +180,38 @@ def test_scrub_of_a_large_sparse_disk_finds_foreign_data_in_a_hole_within_minute
         pair.step()
     assert diverged == [(0, LARGE - 100)]
     assert pair.guest.read.call_count <= 3 * BATCH
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", ["reboot", "report", "failover"])
+def test_change_log_of_a_large_disk_takes_no_step_for_each_region(make: MakePair, operation: str) -> None:
+    pair = make(LARGE)
+    pair.share_sync_point(b"" if operation == "failover" else scattered(LARGE), b"")
+    log, era_file, volume, size, *_ = pair.guest.trackers[0]
+    log.add_point(era_file, SyncPoints("b" * 32, 1, 1), 1, size, None)
+    if operation == "reboot":
+        cost = cost_of(lambda: log.stop(era_file, volume), lambda: log.start(volume, size, EraMapFormat.FLAT))
+    elif operation == "report":
+        cost = cost_of(lambda: log.report(volume, [(0, 512)]))
+    else:
+        pair.connect()
+        pair.finish()
+        cost = cost_of(pair.disks.hand_over)
+    assert cost.steps < STEPS
+    assert cost.memory < 2 * MEMORY
+
+
+@pytest.mark.parametrize("reported", [True, False])
+def test_standby_that_restarts_just_after_its_first_sync_gets_no_comparison(make: MakePair, *, reported: bool) -> None:
+    """`reported`: a HEARTBEAT_ACK has arrived. No change log helps, as for a guest that has written everywhere."""
+    pair = make(SMALL)
+    put(pair.source, 5, DATA)
+    pair.connect()
+    pair.finish()
+    if reported:
+        pair.capture.synced(1)
+    pair.disks.close()
+    pair.write(7, DATA)
+    pair.connect(first_epoch=2)
+    assert not pair.comparison.asked
+    assert pair.capture.to_copy == REGION_BYTES
