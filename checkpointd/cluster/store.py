@@ -109,7 +109,7 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
         if reason := _frozen(frozen_key(uuid), values):
             frozen_guests[uuid] = reason
     return ClusterState(
-        hosts={host.id: host for host in hosts},
+        hosts={host.id: host for host in sorted(hosts, key=lambda each: each.name)},  # the IDs are random
         guests=guests,
         frozen=_frozen(FROZEN, values),
         frozen_guests=frozen_guests,

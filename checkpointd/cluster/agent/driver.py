@@ -565,7 +565,7 @@ class Agent(Closing):
             else:
                 peer.close()
         self._reports = {id_: report for id_, report in self._reports.items() if id_ in peers}
-        added = hosts.keys() - peers.keys()
+        added = [id_ for id_ in hosts if id_ not in peers]
         for id_ in added:
             peers[id_] = Peer(
                 hosts[id_],

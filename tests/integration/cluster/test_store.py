@@ -100,6 +100,12 @@ def test_read_after_deletion_and_creation_shows_both(alpha: ClusterStore) -> Non
     assert alpha.read().hosts.keys() == {A.id, C.id}
 
 
+def test_hosts_are_ordered_by_name_whatever_their_ids(alpha: ClusterStore) -> None:
+    first, second = sorted((A, B), key=lambda host: host.id)
+    execute(alpha, etcd.put(store.host_key(first.id), codec.dumps(replace(first, name="omega"))))
+    assert [*alpha.read().hosts] == [second.id, first.id]
+
+
 def test_concurrent_record_changes_all_return_the_one_winner(alpha: ClusterStore) -> None:
     with ThreadPoolExecutor(8) as pool:
         outcomes = set(pool.map(lambda new: alpha.compare_and_swap(UUID, WEB.record, new), [ALONE, FAILED_OVER] * 8))
