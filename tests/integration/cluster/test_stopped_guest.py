@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
+from tests.support import timeouts
+from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.disk_counter import count_on
 
@@ -36,6 +40,10 @@ def wait_for_copies(host: ClusterHost, *names: str) -> None:
     host.wait_for(lambda status: status["guests"][0]["copies"] == list(names), f"copies on {names}")
 
 
+def wait_for_boot(host: ClusterHost) -> None:
+    host.wait_for(lambda status: status["guests"][0]["state"] in ("unprotected", "syncing"), "the running guest")
+
+
 def modify(volume: Path) -> None:
     with volume.open("r+b") as file:
         file.seek(-8, 2)
@@ -49,11 +57,15 @@ def test_drained_guest_starts_without_its_owner_which_then_resyncs_incrementally
     alpha.power_off()
     beta.power_off()
     assert gamma.status()["guests"][0]["detail"]["code"] == "single-copy"
-    assert "web runs on gamma" in gamma.run("start", "web")
-    assert count_on(gamma) == 2
-    beta.power_on()
+    with ThreadPoolExecutor() as pool:
+        start = pool.submit(gamma.run, "start", "web")  # also waits for a standby
+        wait_for_boot(gamma)
+        assert count_on(gamma) == 2
+        beta.power_on()
+        assert "web runs on gamma" in start.result()
     gamma.run("status", "--wait", "protected")
-    assert any("the change logs show" in log.read_text() for log in gamma.rig.directory.rglob("primary*.log"))
+    logs = [*gamma.rig.directory.rglob("primary*.log")]
+    until(lambda: any("the change logs show" in log.read_text() for log in logs), "the size of the resync")
 
 
 def test_modified_copy_is_neither_booted_nor_overwritten(hosts: list[ClusterHost]) -> None:
@@ -62,10 +74,11 @@ def test_modified_copy_is_neither_booted_nor_overwritten(hosts: list[ClusterHost
     modify(on_beta)
     wait_for_copies(alpha, "alpha", "gamma")
     modify(on_alpha)
-    assert "was replaced or modified" in alpha.call("start", "web").stdout
+    with patch.dict(alpha.rig.environment, timeouts.environment("admin.cluster.procedure.PATIENCE")):
+        assert "was replaced or modified" in alpha.call("start", "web").stdout
     assert "web is stopped on gamma" in alpha.run("switchover", "web")
     alpha.call("start", "web", "--timeout", "1ms")  # no host can protect it
-    alpha.wait_for(lambda status: status["guests"][0]["state"] in ("unprotected", "syncing"), "the running guest")
+    wait_for_boot(alpha)
     assert count_on(gamma) == 2
     assert all(volume.read_bytes().endswith(b"foreign!") for volume in (on_alpha, on_beta))
 

@@ -245,7 +245,7 @@ def test_epochs_and_heartbeats_build_no_status_but_appear_in_it(guest: Guest) ->
 
 
 def test_ages_grow_while_the_secondary_publishes_nothing(guest: Guest) -> None:
-    guest.engine.close()
+    guest.server._on_control = lambda *_: None  # a closed engine's last heartbeat could still arrive
     guest.secondary.settle()
     guest.secondary.clock.jump(ON_REQUEST_NS)
     status = guest.secondary.domain()

@@ -375,6 +375,12 @@ def _less_io(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_log, "FINGERPRINT_REGIONS", 0)
 
 
+@pytest.fixture(autouse=True)
+def _no_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """InheritanceSender delays its polls by it, which would change a seed's schedule."""
+    monkeypatch.setattr("time.thread_time_ns", lambda: 0)
+
+
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=pytest.mark.slow)], ids=["few", "many"])
 def test_bitmaps_in_random_schedules_cover_each_difference(tmp_path: Path, seeds: range) -> None:
     explore(tmp_path, seeds)
