@@ -110,7 +110,8 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
         if event.command:
             wanted = True
         elif _is_unprotected(event):
-            wanted = protected.get(event.uuid, event.before == "protected")
+            has_moved = event.before == "handed-over" and event.state in ("stopping", "stopped")
+            wanted = protected.get(event.uuid, event.before == "protected") and not has_moved
             protected[event.uuid] = False
         elif event.role != "agent":
             wanted = bool(event.duration_ns) or event.state in ("protected", "failed", *history.COLO_STATES)
@@ -122,7 +123,7 @@ def essential(events: Sequence[tuple[str, StateChange]]) -> list[tuple[str, Stat
             last_seen[event.state, event.reason] = event.time
         if wanted:
             shown.append((host, event))
-        if event.state in ("protected", "handed-over") or event.state.startswith("term "):
+        if event.state == "protected" or event.state.startswith("term "):
             protected[event.uuid] = event.state == "protected"
     return shown
 

@@ -414,7 +414,7 @@ class _GuestView:
         if spec.failure and spec.failure.code == "start-failed":
             return replace(spec.failure, hint=f"When that is resolved, run `checkpointd {command}`.")
         message = "Shut down with the cluster." if spec.starts_with_cluster else "Shut down."
-        if spec.change and spec.change.host == self.record.owner:
+        if spec.change and spec.change_host in (None, self.record.owner):
             message += " Its next boot uses a new definition."
         elif spec.change:
             message += f" Its new definition applies only to a boot on {host_name(self._state, spec.change.host)}."

@@ -91,7 +91,7 @@ class Change:
     """The definition for a guest's next boot, from `checkpointd configure`."""
 
     info: DomainInfo
-    host: HostId  # the owner that has checked it; no other host boots it
+    host: HostId  # the owner that has checked it; no other host has the data of the disks that it adds
     # By added disk: the volumes that --overwrite accepts in place of removed disks. Void without a ConsentLease.
     replaces: Mapping[str, AcceptedVolume] = field(default_factory=dict)
 
@@ -123,6 +123,7 @@ class GuestSpec:
     next_standby: HostId | None = None  # preferred after the next boot; `configure` has prepared its volumes
     starts_with_cluster: bool = False  # `cluster shutdown` has stopped it
     drained_from: HostId | None = None  # where `undrain --return-guests` moves it
+    left_hosts: tuple[HostId, ...] = ()  # drained hosts that it no longer uses. Only the owner writes this field
 
     @property
     def name(self) -> str:
@@ -131,6 +132,11 @@ class GuestSpec:
     @property
     def is_start_pending(self) -> bool:
         return self.starts_handled < self.starts_requested
+
+    @property
+    def change_host(self) -> HostId | None:
+        """The only host that can boot with `change`, because that adds or resizes a disk; None: any host can."""
+        return self.change.host if self.change and self.change.info.disks.items() - self.info.disks.items() else None
 
     @property
     def first_standby(self) -> HostId | None:

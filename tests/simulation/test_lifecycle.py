@@ -94,12 +94,12 @@ def test_stop_with_fault_at_each_step_leaves_guest_stopped(fault: str) -> None:
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_configure_with_fault_at_each_step_is_applied_or_reported(fault: str) -> None:
+def test_configure_with_fault_at_each_step_is_applied(fault: str) -> None:
     for world in interrupted("configure larger", fault):
         with world.reporting(fault):
-            owner, spec = world.settle(stable=0.5), world.etcd.spec
-            expected = ({"setting": "larger"}, None) if owner.name == "a" else ({}, problems.CHANGE_AFTER_MOVE)
-            assert (spec.info.config, spec.failure) == expected
+            world.settle(stable=0.5)
+            spec = world.etcd.spec
+            assert (spec.info.config, spec.failure) == ({"setting": "larger"}, None)
             assert world.guest_config == spec.info.config
             assert boots(world) <= 1 + ("power-off a" in fault)
 

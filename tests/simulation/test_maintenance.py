@@ -111,12 +111,31 @@ def test_drain_with_two_hosts_empties_the_host(drained: str, left: str) -> None:
     assert [guest.hosts for guest in site.guests] == [left] * 3
 
 
-def test_emptied_host_is_not_used_after_a_failure() -> None:
+@pytest.mark.parametrize("restart", ["nothing", "agent", "host"])
+@pytest.mark.parametrize(("lost", "left"), ["ca", "ac"])
+def test_emptied_host_is_not_used_after_a_failure(lost: str, left: str, restart: str) -> None:
     site = begin("drain of the standby", Site(["ab"]))
     site.settle()
-    site.hosts["c"].power_off()
+    site.hosts[lost].power_off()
+    site.run(60)
+    if restart == "agent":
+        site.hosts[left].restart_agent()
+    elif restart == "host":
+        site.hosts[left].power_off()
+        site.hosts[left].power_on()
     site.run(HOUR)
-    assert site.guests[0].hosts == "a"
+    assert site.guests[0].hosts == left
+    site.drain("b", None)
+    assert (site.settle(), site.guests[0].spec.left_hosts) == ([f"{left}b"], ())
+
+
+@pytest.mark.parametrize(("drained", "left"), ["ab", "ba"])
+def test_emptied_host_is_not_used_when_a_third_host_joins(drained: str, left: str) -> None:
+    site = Site(["ab"], hosts="ab")
+    site.drain(drained)
+    site.run(60)
+    site.join("c")
+    assert (site.settle(), f"g0: sync to {drained}" in site.history) == ([f"{left}c"], False)
 
 
 @pytest.mark.parametrize("lost", "abc")
@@ -222,6 +241,19 @@ def test_standby_that_returns_protects_before_a_preferred_host(seconds: int, fau
         site.set_faults("b")
         assert site.settle() == ["ab"]
     assert site.longest_exposure < 2 * seconds + BRIEF
+
+
+@both_scales
+@pytest.mark.parametrize("fault", ["link", "port"])
+@pytest.mark.parametrize("between", [5, 15, 30])
+def test_repeated_short_outages_copy_no_disk(between: int, fault: str, scale: Scale) -> None:
+    site = Site(["ab"], scale)
+    for _ in range(4):
+        site.set_faults("b", fault)
+        site.run(8)
+        site.set_faults("b")
+        site.run(between)
+    assert (site.settle(), "g0: sync to c" in site.history) == (["ab"], False)
 
 
 @pytest.mark.parametrize("between", [15, 600])

@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from checkpointd.cluster.machine import lifecycle, stopped
+from checkpointd.cluster.machine import lifecycle, problems, stopped
 from checkpointd.cluster.reports import VolumeReport
 from checkpointd.cluster.summary import GuestSummary
 from checkpointd.ha.schema import Desired
@@ -128,6 +128,46 @@ def test_refused_start_keeps_the_second_copy_for_a_switchover() -> None:
     assert (roles(world), world.etcd.spec.desired) == ("ab", Desired.STOPPED)
     apply_all(world, "switchover-to b; wait 5; start-guest; wait 5")
     assert world.serving(1) == [world.host("b")]
+
+
+@pytest.mark.parametrize("move", ["drain a", "switchover-to c", "power-off a"])
+@pytest.mark.parametrize("added_disk", ["", "xvdb"])
+def test_new_definition_follows_the_guest_unless_it_adds_a_disk(added_disk: str, move: str) -> None:
+    world = after(f"{STOP}; configure larger {added_disk}; {move}; wait 10; start-guest")
+    assert world.serving(8)
+    expected = ({}, problems.CHANGE_AFTER_MOVE) if added_disk else ({"setting": "larger"}, None)
+    assert (world.guest_config, world.etcd.spec.failure) == expected
+
+
+def test_added_disk_is_kept_until_the_guest_returns() -> None:
+    failed_move = "power-off c; switchover-to c; wait 15"
+    world = after(f"{STOP}; configure larger xvdb; switchover-to b; wait 5; {failed_move}; switchover-to a; wait 5")
+    apply_all(world, "start-guest; wait 5")
+    assert world.guest_config == {"setting": "larger"}
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        f"{STOP}; drain a",
+        f"wait 3; drain a; wait 5; {STOP}",
+        f"{STOP}; drain a; wait 10; drain b",
+        f"{STOP}; power-off a; drain a; wait 15; power-on a",
+    ],
+)
+def test_stopped_guest_returns_to_its_drained_host(work: str) -> None:
+    world = after(f"{work}; wait 10; undrain a; wait 3")
+    assert lifecycle.returns_to(world.etcd.read().guests[UUID], world.host("a").id)
+    apply_all(world, "switchover-to a; wait 10")
+    assert (roles(world)[0], world.etcd.spec.drained_from) == ("a", None)
+
+
+@pytest.mark.parametrize("state", [STOP, "wait 3"])
+@pytest.mark.parametrize("drained", "ab")
+def test_blocked_drain_names_the_standby_once_the_guest_has_left(drained: str, state: str) -> None:
+    world = after(f"{state}; power-off c; wait 3; drain {drained}; wait 10")
+    reported = [host.agent.reconciler.problem(UUID) for host in world.hosts if host.agent]
+    assert f"standby {drained} is drained" in str(next(filter(None, reported)))
 
 
 def test_modified_standby_does_not_take_over() -> None:

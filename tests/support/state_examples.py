@@ -117,6 +117,7 @@ _SPEC = GuestSpec(
     next_standby="d",
     starts_with_cluster=True,
     drained_from="e",
+    left_hosts=("e",),
 )
 _RECORD = TermRecord(3, _HOST.id, None, Cause.SWITCHOVER, "b")
 IDENTITY = Identity("1f", ("1e",), "cluster")

@@ -385,9 +385,18 @@ class Operations(Procedure):
         if target is None or not {owner.name, target.name} & set(guest.copies):
             raise ProtectionLostError(f"{guest.name} is stopped, and cannot move. {UNCHANGED} {guest.detail}")
         self._require_available(survey, target, owner, guest.name)
+        self._warn_of_added_disks(stored.spec, owner)
         self._output.plan(f"move {guest.name} from {owner.name} to {target.name}")
         self._update(survey, uuid, lifecycle.move(stored.spec, target.id), record=stored.record)
         return target
+
+    def _warn_of_added_disks(self, spec: GuestSpec, owner: Host) -> None:
+        """Warn if a guest that is about to leave its owner has a new definition that cannot follow it."""
+        if spec.change_host == owner.id:
+            self._output.warn(
+                f"The disks that `configure` has changed for {spec.name} stay on {owner.name}. A boot on another host "
+                "cancels that change. Before you start the guest, move it back, or repeat `checkpointd configure`."
+            )
 
     def _is_switching(self, survey: Survey, uuid: str) -> bool:
         """Return whether to wait for the end of a handover, a failover or a boot."""

@@ -54,6 +54,8 @@ class Maintenance(Operations):
             )
         elif survey.guests_on(host.id) and len(survey.alternatives_to(host.id)) < 2:
             self._output.line(f"The drain cannot complete until two hosts besides {name} are up and undrained.")
+        for guest in owned:
+            self._warn_of_added_disks(survey.state.guests[guest.uuid].spec, host)
         self._set_drain(survey, host, Drain.BOTH if host.is_shutting_down else Drain.OPERATOR)
         self._await_drained(survey, host, protected=has_third_host)
 
@@ -133,7 +135,7 @@ class Maintenance(Operations):
     # ------------------------------------------------------------ undrain
 
     def undrain(self, name: str, *, returning: bool = False) -> list[str]:
-        """Let a host be a standby again, which cancels the rest of its drain. Return the UUIDs of the running guests
+        """Let a host be a standby again, which cancels the rest of its drain. Return the UUIDs of the guests
         that the drain has moved away. `returning`: the caller moves them back.
         """
         survey = self._begin()
@@ -153,7 +155,7 @@ class Maintenance(Operations):
         elif away:
             self._await_standbys(host.name)
         elif returning:
-            self._output.line("No running guest has to move back.")
+            self._output.line("No guest has to move back.")
         return list(away)
 
     def await_all_protected(self) -> None:

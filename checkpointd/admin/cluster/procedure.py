@@ -258,7 +258,7 @@ def is_waiting(problem: Problem) -> bool:
 
 def _with_progress_of(source: GuestSpec, spec: GuestSpec) -> GuestSpec:
     """Return `spec` with the fields in which the owner records a move. Their changes conflict with no request."""
-    return replace(spec, learner=source.learner, move_term=source.move_term)
+    return replace(spec, learner=source.learner, move_term=source.move_term, left_hosts=source.left_hosts)
 
 
 def _remaining_task(survey: Survey, spec: GuestSpec) -> str | None:

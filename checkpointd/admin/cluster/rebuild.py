@@ -189,7 +189,9 @@ class _Decision:
         known = [self._copies[owner]] if owner in self._copies else []
         known += [*self._copies.values(), *([self._in_etcd] if self._in_etcd else [])]
         if known:
-            return lifecycle.without_requests(max(known, key=lambda guest: guest.record.term).spec)
+            spec = max(known, key=lambda guest: guest.record.term).spec
+            change = spec.change if spec.desired is Desired.STOPPED else None  # that `configure` has completed
+            return replace(lifecycle.without_requests(spec), change=change)
         info = self._reports[owner].info if owner in self._reports else None
         return GuestSpec(info=info) if info else None
 

@@ -12,10 +12,11 @@ until no standby can resume it, so it also applies after a failover at the last 
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from checkpointd.cluster.machine import problems
-from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Shutdown
+from checkpointd.ha.schema import Change, Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId
 from checkpointd.util.domain_info import DomainInfo, EndReason
 from checkpointd.util.problem import Problem
@@ -66,7 +67,8 @@ def move(spec: GuestSpec, target: HostId) -> GuestSpec:
 
 def returns_to(guest: Guest, host: HostId) -> bool:
     """Return whether `undrain --return-guests` moves the guest to this host."""
-    return guest.spec.drained_from == host != guest.record.owner and is_to_run(guest.spec)
+    is_stopped = guest.record.is_stopped and guest.spec.desired is Desired.STOPPED
+    return guest.spec.drained_from == host != guest.record.owner and (is_stopped or is_to_run(guest.spec))
 
 
 def withdraw_unprotect(guest: Guest, before: GuestSpec) -> GuestSpec:
@@ -125,10 +127,18 @@ def cancelled(spec: GuestSpec, failure: Problem) -> GuestSpec:
 
 
 def on_owner(spec: GuestSpec, owner: HostId) -> GuestSpec:
-    """Return the spec without a change that was checked for another owner. Only that host has the added disks' data."""
-    if spec.change and spec.change.host != owner:
+    """Return the spec without a change that adds disks whose data is on another host."""
+    if spec.change_host not in (None, owner):
         return replace(spec, change=None, failure=problems.CHANGE_AFTER_MOVE)
     return spec
+
+
+def with_origin(spec: GuestSpec, owner: HostId, hosts: Mapping[HostId, Host]) -> GuestSpec:
+    """Return the spec with `drained_from` up to date. Of two hosts that are drained together, the first counts."""
+    drained = {id_ for id_, host in hosts.items() if host.drain}
+    if owner in drained:
+        return spec if spec.drained_from in drained else replace(spec, drained_from=owner)
+    return replace(spec, drained_from=None) if spec.drained_from == owner else spec
 
 
 def to_boot(spec: GuestSpec) -> DomainInfo:

@@ -12,7 +12,7 @@ from typing import Final
 
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import NO_REPORT, memory_bytes, sync_time
-from checkpointd.cluster.machine.timers import MINUTE, SECOND
+from checkpointd.daemon.units import MINUTE, SECOND
 from checkpointd.ha.schema import Desired
 
 TURN_LIMIT: Final = MINUTE  # for the steps of a move other than its sync; they normally take seconds

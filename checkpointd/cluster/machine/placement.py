@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from typing import Final
 
 from checkpointd.cluster.machine.actions import View
-from checkpointd.cluster.machine.timers import SECOND
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, HostReport, VolumeReport
+from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId
 

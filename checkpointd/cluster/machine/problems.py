@@ -59,7 +59,15 @@ MOVE_QUEUED: Final = Problem("move-queued", "The move waits until another guest 
 
 def drain_blocked(refusal: Problem | None) -> Problem:
     """`refusal`: why the last attempt has failed; None: no host could be asked."""
-    message = "The guest cannot leave its drained host, because no other host is available for it."
+    return _drain_blocked("The guest cannot leave its drained host, because no other host is available.", refusal)
+
+
+def standby_drained(host: str, refusal: Problem | None) -> Problem:
+    """`refusal`: as for drain_blocked()."""
+    return _drain_blocked(f"The standby {host} is drained, and stays until another host can replace it.", refusal)
+
+
+def _drain_blocked(message: str, refusal: Problem | None) -> Problem:
     if refusal is None:
         return Problem("drain-blocked", message, "Start or undrain another host.")
     return Problem("drain-blocked", f"{message} {refusal.message}", refusal.hint)
@@ -164,7 +172,7 @@ def target_unavailable(host: str) -> Problem:
 
 
 CHANGE_AFTER_MOVE: Final = Problem(
-    "change-failed", "The guest has moved to another host since the new definition was checked.", "Repeat the command."
+    "change-failed", "The guest has left the host that has the disks of its new definition.", "Repeat the command."
 )
 SHUTDOWN_TIMEOUT: Final = Problem(
     "shutdown-failed",

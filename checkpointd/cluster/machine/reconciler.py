@@ -23,8 +23,17 @@ from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.machine.standby_choice import ChoiceMemory, SetStandby, StandbyChoice
 from checkpointd.cluster.machine.stopped import StoppedGuest
-from checkpointd.cluster.machine.timers import BACKOFF_FIRST, SECOND, Backoff
-from checkpointd.cluster.reports import DomainState, EngineState, GuestReport, LearnerState, ReplicaState, StoredRecord
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff
+from checkpointd.cluster.reports import (
+    CopyState,
+    DomainState,
+    EngineState,
+    GuestReport,
+    LearnerState,
+    ReplicaState,
+    StoredRecord,
+)
+from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.domain_info import CRASHES, EndReason
@@ -485,7 +494,9 @@ class _GuestStep:
 
     def _update_spec(self) -> a.Action | None:
         """Make the spec describe the domain that runs here, and clear a request that has completed or failed."""
-        local, memory, spec = self.local, self.memory, lifecycle.on_owner(self.spec, self.view.host)
+        local, memory, spec = self.local, self.memory, self.spec
+        if not self.record.is_stopped:  # a stopped guest may return before its next boot
+            spec = lifecycle.on_owner(spec, self.view.host)
         if spec.move_to and local.domain is DomainState.PAUSED and not (local.held or memory.switching):
             memory.move_failure = problems.NOT_RUNNING
         if memory.switching and not (local.engine and local.engine.state in _SWITCHING):
@@ -499,11 +510,7 @@ class _GuestStep:
             spec = replace(spec, move_to=None)
         if local.domain is DomainState.RUNNING:
             spec = lifecycle.running(spec, local.info, has_standby=self.record.standby is not None)
-            origin = self.view.cluster.hosts.get(spec.drained_from or "")
-            if self.drain and not (origin and origin.drain):  # of two hosts that are drained together, the first counts
-                spec = replace(spec, drained_from=self.view.host)
-            elif not self.drain and spec.drained_from == self.view.host:
-                spec = replace(spec, drained_from=None)
+            spec = lifecycle.with_origin(spec, self.view.host, self.view.cluster.hosts)
         return self._write_spec(spec)
 
     def _write_spec(self, spec: GuestSpec) -> a.Action | None:
@@ -644,6 +651,10 @@ class _GuestStep:
             return self._remove_standby() if is_admitted else None
         if target and target != self.view.host and self._is_unavailable(target):
             memory.move_failure = problems.target_unavailable(self._name_of(target))
+        copy = local.copy_in(self.record)
+        needs_copy = target not in (None, self.view.host, self.record.standby)
+        if needs_copy and copy and copy.state in (CopyState.MODIFIED, CopyState.AHEAD):
+            memory.move_failure = copy.problem  # such volumes are not sent to a learner
         return (self._update_spec() if memory.move_failure else None) or self._drop_replica() or self._manage_disks()
 
     def _manage_disks(self) -> a.Action | None:

@@ -11,9 +11,10 @@ from typing import Final
 
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.placement import NO_REPORT
-from checkpointd.cluster.machine.timers import MINUTE, HoldDown
+from checkpointd.cluster.machine.timers import HoldDown
 from checkpointd.cluster.reports import EngineReport, EngineState, HostReport, ReplicaState
 from checkpointd.daemon.protection import STANDBY_SLOW, fitness_verdicts
+from checkpointd.daemon.units import MINUTE
 from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util.fitness import OK, UNKNOWN, Evidence
 from checkpointd.util.problem import Problem

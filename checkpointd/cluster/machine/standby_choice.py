@@ -17,10 +17,11 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import move_queue, problems
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement, bytes_to_sync, memory_bytes, sync_time
 from checkpointd.cluster.machine.replacement import Replacement, standby_fault
-from checkpointd.cluster.machine.timers import BACKOFF_FIRST, MINUTE, SECOND, Backoff, HoldDown
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown
 from checkpointd.cluster.reports import EngineState, LearnerState, VolumeReport
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.states import GuestState
+from checkpointd.daemon.units import MINUTE, SECOND
 from checkpointd.ha.schema import Drain, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.problem import Problem
@@ -163,12 +164,17 @@ class StandbyChoice:
         return None
 
     def release(self) -> a.Action | None:
-        """Clear the learner and the turn in the spec, unless this step has needed them. Call this last."""
+        """Clear the learner and the turn in the spec, unless this step has needed them, and record the drained hosts
+        that the guest has left. Call this last.
+        """
         spec, is_syncing = self.spec, self.record.standby is not None and not self._is_protected
         if spec.learner and not self._needs_learner:
             spec = replace(spec, learner=None)
         if spec.move_term and not (self._needs_turn or is_syncing):
             spec = replace(spec, move_term=0)
+        drained = (host for host in self._hosts.values() if host.drain in (Drain.OPERATOR, Drain.BOTH))
+        if (left := tuple(sorted(host.id for host in drained if self._has_left(host)))) != spec.left_hosts:
+            spec = replace(spec, left_hosts=left)
         return None if spec is self.spec else self._write(spec)
 
     # ------------------------------------------------------------ no standby
@@ -188,6 +194,8 @@ class StandbyChoice:
             self.problem = problems.drain_blocked(None) if is_drained else problems.no_standby(refusal)
             return None
         if awaited := self._awaited(hosts[0]):
+            if awaited in hosts and self._failed_until(awaited):  # it is back, and its failures have ranked it last
+                return self._prepare([awaited])
             self.problem = problems.awaiting_host(awaited.name, hosts[0].name)
             return None
         return self._prepare(hosts)
@@ -207,14 +215,22 @@ class StandbyChoice:
             return None
         duration = sync_time(self._cost(best), memory.sync_rate)
         for host in self._hosts.values():
-            if host == self._owner or not self._is_much_sooner(host, self._cost(best)) or self._failed_until(host):
+            if host == self._owner or not self._is_much_sooner(host, self._cost(best)):
                 continue
-            if host.drain in (None, Drain.SHUTDOWN) or self._may_stay(host, [best]):
-                reboots = host.id in memory.rebooting
-                limit = min(REBOOT_LIMIT, duration) if reboots else min(RETURN_LIMIT, duration // RETURN_SHARE)
-                if self.is_before(memory.term_began + limit):
-                    return host
+            is_eligible = host.drain in (None, Drain.SHUTDOWN) or self._may_stay(host, [best])
+            if is_eligible and self.is_before(self._end_of_wait(host, duration)):
+                return host
         return None
+
+    def _end_of_wait(self, host: Host, other_sync: int) -> int:
+        """Return until when a host is awaited. `other_sync`: the duration of the sync that its return would avoid."""
+        memory = self.memory
+        short, long = min(RETURN_LIMIT, other_sync // RETURN_SHARE), min(REBOOT_LIMIT, other_sync)
+        end = memory.term_began + (long if host.id in memory.rebooting else short)
+        if self._failed_until(host):  # a series of outages is allowed as much time as one reboot
+            backoff = memory.failures[host.id]
+            return min(end + backoff.delay, backoff.since + long)
+        return end
 
     # ------------------------------------------------------------ a standby that does not protect the guest yet
 
@@ -260,7 +276,7 @@ class StandbyChoice:
         if fault and hosts:
             self.problem = problems.standby_replaced(standby.name, fault)
         elif standby.drain and all(map(self._failed_until, hosts)):
-            self.problem = problems.drain_blocked(self.refusal())
+            self.problem = problems.standby_drained(standby.name, self.refusal())
         if self.spec.info.disks:
             if (action := self.copy_disks(hosts)) or not self.caught_up:
                 return action
@@ -378,9 +394,15 @@ class StandbyChoice:
         """Return whether a drained host is to be the standby until a learner replaces it. One that the guest has left
         is not used again, because the operator may be working on it, unless the guest would otherwise stop.
         """
-        is_leaving = self.memory.last_peer in (None, drained.id) and len(self._hosts) > 2
         is_needed = all(self._is_much_sooner(drained, self._cost(host)) for host in others)
-        return is_needed and (is_leaving or self._owner.is_shutting_down)
+        return is_needed and (self._owner.is_shutting_down or not self._has_left(drained))
+
+    def _has_left(self, drained: Host) -> bool:
+        """Return whether a host's drain is complete for this guest. The spec keeps that across an agent's restart."""
+        if drained.id in (self.record.owner, self.record.standby):
+            return False
+        was_replaced = self.memory.last_peer not in (None, drained.id)
+        return was_replaced or len(self._hosts) == 2 or drained.id in self.spec.left_hosts
 
     def _cost(self, host: Host) -> int:
         """Return the bytes of a sync to a host, which may be down."""

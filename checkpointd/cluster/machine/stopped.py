@@ -17,8 +17,8 @@ from typing import Final, TypeAlias
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.machine.standby_choice import REBOOT_LIMIT, StandbyChoice
-from checkpointd.cluster.machine.timers import SECOND
 from checkpointd.cluster.reports import CopyReport, CopyState
+from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import Desired, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.problem import Problem
@@ -48,6 +48,8 @@ class StoppedGuest:
             return a.UpdateSpec(self._uuid, spec, lifecycle.shutdown_completed(spec))
         if spec.move_to == host.id:
             return a.UpdateSpec(self._uuid, spec, replace(spec, move_to=None))
+        if not host.drain and (action := self._update_origin()):
+            return action
         if spec.desired is Desired.RUNNING:
             return self._choice.release() or (None if host.is_shutting_down else self._boot())
         own = self._copy_on(host.id)
@@ -112,8 +114,10 @@ class StoppedGuest:
             return a.StopLearner(self._uuid)
         if successors:
             self.problem = choice.problem or problems.learner_sync(successors[0].name)
-        elif standby and (standby.drain or self._host.drain):
+        elif standby and self._host.drain:
             self.problem = problems.drain_blocked(choice.refusal())
+        elif standby and standby.drain:
+            self.problem = problems.standby_drained(standby.name, choice.refusal())
         else:
             self.problem = problems.no_standby(choice.refusal())
         return action
@@ -127,6 +131,8 @@ class StoppedGuest:
             return None
         if not self._has_disks(host.id, record.generation):
             return None
+        if action := self._update_origin():  # the drained owner may be down
+            return action
         standby = record.owner if self._has_disks(record.owner, record.generation) else None
         return self._after_claim(self._with_standby(standby, record.generation), tuple(self._spec.info.disks))
 
@@ -153,6 +159,10 @@ class StoppedGuest:
         return report.cannot_boot(self._uuid)
 
     # ------------------------------------------------------------ primitives
+
+    def _update_origin(self) -> a.Action | None:
+        spec = lifecycle.with_origin(self._spec, self._record.owner, self._hosts)
+        return None if spec is self._spec else a.UpdateSpec(self._uuid, self._spec, spec)
 
     def _copy_on(self, host: HostId) -> CopyReport | None:
         return self._choice.placement.report(host, self._uuid).copy_in(self._record)

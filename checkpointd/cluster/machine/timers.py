@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
+from checkpointd.daemon.units import MINUTE, SECOND
 from checkpointd.util.problem import Problem
 
-SECOND: Final = 1_000_000_000
-MINUTE: Final = 60 * SECOND
 BACKOFF_FIRST: Final = 2 * SECOND  # before a standby or a switchover is tried again; one poll, for new reports
 BACKOFF_MAX: Final = 30 * SECOND
 FAILURE_MEMORY: Final = MINUTE  # a failure is reported, and lengthens the next back-off, for this long
@@ -21,10 +20,12 @@ class Backoff:
     until: int = 0
     delay: int = 0
     repeated: bool = False  # the last failure has followed a recent one
+    since: int = 0  # the first failure of that series
     problem: Problem | None = None
 
     def fail(self, now: int, problem: Problem | None, first: int = BACKOFF_FIRST, limit: int = BACKOFF_MAX) -> None:
         self.repeated = self.is_recent(now)
+        self.since = self.since if self.repeated else now
         self.delay = min(2 * self.delay, limit) if self.repeated else first
         self.until, self.problem = now + self.delay, problem
 

@@ -92,6 +92,30 @@ def test_accepted_volume_makes_the_second_copy_obsolete(hosts: list[ClusterHost]
     assert "web is protected by gamma" in alpha.run("start", "web")
 
 
+def test_new_definition_applies_after_a_drain(hosts: list[ClusterHost]) -> None:
+    beta = hosts[1]
+    stop_after_a_write(hosts)
+    for command in ("configure web --memory 16MiB", "drain alpha", "start web"):
+        beta.run(*command.split())
+    assert "already has this definition" in beta.run("configure", "web", "--memory", "16MiB")
+    assert count_on(beta) == 2
+    beta.run("stop", "web")
+    assert "web is stopped on alpha" in beta.run("undrain", "alpha", "--return-guests")
+
+
+@pytest.mark.parametrize("disk", [(), ("--disk", "4MiB")], ids=["added", "grown"])
+def test_start_on_the_standby_reports_a_disk_that_was_changed_on_the_owner(
+    hosts: list[ClusterHost], disk: tuple[str, ...]
+) -> None:
+    alpha, beta, _ = hosts
+    alpha.create_guest("web", "--memory", "8MiB", *disk)
+    for command in ("protect web --standby beta", "stop web", "configure web --disk 8MiB"):
+        beta.run(*command.split())
+    assert "stay on alpha" in beta.call("drain", "alpha", "--dry-run").stdout
+    alpha.power_off()
+    assert "web runs with its previous definition" in beta.call("start", "web").stdout
+
+
 def test_guest_without_disks_moves_with_drain(hosts: list[ClusterHost]) -> None:
     alpha, beta, _ = hosts
     alpha.create_guest("web", "--memory", "8MiB")

@@ -139,8 +139,11 @@ class Cluster(World):
                     etcd.forced_until = self.now + forced_stop.LEASE_TTL * SECOND
                 etcd.spec = lifecycle.stop(etcd.read().guests[UUID], with_cluster=command == "cluster-shutdown")
                 self.guest_was_shut_down = True
-            case ["configure", setting]:
+            case ["remove-host", name]:
+                del etcd.hosts[host(name).id]
+            case ["configure", setting, *added_disks]:
                 info, record = replace(etcd.spec.info, config={"setting": setting}), etcd.record
+                info = replace(info, disks={**info.disks, **dict.fromkeys(added_disks, 1 << 20)})
                 etcd.spec = lifecycle.configure(etcd.spec, Change(info, record.owner), record.standby or record.owner)
             case _:
                 super().execute(words)
@@ -410,7 +413,8 @@ class ClusterHost(Host):
                         SHUTDOWN_TAKES, lambda: self.domain is domain and self.end_guest(EndReason.POWEROFF)
                     )
             case a.BootGuest(_, spec):
-                require(not spec.change or spec.change.host == self.id, f"stale disk: {self} boots another's change")
+                if spec.change and spec.change.info.disks != spec.info.disks:
+                    require(spec.change.host == self.id, f"stale disk: {self} boots with a disk added on another host")
                 self._booting = lifecycle.to_boot(spec)
                 booted = (
                     not self.start_fails and UNBOOTABLE not in self._booting.config.values() and self.create_domain()

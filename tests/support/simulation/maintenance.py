@@ -143,6 +143,11 @@ class Site(EventLoop):
 
     # ------------------------------------------------------------ the operator
 
+    def join(self, name: str) -> None:
+        host = Host(self, name)
+        self.hosts[name] = self.by_id[host.id] = host
+        self.etcd_changed()
+
     def drain(self, name: str, drain: Drain | None = Drain.OPERATOR) -> None:
         self.publish(f"{name}: drain {drain}")
         self.hosts[name].member = replace(self.hosts[name].member, drain=drain)

@@ -29,6 +29,7 @@ def shown(events: list[StateChange]) -> list[str]:
         (["disconnected"], "No longer protected. disconnected"),
         (["syncing"], "No longer protected. syncing"),
         (["invalidating", "connecting", "syncing"], "No longer protected. invalidating"),
+        (["handed-over", "disconnected", "syncing"], "No longer protected. disconnected"),
         (["term 3", "stopping", "stopped", "syncing"], "term 3"),
         (["handed-over", "stopped", "term 3", "syncing"], "term 3"),
     ],

@@ -707,7 +707,7 @@ def test_undrain_returns_only_guests_of_that_host(protected: FakeCluster) -> Non
     protected.run("drain alpha")
     spec = protected.web.spec
     protected.store.update_spec(WEB.uuid, spec, replace(spec, drained_from=protected.alpha.host.id))
-    assert "No running guest has to move back" in protected.run("undrain gamma --return-guests")[1]
+    assert "No guest has to move back" in protected.run("undrain gamma --return-guests")[1]
     assert "To move web back" in protected.run("undrain alpha")[1]
     assert "web now runs on alpha" in protected.run("undrain alpha --return-guests")[1]
     assert not json.loads(protected.run("undrain alpha --return-guests --json")[1])["changed"]

@@ -9,7 +9,7 @@ import pytest
 from checkpointd.admin.cluster import rebuild
 from checkpointd.admin.cluster.rebuild import Evidence, GuestPlan
 from checkpointd.cluster.reports import GuestReport, HostReport, StoredRecord
-from checkpointd.ha.schema import ClusterState, Desired, Guest, Host
+from checkpointd.ha.schema import Change, ClusterState, Desired, Guest, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.problem import Problem
 from tests.support.rigs.etcd import example_guest, example_host
@@ -127,7 +127,7 @@ def test_plan_without_any_spec_uses_running_domain_or_freezes() -> None:
 
 
 def test_plan_takes_specs_and_hosts_from_copies() -> None:
-    stopped, new = replace(SPEC, desired=Desired.STOPPED), example_host("delta", 4)
+    stopped, new = replace(SPEC, desired=Desired.STOPPED, change=Change(SPEC.info, A.id)), example_host("delta", 4)
     copy = ClusterState(hosts={A.id: A, new.id: new}, guests={UUID: Guest(replace(stopped, move_to=B.id), ALONE)})
     evidence = Evidence(reports={A.id: HostReport()}, copies={A.id: copy})
     assert rebuild.plan(state(BACKUP), evidence, restored=True) == rebuild.Plan(

@@ -12,7 +12,7 @@ from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import placement, replacement, standby_choice
 from checkpointd.cluster.machine import reconciler as r
 from checkpointd.cluster.machine.reconciler import Reconciler
-from checkpointd.cluster.machine.timers import BACKOFF_FIRST, SECOND
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST
 from checkpointd.cluster.reports import (
     DomainState,
     EngineReport,
@@ -26,6 +26,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.status_snapshot import HUNG
+from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
@@ -624,7 +625,8 @@ def test_unfit_standby_is_removed_only_once_another_host_has_accepted(name: str)
 @pytest.mark.parametrize("name", KEPT)
 def test_standby_is_kept_if_replacing_it_would_not_help(name: str) -> None:
     reconciler = Reconciler()
-    assert not any(reconciler.step(KEPT[name], n * replacement.UNFIT_LIMIT) for n in range(5))
+    actions = [each for n in range(5) for each in reconciler.step(KEPT[name], n * replacement.UNFIT_LIMIT)]
+    assert all(each == a.UpdateSpec(UUID, SPEC, replace(SPEC, left_hosts=(C.id,))) for each in actions)
 
 
 @pytest.mark.parametrize(("tenths", "replaced"), [(2, False), (7, True)])
