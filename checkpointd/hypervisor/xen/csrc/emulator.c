@@ -188,8 +188,8 @@ int xen_emulator_run(struct xen_domain *d)
     if (rc && rc != -ETIMEDOUT) { /* QEMU is dead, or only the connection is broken: try the other socket */
         if (!e->lost)
             xen_qmp_close(&e->qmp);
-        e->lost = true;
         rc = xen_emulator_release(d->libs, d->domid, e->directory, &e->qmp, COMMAND_TIMEOUT);
+        e->lost = rc != -ESHUTDOWN;
     }
     e->stopped = rc != 0;
     return rc;
@@ -210,6 +210,22 @@ static int send_cont(struct xen_qmp *q)
     if (id > 0)
         id = xen_qmp_send(q, "query-status", NULL, -1);
     return id < 0 ? (int)id : 0;
+}
+
+/* A guest without PV drivers powers off through its device model, which passes that on to Xen and stops for good. Xen
+ * ignores the request if a suspend has begun, so repeat it. Returns -ESHUTDOWN, or the error. */
+static int complete_power_off(struct xen_libs *libs, uint32_t domid, const struct xen_dominfo *info)
+{
+    if (xen_is_suspended(info)) {
+        struct xen_store *store = libs->xs_open(0);
+        int rc = store ? xen_clear_shutdown(libs, store, domid) : -errno;
+
+        if (store)
+            libs->xs_close(store);
+        if (rc)
+            return rc;
+    }
+    return libs->xc_domain_shutdown(libs->ctrl, domid, XEN_SHUTDOWN_POWEROFF) < 0 ? -errno : -ESHUTDOWN;
 }
 
 int xen_emulator_release(struct xen_libs *libs, uint32_t domid, const char *directory, struct xen_qmp *q,
@@ -238,7 +254,10 @@ int xen_emulator_release(struct xen_libs *libs, uint32_t domid, const char *dire
             return rc; /* the next call continues to wait for this reply */
         if (rc || strstr(answer, "\"running\": true"))
             break;
-        rc = tries == TRIES ? -ETIMEDOUT : send_cont(q); /* the next call starts over */
+        if (strstr(answer, "\"status\": \"shutdown\""))
+            rc = complete_power_off(libs, domid, &info);
+        else
+            rc = tries == TRIES ? -ETIMEDOUT : send_cont(q); /* the next call starts over */
     }
     xen_qmp_close(q);
     return rc == -ECONNRESET ? 0 : rc; /* it has exited meanwhile */

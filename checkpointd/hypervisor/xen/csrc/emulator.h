@@ -41,7 +41,8 @@ int xen_emulator_run(struct xen_domain *domain);
 bool xen_emulator_is_lost(const struct xen_domain *domain);
 
 /* Continue the device model of `domid` after its engine has died. Start with a `qmp` whose descriptor is -1. Returns 0,
- * also if there is no device model, or -ETIMEDOUT after `timeout_ns`: call again with the same `qmp` to continue. */
+ * also if there is no device model, or -ETIMEDOUT after `timeout_ns`: call again with the same `qmp` to continue.
+ * -ESHUTDOWN: the guest has powered off, and its domain is shut down. */
 int xen_emulator_release(struct xen_libs *libs, uint32_t domid, const char *directory, struct xen_qmp *qmp,
                          int64_t timeout_ns);
 

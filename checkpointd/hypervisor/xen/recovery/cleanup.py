@@ -156,6 +156,8 @@ class XenDomainOps:
     def resume(self, domid: int) -> None:
         timeout_ns = int(self._emulator_timeout * 1e9)
         rc = self._xen.lib.xen_emulator_release(self._libs, domid, self._xen.EMULATORS, self._monitor, timeout_ns)
+        if rc == -errno.ESHUTDOWN:
+            return
         self._xen.check(rc, f"Cannot resume the device model of domain {domid}")
         rc = self._xen.lib.xen_resume(self._libs, self._store.handle, domid)
         domain = self.query(domid) if rc else None

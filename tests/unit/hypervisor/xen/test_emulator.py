@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
@@ -109,6 +110,27 @@ def test_long_suspend_saves_device_model_state_once(
     assert model.runs
     assert engine.suspend() == 0
     assert not model.runs
+
+
+@pytest.mark.parametrize("resumed_by", ["engine", "supervisor"])
+def test_power_off_that_coincides_with_a_forced_suspend_is_completed(
+    dom0: Dom0, start: Callable[..., DeviceModel], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, resumed_by: str
+) -> None:
+    model = start("-no-shutdown")
+    dom0.guest.emulated, dom0.guest.drivers = True, 0
+    with closing(Attached(dom0, tmp_path, info=HVM)) as engine:
+        # Map the PIIX4's power management ports, enable them, and enter S5.
+        for write in ("w 0xcf8 0x80000b40", "w 0xcfc 0xb001", "w 0xcf8 0x80000b80", "b 0xcfc 1", "h 0xb004 0x2000"):
+            model.ask("human-monitor-command", **{"command-line": f"o /{write}"})
+        until(lambda: not model.runs, "the power-off")
+        assert engine.suspend() == 0
+        if resumed_by == "engine":
+            assert engine.resume() == -errno.ESHUTDOWN
+        else:
+            monkeypatch.setattr(xen, "open_libs", lambda: dom0.libs)
+            with closing(XenDomainOps()) as ops:
+                ops.resume(DOMID)
+        assert (engine.domain.ended(), engine.domain.problem) == (EndReason.POWEROFF, None)
 
 
 def test_unread_state_does_not_affect_later_checkpoint(engine: Attached, model: DeviceModel) -> None:
