@@ -116,7 +116,9 @@ class UplinkCheck:
 
     def assess(self, attachment: Attachment) -> Evidence:
         if isinstance(attachment, Bridged):
-            return Evidence.worst([self._bridge(attachment.bridge), self._vif(attachment)])
+            # An HVM guest without PV drivers uses the tap interface of its emulated NIC.
+            ports = (self._vif(name, attachment.bridge) for name in (f"{attachment.vif}-emu", attachment.vif))
+            return Evidence.worst([self._bridge(attachment.bridge), *ports])
         if attachment.interface:
             return self._interface(attachment.interface)
         for each in self._interfaces.values():
@@ -151,13 +153,13 @@ class UplinkCheck:
         # A bridge without an uplink is host-only, unless the host routes for it.
         return self._default_route() or OK if bridge.routes and bridge.addresses else OK
 
-    def _vif(self, attachment: Bridged) -> Evidence:
-        vif = self._interfaces.get(self._indexes.get(attachment.vif, 0))
+    def _vif(self, name: str, bridge: str) -> Evidence:
+        vif = self._interfaces.get(self._indexes.get(name, 0))
         if vif is None or (vif.up and vif.master):
             return OK
         # Not a failure of the host: the guest causes this too, when it shuts down or unloads its driver.
-        message = f"The guest's interface {vif.name} is down, or is not a port of {attachment.bridge}."
-        hint = f"If the guest uses it, run `ip link set {vif.name} master {attachment.bridge} up`."
+        message = f"The guest's interface {vif.name} is down, or is not a port of {bridge}."
+        hint = f"If the guest uses it, run `ip link set {vif.name} master {bridge} up`."
         return Evidence(Condition.UNKNOWN, Problem("vif-detached", message, hint))
 
     def _default_route(self) -> Evidence | None:

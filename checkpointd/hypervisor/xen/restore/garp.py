@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from checkpointd.devices.net import garp
+from checkpointd.devices.net import garp, tc
 from checkpointd.hypervisor.xen.devices.attached import EMULATED
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl
 from checkpointd.util.errors import CheckpointdError
@@ -46,9 +46,11 @@ def announce(domains: DomainControl, domid: int) -> None:
 def _send(interfaces: Mapping[str, str]) -> Mapping[str, Problem]:
     """Announce these interfaces once, and return those that need another announcement, each with the reason."""
     try:
-        return garp.announce(interfaces)
+        pending = garp.announce(interfaces)
     except CheckpointdError as error:
         return dict.fromkeys(interfaces, Problem("announce-failed", str(error)))
+    # A guest that has not unplugged its emulated NIC uses that, and never connects the vif.
+    return {name: reason for name, reason in pending.items() if tc.index_of(name + EMULATED) is None}
 
 
 def repeat(
@@ -64,7 +66,6 @@ def repeat(
     """
     began = clock()
     retries = (REPEAT_AT[-1] + RETRY * count for count in range(1, int((MAX_DURATION - REPEAT_AT[-1]) / RETRY) + 1))
-    found: Mapping[str, str] = {}
     pending: Mapping[str, Problem] = {}
     successes = 0
     for moment in (0.0, *REPEAT_AT, *retries):
@@ -81,12 +82,10 @@ def repeat(
             pending = send(found) or {}
         successes = 0 if pending else successes + 1
     for name, reason in pending.items():
-        # The vif of an HVM guest without PV drivers never connects. Its emulated NIC is announced instead.
-        if name + EMULATED not in found or name + EMULATED in pending:
-            log.warning(
-                "Could not announce %s within %g s. Switches learn the new location when the guest sends a packet. "
-                "If the guest is unreachable, check `bridge link`, and send a ping from its console. %s",
-                name,
-                MAX_DURATION,
-                reason,
-            )
+        log.warning(
+            "Could not announce %s within %g s. Switches learn the new location when the guest sends a packet. "
+            "If the guest is unreachable, check `bridge link`, and send a ping from its console. %s",
+            name,
+            MAX_DURATION,
+            reason,
+        )

@@ -76,3 +76,9 @@ def test_attachments_follow_hotplug_scripts() -> None:
     assert attachments(config, 4) == (Bridged("xenbr0", "vif4.3"), Bridged("ovs0", "web"), Routed("eth1"), Routed())
     assert attachments(config, None)[0] == Bridged("xenbr0")
     assert attachments("{}", 4) == attachments("[", 4) == ()
+
+
+@pytest.mark.parametrize(("master", "up"), [(1, True), (0, True), (1, False)])
+def test_emulated_nic_must_be_up_and_on_its_bridge(master: int, up: bool) -> None:
+    tap = Interface("vif1.0-emu", "tun", master=master, up=up, is_vif=True)
+    assert UplinkCheck(BRIDGE | {2: tap}).assess(Bridged("br0", "vif1.0")).ok == bool(master and up)

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.devices.net import garp as announce
+from checkpointd.devices.net import tc
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.hypervisor.xen.restore import garp
 from checkpointd.hypervisor.xen.restorer import XenRestorer
@@ -80,6 +81,18 @@ def test_repeat_port_that_never_forwards_ends_with_a_warning(caplog: pytest.LogC
     assert "Could not announce vif3.0" in caplog.text
 
 
+@pytest.mark.parametrize("has_tap", [True, False])
+def test_repeat_waits_for_a_vif_only_without_an_emulated_nic(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, *, has_tap: bool
+) -> None:
+    time = Time()
+    monkeypatch.setattr(announce, "announce", lambda _: {"vif3.0": Problem("port-not-forwarding", "no carrier")})
+    monkeypatch.setattr(tc, "index_of", {"vif3.0-emu": 7 if has_tap else None}.get)
+    garp.repeat(lambda: CARDS | {"vif3.0-emu": CARDS["vif3.0"]}, clock=time.clock, sleep=time.sleep)
+    assert (time.now < 60) is has_tap
+    assert ("Could not announce" not in caplog.text) is has_tap
+
+
 def test_repeat_one_xenstore_error_does_not_end_the_announcements() -> None:
     time, send = Time(), Mock(return_value={})
     garp.repeat(Mock(side_effect=[HypervisorError("busy"), CARDS, {}]), send, time.clock, time.sleep)
@@ -93,9 +106,10 @@ class Network:
         self.sent: list[Mapping[str, str]] = []
         self.ready = threading.Event()
 
-    def announce(self, cards: Mapping[str, str]) -> None:
+    def announce(self, cards: Mapping[str, str]) -> dict[str, Problem]:
         self.ready.wait()
         self.sent.append(cards)
+        return {}
 
 
 @pytest.fixture
