@@ -154,7 +154,12 @@ def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainIn
             "the cause, and repeat `checkpointd disk resize`. %s",
             error,
         )
-    return hypervisor.find(domid=info.domid, uuid=info.uuid)
+    info = hypervisor.find(domid=info.domid, uuid=info.uuid)
+    try:
+        hypervisor.report_disk_sizes(info)
+    except HypervisorError as error:
+        log.error("Protection resumes. %s", error)
+    return info
 
 
 def lock_guest(state_dir: Path, info: DomainInfo) -> DaemonLock:

@@ -105,6 +105,7 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
         )
     wanted = {disk: size.volume for disk, size in sizes.items() if size.disk < size.volume}
     if not wanted:
+        _report_sizes(run_dir, uuid)  # an earlier attempt may have failed at this step
         result.line(f"{guest}: every disk already fills its volume. Grow the volume, then repeat this command.")
         return 0
 
@@ -117,6 +118,7 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
     if primary is None:
         disks.grow(run_dir, uuid)
         result.changed = True
+        _report_sizes(run_dir, uuid)
     else:
         factor = daemons.tolerant_timeout_factor()
         _require_capacity(primary[0], wanted, factor)
@@ -162,6 +164,12 @@ def _wait(condition: Callable[[], bool], timeout: float) -> bool:
             return False
         time.sleep(POLL)
     return True
+
+
+def _report_sizes(run_dir: Path, uuid: str) -> None:
+    if choose_backend("xen").is_available():
+        hypervisor = choose_hypervisor("xen", run_dir, "")
+        hypervisor.report_disk_sizes(hypervisor.find(uuid=uuid))
 
 
 def _xen_uuid(run_dir: Path, guest: str) -> str:

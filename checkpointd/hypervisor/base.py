@@ -468,6 +468,12 @@ class Hypervisor(Protocol):
         """Request that a running guest powers itself off. Does not wait for that. Raises HypervisorError."""
         ...
 
+    def report_disk_sizes(self, info: DomainInfo) -> None:
+        """Notify a running guest that its disks may have grown. `info`: from find(), after they have. Idempotent.
+        Raises HypervisorError.
+        """
+        ...
+
     def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
         """Return the definition of a guest after `edit`, for boot(). Changes nothing. Raises a CheckpointdError if the
         edit is invalid, needs what this host does not have, or would leave the guest impossible to protect.

@@ -57,6 +57,7 @@ LENGTHENED = {
     "hypervisor.embedded.protocol": ("TIMEOUT",),
     "hypervisor.embedded.toolstack": ("EXIT_TIMEOUT",),
     "hypervisor.xen.devices.hotplug": ("TIMEOUT",),
+    "hypervisor.xen.devices.virtio": ("QMP_TIMEOUT",),
     "hypervisor.xen.recovery.engine_state": ("LOCK_TIMEOUT",),
     "hypervisor.xen.recovery.supervisor_handle": ("EXIT_TIMEOUT", "HEARTBEAT_TIMEOUT"),
     "hypervisor.xen.restore.domains": ("KILL_TIMEOUT",),

@@ -305,6 +305,9 @@ class EmbeddedHypervisor:
             return LocalGuest(DomainState.UNKNOWN)
         return LocalGuest(end=last.end or EndReason.HOST_LOST)
 
+    def report_disk_sizes(self, info: DomainInfo) -> None:
+        """See Hypervisor. An embedded guest's disk grows only at a boot."""
+
     def shut_down(self, info: DomainInfo) -> None:
         toolstack.shut_down(info)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -14,6 +15,7 @@ from checkpointd.ha.ownership import FailoverRecord
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
+from checkpointd.hypervisor.xen.restore.disks import IncomingDisks
 from checkpointd.hypervisor.xen.restore.orphans import FailoverResumer, IncomingFiles, UuidReservation, unpause_guest
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, PausedDomain
 from checkpointd.hypervisor.xen.restore.receiver import XlReceiver, XlTimeouts
@@ -57,15 +59,17 @@ class XenRestorer:
         allowed: Sequence[str] = (),
         context_check: ContextCheck | None = None,
         shell: Callable[[ShellHost, str], PausedDomain] | None = None,
+        disks: IncomingDisks | None = None,
     ) -> None:
         """`incoming_files`: RUN_DIR/xen, which is emptied at boot. `allowed`: the secondary's allow-guest-settings.
         `context_check`: None accepts every context. `shell` gets the UUID of a guest that can have one; None: xl
-        receives every guest.
+        receives every guest. `disks`: None leaves them to the hotplug script.
         """
         self._domains = domains
         self._vm_host = ShellHost(domains, incoming_files, failover_log)
         self._vm: XenSecondaryVm | None = None  # the last one; the replica has no domain until it is closed
         self._shell = shell
+        self._disks = disks
         self._allowed = allowed
         self._context_check = context_check
         self._incoming_files = IncomingFiles(incoming_files)
@@ -153,7 +157,11 @@ class XenRestorer:
 
     def resume(self, left: FailoverRecord) -> int:
         self._vm_host.recover(left)
-        domid = FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
+        try:
+            domid = FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
+        except CheckpointdError:
+            self._release_volumes(left.uuid)
+            raise
         self._vm_host.start_monitor(left.uuid, domid)
         return domid
 
@@ -200,24 +208,47 @@ class XenRestorer:
     def _reservation(self, uuid: str) -> UuidReservation:
         return UuidReservation(self._domains, self._incoming_files, uuid, self._limits)
 
+    def _release_volumes(self, uuid: str) -> None:
+        """Remove the disk devices of a promotion that has failed, unless the guest may still have a domain."""
+        with suppress(HypervisorError):
+            if self._disks is not None and not self._domains.all_of(uuid):
+                self._disks.remove(uuid)
+
     def _promote(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         """Finish and unpause the replica's domain, and return `info` with its domid. After an error the domain is
         destroyed, because it may have the guest's volumes open.
         """
         memory, uuid = self._opened, info.uuid
+        began = self._clock()
         domid = memory.ensure()
         try:
             self._failover_log.seal(uuid, domid)
             failpoints.point("xl.sealed")
+            sealed = self._clock()
+            if self._disks is not None:
+                self._disks.create(uuid, domid, info.restore_config)
+            created = self._clock()
             memory.finish(replica)
+            finished = self._clock()
             failpoints.point("xl.finished")
             pages = replica.populated.count()
             unpause_guest(self._domains, self._incoming_files, self._failover_log, uuid, domid, pages)
         except BaseException:
             self._failover_log.revert(uuid)
             memory.discard()
+            self._release_volumes(uuid)
             raise
         memory.hand_over()
+        log.info(
+            "%s: Promoted domain %d: %.3f s to verify and record it, %.3f s to create disk devices for xl, %.3f s to "
+            "load its state and connect its devices, %.3f s to unpause it.",
+            uuid,
+            domid,
+            sealed - began,
+            created - sealed,
+            finished - created,
+            self._clock() - finished,
+        )
         failpoints.point("xl.after-unpause")
         self._vm_host.start_monitor(uuid, domid)
         return replace(info, domid=domid)

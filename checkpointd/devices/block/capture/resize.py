@@ -1,7 +1,7 @@
 """Grows the disks of a running guest to the size of their volumes.
 
 A disk's size is that of the guest's device-mapper device, so growing a volume changes nothing by itself. Once the
-device has grown, xen-blkback reports the new size to the guest.
+device has grown, xen-blkback reports the new size to the guest. QEMU needs Hypervisor.report_disk_sizes().
 """
 
 from __future__ import annotations

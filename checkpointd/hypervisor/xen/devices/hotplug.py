@@ -1,7 +1,7 @@
 """Attaches and detaches a guest's replicated disks, when libxl calls the hotplug script deploy/xen/block-checkpointd.
 
 The guest gets a device-mapper device over the operator's volume, so that protection can start and stop while the disk
-is in use. libxl allows a script 40 s, and a failover waits for it, so this module imports little and starts few
+is in use. libxl allows a script 40 s, and a failover waits for attach(), so this module imports little and starts few
 processes.
 """
 
@@ -12,6 +12,7 @@ import fcntl
 import os
 import stat
 import subprocess
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -31,6 +32,8 @@ from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import machine_boot
 
 TIMEOUT: Final = 20.0  # s for a dom0 program that normally takes milliseconds; libxl kills the script after 40 s
+# s between attempts to remove an open device. libxl signals QEMU, and runs the script without waiting for its exit.
+_REMOVE_DELAYS: Final = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
 # While a backend keeps guest pages mapped, the dirty log misses its reads into them. The kernel reads this parameter
 # when a guest connects to its disk.
 _PERSISTENT_GRANTS: Final = "sys/module/xen_blkback/parameters/feature_persistent"
@@ -188,9 +191,21 @@ def remove(backend: str, state_dir: Path, run_dir: Path) -> None:
     if backend.split("/")[2] == "0" and dm.guest_of(device) != _BOOT:
         return  # the boot loader used the guest's own device
     if not _is_protected(device, state_dir, run_dir) and _exists(device):
-        dm_era.remove(device)
+        _remove_when_closed(device)
         if (uuid := dm.guest_of(device)) != _BOOT:
             _remove_unused_server(uuid, state_dir, run_dir)
+
+
+def _remove_when_closed(device: str) -> None:
+    """Remove a guest's device. Raises OSError: EBUSY if it stays open."""
+    for delay in _REMOVE_DELAYS:
+        try:
+            return dm_era.remove(device)
+        except OSError as error:
+            if error.errno != errno.EBUSY:
+                raise
+        time.sleep(delay)
+    return dm_era.remove(device)
 
 
 def _remove_unused_server(uuid: str, state_dir: Path, run_dir: Path) -> None:

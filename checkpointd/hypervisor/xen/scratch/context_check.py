@@ -23,6 +23,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.xen.core.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
 from checkpointd.hypervisor.xen.scratch.domain import MEMORY, ScratchDomain
+from checkpointd.hypervisor.xen.toolstack.permissions import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 
@@ -110,7 +111,8 @@ def _settings(config: str) -> dict[str, str | int]:
         raise HypervisorError(f"The guest's configuration is malformed: {error!r}.") from error
     if create.get("hap") == "False":
         settings["hap"] = 0
-    if is_hvm and (override := build.get("device_model")):  # the default may not be installed
+    # The default may not be installed. A virtio guest's script runs the default, and would refuse these settings.
+    if is_hvm and (override := build.get("device_model")) and override != VIRTIO_DEVICE_MODEL:
         settings["device_model_override"] = str(override).replace("\\", "\\\\").replace('"', '\\"')
     return settings
 

@@ -21,12 +21,15 @@ from typing import Any, Final
 from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 from checkpointd.util.errors import HypervisorError
 
+VIRTIO_DEVICE_MODEL: Final = "/etc/xen/scripts/qemu-checkpointd"  # the installed deploy/xen/qemu-checkpointd
+
 _PLAIN: Final = r"[^/,\x00-\x1f]*"  # neither a path nor a list of QEMU options
 _TEXT: Final = r"[^\x00]*"  # passed to the guest, or as a separate argument
 _READ_PATH: Final = r"/[^,\x00-\x1f]*|[\w.+-]*"  # opened read-only; a comma or a protocol prefix would be a QEMU option
 _INTERFACE: Final = r"\w[\w.:@+-]*"  # the hotplug scripts expand it without quotes
 _ADDRESS: Final = r"(?!unix:)[\w.:%\[\]-]*"  # QEMU creates a socket file for unix:PATH
 _XEN_BIN: Final = r"/usr/(local/)?lib(64|exec)?/xen[\w.-]*/bin"
+_QEMU: Final = rf"(/usr/libexec/xen-|/usr/bin/|{_XEN_BIN}/)qemu-system-(i386|x86_64)"
 _SERIAL: Final = r"pty|null|none|vc|stdio"
 _USB: Final = r"tablet|mouse|keyboard|wacom-tablet"
 
@@ -42,7 +45,7 @@ def _script(kind: str) -> str:
 _RULES: Final = {
     "disks.script": ("script", _script("block")),
     "nics.script": ("script", _script("vif")),
-    "device_model": ("device_model_override", rf"(/usr/libexec/xen-|/usr/bin/|{_XEN_BIN}/)qemu-system-(i386|x86_64)"),
+    "device_model": ("device_model_override", f"{_QEMU}|{VIRTIO_DEVICE_MODEL}"),
     "bootloader": ("bootloader", rf"(/usr/(local/)?bin/|{_XEN_BIN}/)?pygrub"),
     # Not --output or --output-directory, where pygrub writes, nor --runas.
     "bootloader_args": ("bootloader_args", rf"--(entry|kernel|ramdisk|args|offset)={_TEXT}|-q|--quiet"),

@@ -177,8 +177,9 @@ def _device_model(fields: Fields) -> Iterator[Requirement]:
         return
     if override := build.get("device_model"):
         yield Requirement(f"a working device model {override}", lambda root: _runs(_below(root, str(override))))
+    if override and override != permissions.VIRTIO_DEVICE_MODEL:
         yield Requirement(f"device model {override} loads the saved device state")
-    else:
+    else:  # the hosts compare the versions of this one
         yield Requirement("a working QEMU (Debian: qemu-system-xen)", lambda root: _runs(_qemu(root)))
     if any(build.get(name) for name in ("extra", "extra_pv", "extra_hvm")):
         yield Requirement("QEMU accepts device_model_args")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
+import json
 import os
 import subprocess
 import sys
@@ -11,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import IO
-from unittest.mock import ANY
+from unittest.mock import ANY, Mock
 
 import pytest
 
@@ -24,6 +26,7 @@ from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord, Lineage, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.store import DaemonLock, OwnershipStore
 from checkpointd.hypervisor.xen.devices import hotplug
+from checkpointd.hypervisor.xen.restore.disks import IncomingDisks
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script as program
@@ -231,6 +234,20 @@ def test_remove_unmirrored_disk_removes_nbd_server_unless_in_use(
     assert DEVICE not in dom0.mapper.devices
 
 
+@pytest.mark.parametrize("attempts", [2, 100])
+def test_remove_waits_a_limited_time_for_qemu_to_close_the_device(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch, attempts: int
+) -> None:
+    dom0.add()
+    monkeypatch.setattr(hotplug, "time", Mock())
+    monkeypatch.setattr(
+        dm_era, "remove", remove := Mock(side_effect=[*[OSError(errno.EBUSY, "busy")] * attempts, None])
+    )
+    with pytest.raises(OSError, match="busy") if attempts == 100 else nullcontext():
+        dom0.remove()
+    assert remove.call_count > 2
+
+
 def test_add_replaces_device_of_earlier_domain(dom0: Dom0) -> None:
     dom0.mapper.devices[DEVICE] = "linear", "/dev/vg/old"
     dom0.add()
@@ -331,6 +348,40 @@ def test_script_starts_checkpointd_for_the_shell_of_a_replica_only_after_its_pro
     dom0.store.write(f"{BACKEND}/{hotplug.DEVICE_NODE}", DEVICE)
     run("remove")
     assert calls.read_text() == f"disk remove {BACKEND}\n"
+
+
+def test_script_skips_checkpointd_only_for_a_disk_that_the_secondary_has_admitted(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def skips_checkpointd() -> bool:
+        return not subprocess.run([INSTALLED, "add"], env={**os.environ, "XENBUS_PATH": BACKEND}, timeout=60).returncode
+
+    program(dom0.store.programs / "checkpointd", "exit 1")
+    config = json.dumps({"disks": [{"vdev": "xvda", "pdev_path": str(dom0.image), "script": "block-checkpointd"}]})
+    store = Mock(read={"/local/domain/4/name": "web--incoming"}.get, write=dom0.store.write)
+    disks = IncomingDisks(lambda: store, dom0.state_dir, dom0.run_dir, dom0.root)
+    dom0.guest("web--incoming")
+    dom0.stand_by()
+    with pytest.raises(OwnershipError):
+        disks.create(WEB, 4, config)
+    assert not skips_checkpointd()
+
+    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.SEALED, "boot")
+    dom0.records.update(WEB, lambda old: promoting(replace(old, failover=failover), 2))
+    disks.create(WEB, 4, config)
+    assert skips_checkpointd()
+    nodes = (hotplug.DEVICE_NODE, "physical-device-path", "physical-device", "discard-enable", "hotplug-status")
+    assert [*map(dom0.store.read, nodes)] == [DEVICE, "/dev/dm-16", "fd:10", "0", "connected"]
+
+    dom0.store.put(dev="xvdb")
+    assert not skips_checkpointd()
+    dom0.guest("web")  # `xl block-attach` after the failover
+    assert not skips_checkpointd()
+
+    monkeypatch.setattr(dm, "names", lambda _: [*dom0.mapper.devices])
+    monkeypatch.setattr(dm, "kind", dom0.mapper.kind)
+    disks.remove(WEB)
+    assert not dom0.mapper.devices
 
 
 def test_script_reports_refusal_in_xenstore(dom0: Dom0) -> None:

@@ -13,7 +13,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.hypervisor.base import DomainInfo
+from checkpointd.hypervisor.base import DomainInfo, NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.restore import replica_domain
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlReceiver
@@ -34,6 +34,7 @@ from tests.support.fakes.xl_guest import (
     Clock,
     Guest,
     assert_restored,
+    fenced,
     guest_of,
     maintain,
     runs,
@@ -397,3 +398,29 @@ def test_restorer_setting_not_allowed_never_reaches_xl(xen: FakeDomains, restore
     with pytest.raises(HypervisorError, match="script=/tmp/x"):
         guest_of(restorer, info)
     assert not (xen.folder / "created").exists()
+
+
+def test_start_creates_disk_devices_before_xl_needs_them_and_logs_the_duration(
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    def create(*_: object) -> None:
+        assert "context" not in xen.the(UUID)
+        clock.now += 2
+
+    caplog.set_level("INFO")
+    restorer._disks = disks = Mock(create=create)
+    promote(xen, guest, restorer)
+    assert "2.000 s to create disk devices" in caplog.text
+    disks.remove.assert_not_called()
+
+
+def test_failed_or_interrupted_promotion_releases_the_volumes(
+    xen: FakeDomains, guest: Guest, restorer: XenRestorer
+) -> None:
+    restorer._disks = disks = Mock()
+    xen.inject("bad-device")
+    with pytest.raises(HypervisorError):
+        restorer.start(INFO, guest.replica)
+    with pytest.raises(NoCompleteCheckpointError):
+        restorer.resume(fenced(guest.epoch))
+    assert [call[0] for call in disks.method_calls] == ["create", "remove", "create", "remove", "remove"]

@@ -99,6 +99,7 @@ def test_impossible_check_accepts_the_guest_until_the_next_session(check: Contex
         ("pvh", {"b_info/type.pvh": {"pvshim": "True"}}, {"type": "pvh", "vcpus": 1}),
         ("pvh", {"c_info/hap": "False"}, {"type": "pvh", "vcpus": 1, "hap": 0}),
         ("hvm", {"b_info/device_model": "/bin/q"}, {"type": "hvm", "vcpus": 2, "device_model_override": "/bin/q"}),
+        ("hvm", {"b_info/device_model": "/etc/xen/scripts/qemu-checkpointd"}, {"type": "hvm", "vcpus": 2}),
     ],
 )
 def test_scratch_domain_resembles_the_guest(fake: FakeXen, name: str, changes: Any, settings: object) -> None:

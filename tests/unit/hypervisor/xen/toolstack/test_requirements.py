@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from checkpointd.hypervisor.xen.toolstack import requirements
+from checkpointd.hypervisor.xen.toolstack.permissions import VIRTIO_DEVICE_MODEL
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
 
@@ -133,6 +134,16 @@ def test_pvh_guest_with_a_qemu_backend_needs_qemu(host: Path, changes: dict[str,
     shutil.rmtree(host / "usr/libexec")
     assert missing(host, "pvh") == []
     assert missing(host, "pvh", changes) == [QEMU]
+
+
+def test_virtio_guest_needs_its_script_and_qemu_and_has_nothing_unknown(host: Path) -> None:
+    changes = {"b_info/device_model": VIRTIO_DEVICE_MODEL}
+    assert requirements.unverified(xl_config("hvm", changes)) == []
+    assert missing(host, "hvm", changes) == [f"a working device model {VIRTIO_DEVICE_MODEL}"]
+    script(host / VIRTIO_DEVICE_MODEL.lstrip("/"), "")
+    assert missing(host, "hvm", changes) == []
+    shutil.rmtree(host / "usr/libexec")
+    assert missing(host, "hvm", changes) == [QEMU]
 
 
 def test_script_without_execute_permission_is_missing(host: Path) -> None:
