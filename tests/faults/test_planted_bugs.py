@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable
-from itertools import count
 from typing import Any
 
 import pytest
@@ -129,16 +128,19 @@ def test_stale_cache_after_a_failed_epoch_is_detected(
     assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
 
 
-@pytest.mark.slow
-@planted_or_not
-@pytest.mark.usefixtures("audit_each_epoch")
-@pytest.mark.parametrize("bug", ["not-compared", "delta-lost"])
-def test_missed_write_to_a_hot_page_is_detected(
-    pair: Pair, planted: bool, bug: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The write causes no fault, so only the comparison finds it. Either that is skipped, or its result is lost."""
+@pytest.fixture
+def kept_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep hot pages in the dirty log, whatever their comparison costs."""
     monkeypatch.setattr(hot_set, "MAX_COMPARISONS", 1 << 60)
     monkeypatch.setattr(hot_set.HotSet, "_is_above_mean", lambda *_: False)
+
+
+@pytest.mark.slow
+@planted_or_not
+@pytest.mark.usefixtures("audit_each_epoch", "kept_log")
+@pytest.mark.parametrize("bug", ["not-compared", "delta-lost"])
+def test_missed_write_to_a_hot_page_is_detected(pair: Pair, planted: bool, bug: str) -> None:
+    """The write causes no fault, so only the comparison finds it. Either that is skipped, or its result is lost."""
     plants: list[LostDirtyBits] = []
     guest, secondary, engine = pair.protected(
         "dirty:4@200", tap=lambda table: plants.append(LostDirtyBits(table)), audit_pages=64, interval=10 * MS
@@ -160,7 +162,7 @@ def test_missed_write_to_a_hot_page_is_detected(
 
 @pytest.mark.slow
 @planted_or_not
-@pytest.mark.usefixtures("audit_each_epoch")
+@pytest.mark.usefixtures("audit_each_epoch", "kept_log")
 def test_foreign_clean_of_a_kept_log_is_detected(pair: Pair, planted: bool) -> None:
     """The audit detects it if the backend does not. Xen's fails the checkpoint (unit/hypervisor/xen/test_p2m.py)."""
     armed: list[int] = []
@@ -175,14 +177,14 @@ def test_foreign_clean_of_a_kept_log_is_detected(pair: Pair, planted: bool) -> N
         tap=lambda table: table.replace("harvest", harvest), audit_pages=64, interval=10 * MS
     )
     session = engine.service._peer.session
-    for number in count(1):
-        with engine.at_rest():
-            guest.consume(f"writer {number} set key {number}")
-            hot_pages = engine.machine.flow.hot
-            if hot_pages.keep_log and hot_pages.pages:
-                armed.append(CLEAN if planted else PEEK)
-                break
-        engine.committed()
+    hot_pages = engine.machine.flow.hot
+    until(lambda: hot_pages.keep_log, "a kept log")
+    guest.consume("writer 1 set key 1")
+    engine.committed()
+    with engine.at_rest():
+        assert (hot_pages.keep_log, hot_pages.pages > 0) == (True, True)
+        guest.consume("writer 2 set key 2")
+        armed.append(CLEAN if planted else PEEK)
     assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
 
 
