@@ -277,7 +277,9 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         self._identity = {"role": "primary", "domain": domain, "uuid": uuid}
         self._phases = PhaseSummary(
             "checkpointd_epoch_phase_seconds",
-            "Duration of each phase of a pause. The domain is stopped in all phases except suspend.",
+            "Duration of each phase of a pause. The domain is stopped in all phases except suspend. With a device "
+            "model, suspend includes its stop and disk flush, devices is the wait for its state, and resume includes "
+            "its restart.",
             phases=PHASES,
             registry=self.registry,
         )

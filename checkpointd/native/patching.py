@@ -23,7 +23,7 @@ BATCH_PAGES = 256  # 1 MiB of pages; a payload of that size can patch 140 MiB
 
 
 class DeltaBaseError(CheckpointdError):
-    """The secondary does not have the page from which the primary has computed a delta."""
+    """The secondary does not have the page or device state from which the primary has computed a delta."""
 
 
 def check_deltas(deltas: ReadableBuffer, nr_pfns: int) -> str | None:

@@ -124,6 +124,7 @@ class Kind(IntEnum):
     RESYNC = 0x8E
     DELTAS = 0x90
     BITMAPS = 0x91
+    DEVICES_DELTA = 0x92
     HOLES = 0x9F
 
     DIGESTS = 0xC1
@@ -244,6 +245,7 @@ _SHAPES: Final = {
     Kind.COMPRESSED: _shape(_IN_PART, low=2, high=BULK_PAYLOAD_MAX),
     Kind.WRITES: _shape(_IN_PART, low=32, high=BULK_PAYLOAD_MAX, unit=32),
     Kind.DEVICES: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
+    Kind.DEVICES_DELTA: _shape(_IN_PART, low=1, high=BULK_PAYLOAD_MAX),
     Kind.UNCHANGED: _shape(_IN_PART, low=24, high=BULK_PAYLOAD_MAX, unit=24),
     Kind.RESYNC: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),
     Kind.HOLES: _shape(_IN_PART, low=regions.PACKED_MIN, high=regions.PACKED_MAX),

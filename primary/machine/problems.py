@@ -214,7 +214,7 @@ OUTPUT_DELAY_EXCEEDED = Problem(
 )
 _FIND_TASK = (
     "Check the guest's kernel log for a task that cannot be frozen. If the guest stalls for seconds, install the guest "
-    "settings: see `checkpointd runbook suspend-refused`."
+    "settings: see `checkpointd runbook suspend-refused`. Without PV drivers, check the host's storage and QEMU."
 )
 SUSPEND_PENDING = Problem(
     "suspend-incomplete",

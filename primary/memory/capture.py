@@ -3,7 +3,7 @@
 Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause allocates nothing.
 
 The delta cache has pages as the replica will have them after all staged parts. So each part is either applied, in
-order, or passed to requeue() or requeue_all(), which clear the cache.
+order, or passed to requeue() or requeue_all(), which clear the cache. The same applies to the device model's state.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from checkpointd.primary.machine.pacer import Pacer
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
 from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.wire import device_state
 from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.frames import Kind
 
@@ -93,6 +94,7 @@ class MemoryCapture:
         self.known: WriteableBuffer | None = None
         self._parts: list[Sequence[Frame]] = [()] * arenas
         self._codec = ZstdCodec()
+        self._devices_base = b""  # the device model's state in the last staged epoch; b"": the next one is sent whole
         self._precopy_cursor = 0
         self._audit = AuditQueue(nr_pfns, unlogged)
         self.audit_rate = audit_pages  # pages/s
@@ -142,9 +144,8 @@ class MemoryCapture:
             self._audit_cursor = outcome.cursor
             self._audit.changed(self.dirty.carried[index])
             due = self._audit_entries(arena, samples) if samples else b""
-            # A device model's state is mostly zeros, and is sent in full with every epoch.
-            devices = self._codec.compress(state) if (state := arena.devices) else b""
-            tail = [(Kind.CONTEXT, arena.context), (Kind.DEVICES, memoryview(devices)), (Kind.AUDIT, memoryview(due))]
+            devices = [self._encode_devices(bytes(state))] if (state := arena.devices) else []
+            tail = [(Kind.CONTEXT, arena.context), *devices, (Kind.AUDIT, memoryview(due))]
             self._seal(index, [(kind, content) for kind, content in tail if content])
         else:  # or a guest that overflows the arena at each first attempt would never be audited
             self._audit_pacer.put_back(samples)
@@ -223,7 +224,14 @@ class MemoryCapture:
             self._cache.close()
         self.mappings.close()
 
+    def _encode_devices(self, state: bytes) -> tuple[Kind, memoryview]:
+        kind, payload = device_state.encode(state, self._devices_base, self.key, self._codec)
+        if self._cache:
+            self._devices_base = state
+        return kind, memoryview(payload)
+
     def _clear_cache(self) -> None:
+        self._devices_base = b""
         if self._cache:
             self._cache.clear()
 

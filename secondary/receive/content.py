@@ -21,6 +21,7 @@ from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import StreamError
 from checkpointd.wire.compression import ZstdCodec
+from checkpointd.wire.device_state import DeviceDelta
 from checkpointd.wire.frames import AUDIT_ENTRY, BytesLike, FrameError, Kind
 from checkpointd.wire.resync_state import ResumePoint
 from checkpointd.wire.stream.libxl import LibxlType
@@ -118,6 +119,11 @@ UNPOPULATED: Section[list[BytesLike]] = Section(
 )  # pfn words
 CONTEXT: Section[bytes] = Section(Kind.CONTEXT, _records, final=True, needed=True)  # registers, platform devices
 DEVICES: Section[bytes] = Section(Kind.DEVICES, _devices, final=True)  # the device model's state
+DEVICES_DELTA: Section[DeviceDelta | None] = Section(  # its changes; the admission converts them to DEVICES
+    Kind.DEVICES_DELTA,
+    lambda frames: DeviceDelta.unpack(b"".join(frames), _thread.codec) if frames else None,
+    final=True,
+)
 AUDIT: Section[bytes] = Section(Kind.AUDIT, b"".join, _audit_fault, final=True)  # digests of clean pages
 WRITES: Section[list[BytesLike]] = Section(  # records of writes to disks
     Kind.WRITES, list, lambda payload, info: check_records(payload, [*info.disks.values()])
@@ -145,6 +151,7 @@ SECTIONS: dict[Kind, Section[Any]] = {
         UNPOPULATED,
         CONTEXT,
         DEVICES,
+        DEVICES_DELTA,
         AUDIT,
         WRITES,
         UNCHANGED,

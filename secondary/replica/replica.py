@@ -9,7 +9,17 @@ from enum import StrEnum
 from checkpointd import native
 from checkpointd.hypervisor.base import ReplicaMemory
 from checkpointd.native import DeltaBaseError
-from checkpointd.secondary.receive.content import AUDIT, CONTEXT, DELTAS, DEVICES, PAGES, UNPOPULATED, ZERO, Part
+from checkpointd.secondary.receive.content import (
+    AUDIT,
+    CONTEXT,
+    DELTAS,
+    DEVICES,
+    DEVICES_DELTA,
+    PAGES,
+    UNPOPULATED,
+    ZERO,
+    Part,
+)
 from checkpointd.secondary.replica.image import Image, patched_words
 from checkpointd.secondary.replica.precopy import PrecopyBuffer, PrecopySpace, SpillError
 from checkpointd.util import failpoints
@@ -51,6 +61,7 @@ class Replica(Image):
         self._space = space
         self._precopy: PrecopyBuffer | None = None
         self._bases = native.BasePages((self.address, self.populated, self.checksums))
+        self._devices_base = b""  # the last committed `devices`. Like the pages, it outlasts invalidate_epoch()
         self._current_epoch = 0  # the epoch whose parts were admitted last
         self._applied_parts = 0  # its pre-copy parts that are in the buffer or the image
         self._epoch_error: SpillError | DeltaBaseError | None = None  # why it cannot be completed
@@ -106,6 +117,8 @@ class Replica(Image):
         self._may_have_unused |= bool(part[UNPOPULATED])
         try:
             self._verify_bases(part, key)
+            if delta := part.content.get(DEVICES_DELTA):
+                part.content[DEVICES] = delta.apply(self._devices_base, key)
             if not part.final:
                 self._apply_precopy(part)
         except (SpillError, DeltaBaseError) as error:
@@ -150,6 +163,7 @@ class Replica(Image):
             failpoints.point("secondary.mid-commit")
             self._apply(part)
             self.context, self.devices = part[CONTEXT], part[DEVICES]
+            self._devices_base = self.devices
             self.epoch = part.epoch
             self._mark_changed(part)
             self.state = ImageState.COMPLETE

@@ -21,7 +21,7 @@ from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEv
 from checkpointd.primary.machine.inflight import InFlightParts
 from checkpointd.primary.memory.capture import CACHE_AUDIT_SHARE, Frame
 from checkpointd.primary.memory.dirty import DirtySet
-from checkpointd.secondary.receive.content import CONTEXT, DELTAS, DEVICES, PAGES, Part
+from checkpointd.secondary.receive.content import CONTEXT, DELTAS, DEVICES, DEVICES_DELTA, PAGES, Part
 from checkpointd.util import failpoints
 from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
@@ -489,11 +489,13 @@ def _commit_at_start(secondary: Secondary, guest: Guest) -> None:
         frames = assembler._current.frames.values()
         assert frames, "nothing of an unacked epoch has arrived"
         came = {
-            each: [frame for section, frame in frames if section is each] for each in (PAGES, DELTAS, CONTEXT, DEVICES)
+            each: [frame for section, frame in frames if section is each]
+            for each in (PAGES, DELTAS, CONTEXT, DEVICES, DEVICES_DELTA)
         }
         context = b"".join(came.pop(CONTEXT)) or replica.context
         devices = DEVICES.join(came.pop(DEVICES)) or replica.devices
-        torn = parts.part(assembler.current[0], 0, {**came, CONTEXT: context, DEVICES: devices})
+        delta = DEVICES_DELTA.join(came.pop(DEVICES_DELTA))
+        torn = parts.part(assembler.current[0], 0, {**came, CONTEXT: context, DEVICES: devices, DEVICES_DELTA: delta})
         if replica.epoch != torn.epoch:  # a failed start is retried
             replica.admit(torn, key)
             replica.commit(torn, key)
@@ -540,12 +542,15 @@ def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     guest, secondary, engine = pair.protected("dirty:64@200")
     worker = secondary.driver(guest)._worker
     commit = worker.commit
-    assert worker._replica is not None
-    first = worker._replica.devices
+    replica = worker._replica
+    assert replica is not None
+    first = replica.devices
 
     def forgetful(part: Part) -> Any:
-        part.content[DEVICES] = first
-        return commit(part)
+        with replica.lock:
+            result = commit(part)
+            replica.devices = first
+        return result
 
     if planted:
         worker.commit = forgetful  # type: ignore[method-assign]  # the plant

@@ -117,6 +117,7 @@ BULK: dict[Kind, bytes] = {
     Kind.COMPRESSED: bytes(range(33)),
     Kind.WRITES: struct.pack("<IIQQQ", 0, 1, 512, 512, 3),
     Kind.DEVICES: b"\1",
+    Kind.DEVICES_DELTA: b"\1",
     Kind.UNCHANGED: UNCHANGED_ENTRY.pack(0, 2, bytes(range(16))),
     Kind.HOLES: RegionSet(0, 1, b"\1\0\1").pack(),
     Kind.RESYNC: RegionSet(0, 1, b"\1\1").pack(),

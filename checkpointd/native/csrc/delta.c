@@ -33,3 +33,9 @@ void ck_delta_encode(const struct ck_digest_key *key, uint64_t pfn, const struct
     head.base_sum = (uint32_t)(sum ^ sum >> 32);
     memcpy(out, &head, sizeof head);
 }
+
+void ck_xor(uint8_t *data, const uint8_t *other, uint64_t length)
+{
+    for (uint64_t i = 0; i < length; i++)
+        data[i] ^= other[i];
+}

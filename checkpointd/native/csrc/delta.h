@@ -28,4 +28,7 @@ uint32_t ck_delta_size(const struct ck_changes *changes, uint32_t nr_words);
 void ck_delta_encode(const struct ck_digest_key *key, uint64_t pfn, const struct ck_changes *changes,
                      const uint8_t *page, uint8_t *cached, uint8_t *out);
 
+/* XOR `length` bytes of `other` into `data`. This encodes and decodes a DEVICES_DELTA frame. */
+void ck_xor(uint8_t *data, const uint8_t *other, uint64_t length);
+
 #endif

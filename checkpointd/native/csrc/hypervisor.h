@@ -53,6 +53,7 @@ struct ck_hypervisor {
      * the guest continues; -EINPROGRESS if the guest has acknowledged it, so that its tasks may be frozen and it may
      * still suspend or refuse. -ECANCELED, possibly earlier: it has refused. -ESHUTDOWN: the guest was powered off,
      * crashed or destroyed. -EHOSTDOWN: its host is gone. After any error, call resume() next.
+     * -EINPROGRESS also means that the device model is still stopping. resume() has no effect until it has stopped.
      * Idempotent: a guest that this engine has suspended stays so, and one resume() ends that. */
     int (*suspend)(void *domain, int64_t timeout_ns);
 

@@ -101,6 +101,7 @@ def test_kind_values_match_specification() -> None:
         "COMPRESSED": 0x88,
         "WRITES": 0x89,
         "DEVICES": 0x8A,
+        "DEVICES_DELTA": 0x92,
         "UNCHANGED": 0x8B,
         "PROGRESS": 0x8C,
         "RESYNC": 0x8E,

@@ -99,6 +99,6 @@ uint64_t xen_domain_nr_pfns(const struct xen_domain *d)
 
 void xen_domain_status(const struct xen_domain *d, struct xen_status *status)
 {
-    *status = (struct xen_status){ d->thefts, d->suspended, d->late, d->foreign, d->grown, xen_emulator_is_lost(d),
-                                   d->suspicions == d->resolved ? 0 : d->suspicions };
+    *status = (struct xen_status){ d->thefts, d->suspended, d->late || d->stops_late, d->foreign, d->grown,
+                                   xen_emulator_is_lost(d), d->suspicions == d->resolved ? 0 : d->suspicions };
 }

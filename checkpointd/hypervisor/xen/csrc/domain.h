@@ -30,7 +30,8 @@ struct xen_domain {
     char shutdown_path[64]; /* /local/domain/DOMID/control/shutdown */
     bool suspended;         /* suspended by this engine, until resume() */
     bool checkpoint_starts; /* suspend() was called since the last p2m_changes() */
-    bool late;              /* the guest acknowledged a request but did not suspend in time; it may still do so */
+    bool late;              /* the guest, or Xen, accepted a request but did not suspend in time; it may still do so */
+    bool stops_late;        /* the guest is suspended, but suspend() has returned before its device model stopped */
     bool forced;            /* the suspend is done by Xen, without a request to the guest */
     bool foreign;           /* another process (xl save, xl migrate) is suspending this domain: do not touch it */
     uint64_t writes;        /* writes to control/shutdown by any writer since this engine's last request, inclusive */
@@ -86,7 +87,8 @@ uint64_t xen_domain_nr_pfns(const struct xen_domain *domain);
 void xen_domain_set_marker(struct xen_domain *domain, uint64_t *pending_ns);
 
 /* While *writes_wait is nonzero, the guest's disk writes wait for the thread that suspends it. A task that waits for a
- * write cannot be frozen, so a slow suspend then returns -EINPROGRESS before its timeout. NULL: there are no disks. */
+ * write cannot be frozen, and a device model cannot stop. So a slow suspend then returns -EINPROGRESS before its
+ * timeout. NULL: there are no disks. */
 void xen_domain_watch_writes(struct xen_domain *domain, const uint64_t *writes_wait);
 
 /* Status that other threads may read. */

@@ -19,6 +19,7 @@
 
 #define COMMAND_TIMEOUT (10 * INT64_C(1000000000)) /* ns; libxl's timeout for each command */
 #define LOG_ON "{\"enable\":true}"
+#define LOG_INTERVAL INT64_C(100000000) /* ns; see renew_log(). libxl disables the log after its helper has exited */
 #define TRIES 3 /* a dead engine's command may still arrive in between, but hardly two */
 
 /* libxl's record of a device model's state (docs/specs/libxl-migration-stream of Xen). */
@@ -32,6 +33,10 @@ struct xen_emulator {
     char directory[64];
     char save[96];   /* arguments of the command that saves the state */
     int state, sink; /* the state file: this process reads `state`, and the device model writes `sink` */
+    int64_t log_ns;  /* when its log was last enabled */
+    long log_pid;    /* the kernel's last PID at that time */
+    int64_t stopping; /* ID of the stop command */
+    int stop_rc;     /* while `stopped`: the result of xen_emulator_stop() */
     int64_t saving;  /* ID of the save command; 0 once it has succeeded */
     bool stopped;    /* the device model is stopped, or may be */
     bool lost;       /* the connection broke, and the device model has closed the state file */
@@ -123,26 +128,53 @@ int xen_emulator_query(struct xen_domain *d, const char *command, char *answer, 
 
 /* ------------------------------------------------------------ checkpoint */
 
+/* An interrupted `xl save` disables the device model's log. Enabling it is a third of a checkpoint's QMP traffic, so
+ * frequent checkpoints omit that while no process, and thus no save helper, has been started. */
+static int renew_log(struct xen_emulator *e, long last_pid)
+{
+    int64_t now = ck_now_ns(), id;
+
+    if (last_pid && last_pid == e->log_pid && now - e->log_ns < LOG_INTERVAL)
+        return 0;
+    id = xen_qmp_send(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1);
+    if (id < 0)
+        return (int)id;
+    e->log_pid = last_pid;
+    e->log_ns = now;
+    return 0;
+}
+
+/* Send the commands that stop the device model and save its state. Returns -EINPROGRESS, or the error. */
+static int send_stop(struct xen_emulator *e, long last_pid)
+{
+    int rc;
+
+    e->stopping = xen_qmp_send(&e->qmp, "stop", NULL, -1);
+    rc = e->stopping < 0 ? (int)e->stopping : renew_log(e, last_pid);
+    if (rc)
+        return rc;
+    lseek(e->sink, 0, SEEK_SET); /* the device model shares this offset */
+    e->saving = xen_qmp_send(&e->qmp, "xen-save-devices-state", e->save, -1);
+    return e->saving < 0 ? (int)e->saving : -EINPROGRESS;
+}
+
 int xen_emulator_stop(struct xen_domain *d, int64_t deadline)
 {
     struct xen_emulator *e = d->emulator;
-    int64_t stop;
 
     if (!e)
         return 0;
-    e->stopped = true; /* even if sending fails */
-    stop = xen_qmp_send(&e->qmp, "stop", NULL, -1);
-    if (stop < 0)
-        return (int)stop;
-    /* Its log is already enabled, unless an interrupted `xl save` has disabled it. */
-    e->saving = xen_qmp_send(&e->qmp, "xen-set-global-dirty-log", LOG_ON, -1);
-    if (e->saving < 0)
-        return (int)e->saving;
-    lseek(e->sink, 0, SEEK_SET); /* the device model shares this offset */
-    e->saving = xen_qmp_send(&e->qmp, "xen-save-devices-state", e->save, -1);
-    if (e->saving < 0)
-        return (int)e->saving;
-    return xen_qmp_wait(&e->qmp, stop, deadline, NULL);
+    if (!e->stopped) {
+        e->stopped = true; /* even if sending fails */
+        e->stop_rc = send_stop(e, d->save_scan.last);
+    }
+    if (e->stop_rc == -EINPROGRESS) {
+        int rc = xen_qmp_wait(&e->qmp, e->stopping, deadline, NULL);
+
+        if (rc != -ETIMEDOUT)
+            e->stop_rc = rc;
+    }
+    return e->stop_rc;
 }
 
 int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
@@ -158,6 +190,8 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
         return -EINVAL;
     if (!e)
         return 0;
+    if (e->stop_rc)
+        return e->stop_rc;
     rc = e->saving ? xen_qmp_wait(&e->qmp, e->saving, command_deadline(), NULL) : 0;
     if (rc)
         return rc;
@@ -192,6 +226,7 @@ int xen_emulator_run(struct xen_domain *d)
         e->lost = rc != -ESHUTDOWN;
     }
     e->stopped = rc != 0;
+    e->stop_rc = rc; /* after a failure it may continue at any time, so no checkpoint is possible */
     return rc;
 }
 

@@ -33,7 +33,10 @@ void xen_emulator_close(struct xen_domain *domain);
 int xen_emulator_query(struct xen_domain *domain, const char *command, char *answer, uint32_t size);
 
 /* The steps of a checkpoint, with xen_devices() (domain.h) between them. Each returns 0 or a negative errno, and does
- * nothing for a guest without a device model. */
+ * nothing for a guest without a device model.
+ *
+ * QEMU stops only after it has completed and flushed all disk writes. If that lasts beyond `deadline`,
+ * xen_emulator_stop() returns -EINPROGRESS. Repeat the call until it has another result, before any other step. */
 int xen_emulator_stop(struct xen_domain *domain, int64_t deadline);
 int xen_emulator_run(struct xen_domain *domain);
 

@@ -15,6 +15,7 @@
 #include "libs.h"
 
 #define CONNECT_RETRY 1000 /* us; between connection attempts while the socket's backlog is full */
+#define FIRST_ID 100 /* above the IDs of a checkpoint: QEMU may send the reply for a dead client to the next one */
 
 void xen_qmp_close(struct xen_qmp *q)
 {
@@ -33,7 +34,7 @@ int xen_qmp_connect(struct xen_qmp *q, const char *path, int64_t deadline)
     if (strlen(path) >= sizeof address.sun_path)
         return -ENAMETOOLONG;
     strcpy(address.sun_path, path);
-    q->id = 0;
+    q->id = FIRST_ID;
     q->from = q->to = 0;
     q->fd = socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
     if (q->fd < 0)
@@ -58,7 +59,7 @@ int64_t xen_qmp_send(struct xen_qmp *q, const char *command, const char *argumen
     union { struct cmsghdr header; char reserved[CMSG_SPACE(sizeof(int))]; } control = { 0 };
     struct iovec body = { .iov_base = text };
     struct msghdr message = { .msg_iov = &body, .msg_iovlen = 1 };
-    int length = snprintf(text, sizeof text, "{\"execute\":\"%s\",%s%s%s\"id\":%llu}\n", command,
+    int length = snprintf(text, sizeof text, "{\"execute\":\"%s\",%s%s%s\"id\":%llu}", command,
                           arguments ? "\"arguments\":" : "", arguments ? arguments : "", arguments ? "," : "",
                           (unsigned long long)++q->id);
     ssize_t sent;
@@ -107,8 +108,9 @@ static const char *value_of(const char *object, const char *name)
     return NULL;
 }
 
-/* Return the next line, waiting if necessary. It is valid until the next call. */
-static int next_line(struct xen_qmp *q, int64_t deadline, const char **line)
+/* Return the next line, waiting if necessary. It is valid until the next call. `*expired` is set by the first read
+ * after the deadline, and prevents further reads: a guest can cause an endless series of events. */
+static int next_line(struct xen_qmp *q, int64_t deadline, bool *expired, const char **line)
 {
     struct pollfd ready = { .fd = q->fd, .events = POLLIN };
 
@@ -123,6 +125,9 @@ static int next_line(struct xen_qmp *q, int64_t deadline, const char **line)
             q->from = (uint32_t)(end + 1 - q->lines);
             return 0;
         }
+        if (*expired)
+            return -ETIMEDOUT;
+        *expired = left <= 0;
         memmove(q->lines, begin, q->to - q->from);
         q->to -= q->from;
         q->from = 0;
@@ -135,34 +140,36 @@ static int next_line(struct xen_qmp *q, int64_t deadline, const char **line)
         }
         if (n == 0 || (errno != EAGAIN && errno != EINTR))
             return -ECONNRESET;
-        if (left <= 0)
-            return -ETIMEDOUT;
-        poll(&ready, 1, (int)(left / 1000000 + 1));
+        if (!*expired)
+            poll(&ready, 1, (int)(left / 1000000 + 1));
     }
 }
 
 int xen_qmp_wait(struct xen_qmp *q, int64_t id, int64_t deadline, const char **answer)
 {
     const char *line, *number, *error;
+    bool expired = false;
 
     if (q->fd < 0)
         return -ECONNRESET;
     for (;;) {
-        int rc = next_line(q, deadline, &line);
+        int rc = next_line(q, deadline, &expired, &line);
 
         if (rc)
             return rc;
         number = value_of(line, "id");
         if (!number || strtoll(number, NULL, 10) != id)
             continue; /* an event, or the reply to an abandoned command */
+        if ((uint64_t)id == q->id)
+            q->id = 0;
         if (answer)
             *answer = line;
         error = value_of(line, "error");
         if (!error)
             return 0;
-        error = value_of(error, "desc"); /* a string */
-        xen_libs_set_error("device model error: %.*s", error ? (int)strcspn(error + 2, "\"") : 0,
-                           error ? error + 2 : "");
+        error = value_of(error, "desc");
+        error = error ? error + strspn(error, " \"") : "";
+        xen_libs_set_error("device model error: %.*s", (int)strcspn(error, "\""), error);
         return -EREMOTEIO;
     }
 }

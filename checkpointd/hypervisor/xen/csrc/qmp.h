@@ -3,6 +3,9 @@
  *
  * Each message is one JSON object on a line. QEMU replies in order, and sends events between the replies. Commands have
  * IDs, so that the reply to an abandoned command is not mistaken for that to a later one.
+ *
+ * QEMU reads one byte per iteration of its event loop, so the length of a command dominates its cost. Commands
+ * therefore have no white space, and their IDs restart at 1 whenever no reply is outstanding.
  */
 #ifndef CHECKPOINTD_XEN_QMP_H
 #define CHECKPOINTD_XEN_QMP_H
@@ -13,7 +16,7 @@
 
 struct xen_qmp {
     int fd;              /* the socket; -1: closed */
-    uint64_t id;         /* of the last command; 0: none was sent */
+    uint64_t id;         /* of the last command; 0: its reply has arrived */
     uint32_t from, to;   /* the received but unread part of `lines` */
     char lines[XEN_QMP_LINE];
 };
@@ -29,7 +32,7 @@ int64_t xen_qmp_send(struct xen_qmp *qmp, const char *command, const char *argum
 
 /* Wait until `deadline` for the reply to command `id`. Unless `answer` is NULL, it receives the reply, which is valid
  * until the next call. Returns 0, -EREMOTEIO if QEMU refuses the command (see xen_libs_last_error()), -ETIMEDOUT (may
- * be retried), or -ECONNRESET if QEMU has exited. */
+ * be retried), or -ECONNRESET if QEMU has exited. With a past deadline, it reads once without waiting. */
 int xen_qmp_wait(struct xen_qmp *qmp, int64_t id, int64_t deadline, const char **answer);
 
 /* Send a command, and wait for its reply. */

@@ -89,7 +89,7 @@ int xen_can_self_suspend(struct xen_libs *libs, uint32_t domid)
     uint64_t drivers = 0, sleeps = 0;
 
     if (libs->xc_hvm_param_get(libs->ctrl, domid, CALLBACK_IRQ, &drivers) < 0
-        || libs->xc_hvm_param_get(libs->ctrl, domid, ACPI_S_STATE, &sleeps) < 0)
+        || (drivers && libs->xc_hvm_param_get(libs->ctrl, domid, ACPI_S_STATE, &sleeps) < 0))
         return -errno;
     return drivers != 0 && sleeps == 0;
 }

@@ -42,6 +42,8 @@
 #define MAX_ATTEMPTS 16
 /* No event signals a refusal, so it is polled. An ordinary suspend takes less than this, and is not slowed down. */
 #define REFUSAL_POLL_NS 50000000
+/* Between two checks for backpressure while the device model delays a suspend. Short, because the guest is stopped. */
+#define EMULATOR_POLL_NS 5000000
 /* How long a guest may take to suspend, however soon the engine stops waiting. By default Linux allows 20 s to freeze
  * its processes, and 20 s for its kernel threads. Its drivers follow. */
 #define LATE_LIMIT_NS 45000000000
@@ -190,6 +192,7 @@ static int cancel_forced(struct xen_domain *d)
 
     if (rc)
         return rc;
+    d->late = false;
     clear_marker(d);
     return -ETIMEDOUT;
 }
@@ -207,7 +210,7 @@ static bool waits_for_writes(const struct xen_domain *d)
 static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
 {
     struct pollfd poll_store = { .fd = d->libs->xs_fileno(d->store), .events = POLLIN };
-    int64_t check_at = ck_now_ns() + REFUSAL_POLL_NS;
+    int64_t interval = d->forced ? EMULATOR_POLL_NS : REFUSAL_POLL_NS, check_at = ck_now_ns() + interval;
 
     for (;;) {
         int state = guest_state(d);
@@ -218,9 +221,11 @@ static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
         if (now >= deadline)
             return d->forced ? cancel_forced(d) : withdraw(d);
         if (now >= check_at) {
+            if (d->forced && waits_for_writes(d))
+                return -EINPROGRESS; /* Xen completes the suspend when the device model has replied to the vCPU */
             if (!d->forced && d->writes >= REQUESTED_AND_ACKED && (waits_for_writes(d) || xen_has_refused(d)))
                 return withdraw(d);
-            check_at = now + REFUSAL_POLL_NS;
+            check_at = now + interval;
         }
         left = (check_at < deadline ? check_at : deadline) - now;
         if (poll(&poll_store, 1, (int)(left / 1000000 + 1)) < 0 && errno != EINTR)
@@ -229,12 +234,35 @@ static int wait_for_suspend(struct xen_domain *d, int64_t deadline)
     }
 }
 
+/* Stop the device model of the suspended guest, or continue to wait for that. A stop cannot be withdrawn. */
+static int stop_emulator(struct xen_domain *d, int64_t deadline)
+{
+    int rc;
+
+    if (!d->emulator)
+        return 0;
+    do
+        rc = xen_emulator_stop(d, ck_now_ns() + EMULATOR_POLL_NS);
+    while (rc == -EINPROGRESS && ck_now_ns() < deadline && !waits_for_writes(d));
+    d->stops_late = rc == -EINPROGRESS;
+    return rc;
+}
+
+static bool is_emulator_stopping(struct xen_domain *d)
+{
+    return d->stops_late && xen_emulator_stop(d, 0) == -EINPROGRESS;
+}
+
 int xen_suspend_state(struct xen_domain *d)
 {
+    if (d->stops_late && !d->foreign)
+        return is_emulator_stopping(d) ? XEN_SUSPEND_PENDING : XEN_SUSPEND_COMPLETE;
     if (!d->late || d->suspended || d->foreign)
         return XEN_SUSPEND_NONE;
     if (guest_state(d) == SUSPENDED)
         return XEN_SUSPEND_COMPLETE;
+    if (d->forced)
+        return XEN_SUSPEND_PENDING;
     if (d->emulator && xen_can_self_suspend(d->libs, d->domid) == 0)
         return XEN_SUSPEND_NONE; /* it has received no request */
     return xen_has_refused(d) ? XEN_SUSPEND_NONE : XEN_SUSPEND_PENDING;
@@ -285,7 +313,7 @@ int xen_suspend(void *domain, int64_t timeout_ns)
         return -ECONNRESET; /* the status reports the cause, and the guest is not suspended needlessly */
     d->checkpoint_starts = true;
     if (rc == SUSPENDED && d->suspended)
-        return 0;
+        return stop_emulator(d, deadline);
     if (rc == RUNNING) {
         /* Check at every checkpoint, because the drivers load while the guest boots. */
         int itself = d->emulator ? xen_can_self_suspend(d->libs, d->domid) : 1;
@@ -307,7 +335,7 @@ int xen_suspend(void *domain, int64_t timeout_ns)
     d->suspended = true;
     if (!d->forced)
         xen_async_call(&d->reader);
-    return xen_emulator_stop(d, deadline);
+    return stop_emulator(d, deadline);
 }
 
 /* Has another program requested a suspend while this engine had the guest suspended? Then the guest stays suspended for
@@ -365,11 +393,13 @@ bool xen_foreign_suspend(struct xen_domain *d)
 int xen_resume_own(void *domain)
 {
     struct xen_domain *d = domain;
-    bool came_late = false;
+    bool came_late = d->stops_late;
     int rc;
 
     if (d->foreign)
         return -ESHUTDOWN; /* ended() reports the reason */
+    if (is_emulator_stopping(d))
+        return 0; /* "cont" would wait for the disk writes, and those for the caller */
     if (!d->suspended) {
         if (!d->late)
             return 0;
@@ -385,6 +415,7 @@ int xen_resume_own(void *domain)
     rc = xen_emulator_run(d);
     if (rc)
         return rc; /* the device model hangs; a running guest would lose its device writes */
+    d->stops_late = false;
     rc = xen_resume_with(d->libs, d->store, d->domid, &d->registers);
     if (rc)
         return guest_state(d) == -ESHUTDOWN ? -ESHUTDOWN : rc;

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import socket
 import struct
 import subprocess
 import threading
@@ -14,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.base import EndReason
+from checkpointd.hypervisor.base import EndReason, SuspendState
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.recovery import cleanup, supervisor
@@ -32,6 +33,8 @@ from tests.support.rigs.device_model import SECTOR, DeviceModel
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
 SHORT = 20_000_000  # ns; a healthy device model replies faster
+HOUR = 3600 * 10**9  # ns
+WRITES_WAIT = xen.ffi.new("uint64_t *", 1)  # a write log with backpressure
 STATE_MAX = 1 << 20  # bytes for a state
 HVM = replace(info_of(), config={**info_of().config, "xl": '{"c_info": {"type": "hvm"}}'})
 UNUSED = 32000  # a domid that no other test uses, because all tests share /proc
@@ -168,6 +171,80 @@ def test_timed_out_forced_suspend_is_cancelled(dom0: Dom0, engine: Attached) -> 
     assert engine.suspend() == engine.resume() == 0
 
 
+@pytest.mark.parametrize("drivers", [0, 1])
+@pytest.mark.parametrize("backpressure", [False, True])
+@pytest.mark.parametrize("end", ["checkpoint", "resume", "death"])
+def test_slow_stop_is_a_pending_suspend(
+    dom0: Dom0, engine: Attached, model: DeviceModel, drivers: int, end: str, *, backpressure: bool
+) -> None:
+    dom0.guest.drivers = drivers
+    if backpressure:
+        xen.lib.xen_domain_watch_writes(engine.domain._domain, WRITES_WAIT)
+    model.hang()
+    for _ in range(2):
+        assert engine.suspend(HOUR if backpressure else 1) == state(engine) == -errno.EINPROGRESS
+        assert engine.resume() == 0
+        assert dom0.suspended
+        assert engine.domain.suspend_state() is SuspendState.PENDING
+        assert engine.domain._status_of(engine.domain._domain).late, "an exit must leave the supervisor running"
+    (model.kill if end == "death" else model.cont)()
+    until(lambda: engine.domain.suspend_state() is SuspendState.SUSPENDED, "the end of the stop")
+    if end == "checkpoint":
+        assert engine.suspend() == 0
+        assert isinstance(state(engine), bytes)
+    elif end == "death":
+        assert engine.suspend() == -errno.ECONNRESET
+    assert engine.resume() == (end == "resume")
+    assert (dom0.suspended, engine.domain.suspend_state()) == (False, SuspendState.RUNNING)
+    assert end == "death" or model.runs
+
+
+@pytest.mark.parametrize("end", ["checkpoint", "resume", "timeout"])
+def test_deferred_forced_suspend_under_backpressure_is_pending(dom0: Dom0, engine: Attached, end: str) -> None:
+    dom0.guest.drivers, dom0.guest.deferred = 0, True
+    xen.lib.xen_domain_watch_writes(engine.domain._domain, WRITES_WAIT)
+    assert (engine.suspend(HOUR), engine.resume()) == (-errno.EINPROGRESS, 0)
+    assert engine.domain.suspend_state() is SuspendState.PENDING
+    xen.lib.xen_domain_watch_writes(engine.domain._domain, xen.ffi.NULL)
+    if end == "timeout":
+        assert engine.suspend(1) == -errno.ETIMEDOUT
+    else:
+        dom0.guest.deferred = False
+        dom0.stop(SUSPEND)
+        assert engine.domain.suspend_state() is SuspendState.SUSPENDED
+    if end == "checkpoint":
+        assert engine.suspend() == 0
+        assert isinstance(state(engine), bytes)
+    assert engine.resume() == (end == "resume")
+    assert (dom0.suspended, engine.domain.suspend_state()) == (False, SuspendState.RUNNING)
+
+
+def wait_for_reply(dom0: Dom0, received: bytes) -> int:
+    """Return the result of a wait for the QMP command 0, whose deadline has passed."""
+    dom0.guest.emulated = True
+    ours, theirs = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    with theirs:
+        theirs.sendall(received)
+        qmp = xen.ffi.new("struct xen_qmp *", {"fd": ours.detach()})
+        result = int(xen.lib.xen_emulator_release(dom0.libs, DOMID, b"", qmp, 0))
+    if qmp.fd >= 0:
+        socket.close(qmp.fd)
+    return result
+
+
+@pytest.mark.parametrize("flood", [b'{"event": "RTC_CHANGE"}\n', b"an endless line"])
+def test_qmp_wait_ends_at_its_deadline_while_data_arrives(dom0: Dom0, flood: bytes) -> None:
+    reply = b'\n{"return": {"running": true}, "id": 0}\n'
+    assert wait_for_reply(dom0, flood + reply) == 0
+    assert wait_for_reply(dom0, flood * 2000 + reply) == -errno.ETIMEDOUT
+
+
+@pytest.mark.parametrize(("rest", "text"), [(b"", b""), (b" ", b""), (b' "', b""), (b' "why"}}', b"why")])
+def test_qmp_error_is_not_read_beyond_its_line(dom0: Dom0, rest: bytes, text: bytes) -> None:
+    assert wait_for_reply(dom0, b'{"id": 0, "error": {"desc":' + rest + b"\nthe next line") == -errno.EREMOTEIO
+    assert xen.ffi.string(xen.lib.xen_libs_last_error()) == b"device model error: " + text
+
+
 @pytest.fixture
 def volume(tmp_path: Path) -> Iterator[tuple[str, Path]]:
     """A loop device and its backing file. As with the write log, a write reaches the file only when it leaves dom0's
@@ -198,11 +275,11 @@ def test_write_completed_for_guest_is_in_disk_epoch(
         model.write_first_sector(written)
         if planted:
             model.hang()  # the guest is suspended, but `stop` gets no reply
-        assert engine.suspend(SHORT if planted else 10**10) == (-errno.ETIMEDOUT if planted else 0)
+        assert engine.suspend(SHORT if planted else 10**10) == (-errno.EINPROGRESS if planted else 0)
         assert dom0.suspended
         in_the_epoch = file.read_bytes()[:SECTOR]
         model.cont()
-        assert engine.resume() == 0
+        assert engine.suspend() == engine.resume() == 0
     assert in_the_epoch == (bytes(SECTOR) if planted else written)
 
 
@@ -269,6 +346,7 @@ def test_device_model_log_disabled_by_another_program_is_reenabled(engine: Attac
     """QEMU aborts if its log is disabled twice."""
     for _ in range(2):
         model.ask("xen-set-global-dirty-log", enable=False)
+        subprocess.run(["true"], check=True)  # in place of libxl's save helper
         assert engine.suspend() == engine.resume() == 0
     engine.close()
     model.ask("xen-set-global-dirty-log", enable=False)
@@ -320,7 +398,7 @@ def test_resume_with_hung_device_model_keeps_guest_suspended(
     """A running guest would lose its device writes."""
     monkeypatch.setattr(ops, "_emulator_timeout", SHORT / 1e9)
     model.hang()
-    assert engine.suspend(SHORT) == -errno.ETIMEDOUT
+    assert engine.suspend(SHORT) == -errno.EINPROGRESS
     for _ in range(2):
         with pytest.raises(HypervisorError, match="Cannot resume the device model"):
             ops.resume(DOMID)
@@ -337,7 +415,7 @@ def test_recover_waits_longer_for_device_model_than_supervisor(
 ) -> None:
     """The supervisor retries. `checkpointd recover` and a new engine try only once."""
     model.hang()
-    assert engine.suspend(SHORT) == -errno.ETIMEDOUT
+    assert engine.suspend(SHORT) == -errno.EINPROGRESS
     assert engine.state is not None
     threading.Timer(3 * supervisor.EMULATOR_TIMEOUT, model.cont).start()
     assert "resumed the guest" in cleanup.clean_up(tmp_path, engine.state, ops).done

@@ -181,3 +181,23 @@ def test_mark_all_makes_every_page_pending() -> None:
     dirty = DirtySet(PFNS, 2)
     dirty.mark_all()
     assert dirty.pending.count() == PFNS
+
+
+def test_device_state_is_a_delta_only_against_an_epoch_that_is_sent(guest: Guest) -> None:
+    memory = memory_capture(guest, audit_pages=0, cache_bytes=1 << 20)
+
+    def take(length: int) -> list[Kind]:
+        guest.lib.fake_devices_length(guest.handle, length)
+        memory.take(0)
+        memory.dirty.complete_epoch(0)
+        return [frame.kind for frame in memory.part(0) if frame.kind in (Kind.DEVICES, Kind.DEVICES_DELTA)]
+
+    whole_then_delta = [Kind.DEVICES, Kind.DEVICES_DELTA]
+    assert take(0) == []
+    assert take(64) + take(2 << 20) + take(64) == whole_then_delta, "the capture between them fails"
+    memory.requeue(0)
+    assert take(64) + take(64) == whole_then_delta
+    memory.requeue_all()
+    assert take(64) + take(64) == whole_then_delta
+    assert take(72) + take(72) == whole_then_delta
+    memory.close()

@@ -297,6 +297,10 @@ def devices(state: bytes) -> Frame:
     return frame(Kind.DEVICES, ZstdCodec().compress(state), sequence=1)
 
 
+def device_delta(data: bytes) -> list[Frame]:
+    return final_of(frame(Kind.CONTEXT, TAIL), frame(Kind.DEVICES_DELTA, bytes(16) + data, sequence=1))
+
+
 BAD_ENDS: dict[str, Callable[[], list[Frame]]] = {
     "nbytes": lambda: ends_badly(nbytes=1),
     "fewer frames than came": lambda: ends_badly(count=2),
@@ -305,6 +309,12 @@ BAD_ENDS: dict[str, Callable[[], list[Frame]]] = {
     "no context": lambda: final_of(frame(Kind.PAGES, pages(1))),
     "cut context": lambda: final_of(frame(Kind.CONTEXT, TAIL[:-8])),
     "devices in a pre-copy part": lambda: precopy_with(Kind.DEVICES, PACKED),
+    "device delta in a pre-copy part": lambda: precopy_with(Kind.DEVICES_DELTA, bytes(16) + PACKED),
+    "device delta without data": lambda: device_delta(b""),
+    "device delta not compressed": lambda: device_delta(bytes(64)),
+    "empty device delta": lambda: device_delta(ZstdCodec().compress(b"")),
+    "device delta of the header": lambda: device_delta(PACKED),
+    "too large a device delta": lambda: device_delta(ZstdCodec().compress(bytes(BULK_PAYLOAD_MAX + 1))),
     "cut devices": lambda: final_of(frame(Kind.CONTEXT, TAIL), devices(MODEL[:-8])),
     "devices twice": lambda: final_of(frame(Kind.CONTEXT, TAIL), devices(MODEL * 2)),
     "other devices": lambda: final_of(frame(Kind.CONTEXT, TAIL), devices(TAIL)),
