@@ -691,7 +691,8 @@ def test_configure_does_not_restart_guest_that_has_moved_meanwhile(
     assert (protected.run(CONFIGURE)[0], protected.web.spec) == (22, before.spec)
 
 
-def test_configure_repeats_change_that_only_a_former_owner_has_checked(protected: FakeCluster) -> None:
+def test_configure_repeats_added_disk_that_only_a_former_owner_has_checked(protected: FakeCluster) -> None:
+    edit_spec(protected, info=replace(WEB, disks={}))
     edit_spec(protected, desired=Desired.STOPPED, change=Change(CHANGED, protected.gamma.host.id))
     assert [json.loads(protected.run(f"{CONFIGURE} --json")[1])["changed"] for _ in range(2)] == [True, False]
 
