@@ -27,7 +27,8 @@ def small_file_system(path: Path, size: int) -> Iterator[None]:
 def filled(path: Path) -> Iterator[None]:
     """Leave no free block in the small_file_system() at `path` during a `with` block."""
     assert path.is_mount()
-    (path / "filler").write_bytes(bytes(shutil.disk_usage(path).free))
+    with pytest.raises(OSError, match="No space left"):  # the free space is not constant while a guest runs
+        (path / "filler").write_bytes(bytes(shutil.disk_usage(path).total + 1))
     try:
         yield
     finally:
