@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
 from checkpointd import native
-from checkpointd.daemon import logs, malloc, stop_markers, systemd
+from checkpointd.daemon import failure, logs, malloc, stop_markers, systemd
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PRIMARY_METRICS_BASE, PrimaryOptions
 from checkpointd.daemon.history import HistoryWriter, StateChange
@@ -35,12 +35,14 @@ from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import (
+    CheckpointdError,
     DomainBusyError,
     HypervisorError,
     KeyFileError,
     NoSuchDomainError,
     StateError,
     UsageError,
+    problem_of,
 )
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
@@ -90,7 +92,13 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
         while True:
             arbiter = owner_arbiter(first.arbiter, first.term, reloader.current.options.effective_fence_delay)
             record = EngineRecord(records, info, arbiter)
-            status = _protect(reloader, hypervisor, info, record, context, writer, stop, on_progress, unprotected)
+            try:
+                status = _protect(reloader, hypervisor, info, record, context, writer, stop, on_progress, unprotected)
+            except CheckpointdError as error:
+                failure.store_exit(options.run_dir, info.uuid, problem_of(error))
+                raise
+            if status.exit_code:  # without the hint, which is for a pair
+                failure.store_exit(options.run_dir, info.uuid, replace(status.reason, hint=""))
             action, unprotected = status.next_action(stop_requested=stop.requested), status.unprotected
             if action is NextAction.RESIZE:
                 log.info("Protection is paused to resize the guest's disks.")

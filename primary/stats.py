@@ -13,6 +13,7 @@ from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import LatencyLimit, PrimaryDiskStatus, PrimaryStatus, ScrubStatus
 from checkpointd.daemon.units import format_size
 from checkpointd.native import CaptureResult, MappingStats
+from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.util.clock import MONOTONIC, Clock
 
 if TYPE_CHECKING:
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PAUSES_KEPT = 1000  # samples for the quantiles in `status`: 100 s at an interval of 100 ms
+MIN_SUSPENDS = 20  # samples for their median; the first checkpoints after a sync or a boot are not typical
 LATENCY_WINDOW_NS = 5_000_000_000  # `status` shows the mean of this time: ten readings of the output buffer
 OVERHEAD_WINDOW_NS = 5_000_000_000  # the least time that the overhead covers: five checkpoints of an idle guest
 
@@ -126,6 +128,8 @@ class PrimaryStats:
         self.latency = RecentLatency()
         self._overhead = RecentOverhead(self._clock())
         self._pauses: deque[int] = deque(maxlen=PAUSES_KEPT)  # durations (ns)
+        self._suspends: deque[int] = deque(maxlen=PAUSES_KEPT)  # the first phase of each (ns)
+        self._has_suspend_advice = False  # in the last status
         self.copied = 0  # pages of the full sync that were sent or skipped
         self.committed: int | None = None  # the secondary's last committed epoch
         self._staged_at: dict[int, int] = {}  # when each epoch was staged (ns), until its ack
@@ -145,12 +149,18 @@ class PrimaryStats:
         """Return a lower bound on that age, in ns. Valid only right after output()."""
         return self._delay.waited(self._clock())
 
-    def add_to(self, status: PrimaryStatus) -> PrimaryStatus:
-        """Return `status` with these statistics filled in."""
+    def add_to(self, status: PrimaryStatus, *, suspends_itself: bool = False) -> PrimaryStatus:
+        """Return `status` with these statistics filled in. `suspends_itself`: see Domain."""
         acked_of, dropped_at, output = self._acked_of, self._dropped_at, self._output
         now, pauses = self._clock(), sorted(self._pauses)
         latency_ns, limit = self.latency.read()
         pause_share, cpu_share = self._overhead.read(now)
+        suspend_ns = advice = None
+        if suspends_itself and len(pauses) >= MIN_SUSPENDS:
+            suspends = sorted(self._suspends)
+            suspend_ns = suspends[len(suspends) // 2]
+            advice = suspend_advice(suspend_ns, pauses[len(pauses) // 2], is_shown=self._has_suspend_advice)
+        self._has_suspend_advice = advice is not None
         return replace(
             status,
             overhead=pause_share + cpu_share,
@@ -160,6 +170,8 @@ class PrimaryStats:
             epoch_age_ns=None if acked_of is None else now - acked_of,
             pause_p50_ns=pauses[len(pauses) // 2] if pauses else None,
             pause_p99_ns=pauses[len(pauses) * 99 // 100] if pauses else None,
+            suspend_p50_ns=suspend_ns,
+            suspend_advice=advice,
             dirty_pages=self._dirty,
             copied_pages=self.copied,
             ram_pages=self._ram_pages,
@@ -183,6 +195,7 @@ class PrimaryStats:
         self._dirty = outcome.dirty if outcome.status else outcome.written
         if outcome.pause_ns:
             self._pauses.append(outcome.pause_ns)
+            self._suspends.append(outcome.suspend_ns)
             self._overhead.paused(outcome.pause_ns, self._clock())
 
     def staged(self, epoch: int) -> None:

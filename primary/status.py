@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from checkpointd.daemon import runbook
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, LinkStatus, PrimaryStatus, unsafe_settings
@@ -39,6 +40,8 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(__name__)
+
+_AFTER_FAILED_SYNC = (PrimaryState.CONNECTING, PrimaryState.INVALIDATING)
 
 
 class EngineObserver(Protocol):
@@ -123,6 +126,7 @@ class EngineReporter:
         self._clock = clock
         self._stall: Stall | None = None  # of a volume on this host, at the last check
         self._capture_problem: Problem | None = None  # of the last checkpoint
+        self._last_failure: Failure | None = None
         self._late_acks = LateAcks(self._options.peer_timeout, clock())
         self.snapshot = self._next_snapshot(None)  # the last one; any thread may read it
         self._publish_epochs()
@@ -142,7 +146,8 @@ class EngineReporter:
         """See StatusSource."""
         ack, colo, scheduler = self._peer.heartbeat_ack, status.colo, self._machine.scheduler
         return replace(
-            self._stats.add_to(status),
+            self._stats.add_to(status, suspends_itself=self._domain.suspends_itself()),
+            device_model_warning=self._domain.device_model_warning(),
             unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
             standby_ready=ack is not None and ack.ready,
             fitness=self._fitness.read(),
@@ -186,6 +191,8 @@ class EngineReporter:
         self._capture_problem = (
             problems.capture_failed(epoch, result.error) if isinstance(result, e.StageFailed) else None
         )
+        if self._machine.acked_epoch is None and (problem := self._capture_problem or self._machine.suspend_problem):
+            self._last_failure = Failure(self._clock(), problem)
 
     def on_storage_checked(self, stall: Stall | None) -> None:
         self._stall = stall
@@ -207,7 +214,11 @@ class EngineReporter:
 
     def publish(self, exit_status: ExitStatus | None) -> None:
         """Replace the snapshot. Then report a change, so that `status` is never older than the log or the history."""
-        before = self.snapshot.status
+        before, machine = self.snapshot.status, self._machine
+        if machine.state is PrimaryState.PROTECTED:
+            self._last_failure = None
+        elif before.state is PrimaryState.SYNCING and machine.state in _AFTER_FAILED_SYNC and machine.reason:
+            self._last_failure = Failure(self._clock(), machine.reason)
         self.snapshot = self._next_snapshot(self.snapshot)
         self._publish_epochs()
         status = self.snapshot.status
@@ -236,6 +247,7 @@ class EngineReporter:
             state=machine.state,
             since=since,
             reason=machine.reason,
+            last_failure=self._last_failure,
             not_ready=self._readiness(since, colo),
             peer=options.secondary.host,
             term=self._stored.term,

@@ -62,7 +62,7 @@ class Status:
     protected: bool  # whether every guest that should run is protected and could fail over; the exit code is then 0
     problems: tuple[Problem, ...]  # the faults that affect all guests, such as `no-quorum` or a frozen cluster
     link_problems: tuple[Problem, ...] = ()  # the redundant links that have failed
-    warnings: tuple[Problem, ...] = ()  # risks: `certificate-expiring`, `no-spare-capacity`, `drill-failed`
+    warnings: tuple[Problem, ...] = ()  # risks, such as `certificate-expiring`, `drill-failed` or `device-model-memory`
     etcd: EtcdSummary | None  # null unless this host is a member of a cluster
     hosts: tuple[HostSummary, ...]  # the members of the cluster or else this host, then the peers of this host
     guests: tuple[GuestSummary, ...]  # by name
@@ -129,7 +129,7 @@ def status_of(
     link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
     warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
     warnings += tuple(each.problem for each in shortages if any(guest.uuid in each.guests for guest in guests))
-    warnings += tuple(_failed_drills(guests))
+    warnings += (*_failed_drills(guests), *_device_model_warnings(guests))
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
@@ -199,6 +199,12 @@ def _failed_drills(guests: Sequence[GuestSummary]) -> Iterator[Problem]:
             yield replace(
                 problem, message=f"The drill of {guest.name} at {utc(drill.time)} has failed. {problem.message}"
             )
+
+
+def _device_model_warnings(guests: Sequence[GuestSummary]) -> Iterator[Problem]:
+    for guest in guests:
+        if guest.primary and (problem := guest.primary.device_model_warning):
+            yield replace(problem, message=f"{guest.name} on {guest.host}: {problem.message}").for_guest(guest.name)
 
 
 def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:

@@ -43,7 +43,8 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
 
 --estimate samples the guest and the link for about five seconds, and predicts the latency, bandwidth and slowdown of
 protection. That suspends the guest briefly up to 30 times, as checkpoints would. Run it under a typical load. For a
-protected guest it only prints what the primary measures.
+protected guest it only prints what the primary measures. Either measurement warns if the guest's own suspend
+dominates the cost (docs/guide/guest-types.md).
 
 In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
 it has one. It also checks that etcd would keep its quorum after the loss of either host.

@@ -71,7 +71,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     with reader(args.run_dir, args.state_dir, args.guest) as read:
-        status = _wait(read, args.guest, args.timeout) if args.wait else read()
+        status = _wait(read, args.guest, args.timeout, args.result.progress) if args.wait else read()
         timed_out = args.wait and not _ends_wait(status, args.guest)
         if args.watch and not timed_out and sys.stdout.isatty():
             _watch(read, detailed=bool(args.guest))
@@ -134,7 +134,9 @@ def _ends_wait(status: Status, selection: Sequence[str]) -> bool:
     return started and status.protected
 
 
-def _wait(read: Callable[[], Status], selection: Sequence[str], timeout: int | None) -> Status:
+def _wait(
+    read: Callable[[], Status], selection: Sequence[str], timeout: int | None, progress: Callable[[str], None]
+) -> Status:
     """Return the status that ends the wait, or the last one when `timeout` (ns) expires."""
     deadline = None if timeout is None else time.monotonic() + timeout / SECOND
     while True:
@@ -143,6 +145,8 @@ def _wait(read: Callable[[], Status], selection: Sequence[str], timeout: int | N
         now = time.monotonic()
         if _ends_wait(status, selection) or (deadline is not None and now >= deadline):
             return status
+        if failing := next((guest for guest in status.guests if guest.last_failure), None):
+            progress(f"{failing.name}: {failing.activity}")
         time.sleep(max(MIN_WAIT_POLL, now - began))  # so that slow hosts are queried less often
 
 

@@ -157,6 +157,8 @@ def _primary_details(primary: PrimaryStatus) -> Iterator[Field]:
     yield "  Options", primary.options.flags
     if primary.pause_p50_ns is not None:
         yield "  Pause", f"median {duration(primary.pause_p50_ns)}, 99th percentile {duration(primary.pause_p99_ns)}"
+    if primary.suspend_p50_ns is not None:
+        yield "  Suspend", f"median {duration(primary.suspend_p50_ns)} of each pause, in the guest"
     if primary.latency_ns is not None and primary.latency_limit:
         yield "  Latency", f"{duration(primary.latency_ns)}, limited by {LATENCY_LIMITS[primary.latency_limit]}"
     if primary.overhead is not None:
@@ -238,6 +240,8 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
             yield f"On this host: {problem}" if guest.arbiter is ArbiterKind.PAIR else str(problem)
     if primary := guest.primary:
         yield from (f"UNSAFE: {problem}" for problem in primary.unsafe)
+        if primary.last_failure and primary.last_failure.problem.message not in str(guest.detail):
+            yield primary.last_failure.note
         yield from output_notes(primary)
         if primary.throttle:
             yield f"{primary.throttle.note} See `checkpointd runbook guest-throttled`."
@@ -247,6 +251,8 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
                 "time. See `checkpointd runbook CheckpointdLongPauses`."
             )
         yield from map(str, filter(None, (primary.options.problem, primary.options.restart_problem)))
+        if primary.suspend_advice:
+            yield str(primary.suspend_advice)
         if primary.yield_obstacle:
             yield str(primary.yield_obstacle)
         if primary.standby_slow:

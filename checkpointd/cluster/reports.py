@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import Verdict
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha.ownership import Ownership
@@ -179,6 +180,8 @@ class GuestReport:
     output_blocked: bool = False  # the domain's output may be buffered
     storage_suspect: bool = False  # on an owner whose engine has died: a test of the volumes has not succeeded
     engine: EngineReport | None = None
+    engine_exit: Failure | None = None  # the last error with which a primary has exited here, however old
+    last_failure: Failure | None = None  # on the owner: see Attempts
     replica: ReplicaReport | None = None
     learner: LearnerReport | None = None
     copy: CopyReport | None = None  # if `stored` is the record of a stopped guest; None also until it is verified

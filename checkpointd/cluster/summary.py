@@ -23,6 +23,7 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus
@@ -37,6 +38,7 @@ from checkpointd.util.problem import Problem, ProblemCode
 _TAKING_OVER: Final = (ReplicaState.PEER_LOST, ReplicaState.CLAIMING, ReplicaState.CLAIMED, ReplicaState.PROMOTING)
 _BEFORE_PROTECTION: Final = (PrimaryState.CONNECTING, PrimaryState.SYNCING)
 _IN_PROGRESS: Final = (GuestState.SYNCING, GuestState.SWITCHING)
+_WITHOUT_ATTEMPTS: Final = (GuestState.PROTECTED, GuestState.SWITCHING, GuestState.STOPPED)
 _UNRESPONSIVE: Final = GuestState.UNKNOWN, Problem("daemon-unresponsive", "Its primary or secondary does not respond.")
 
 
@@ -103,6 +105,7 @@ class GuestSummary:
     arbiter: ArbiterKind = ArbiterKind.CLUSTER  # what decides its failover: `pair` or `cluster`
     state: GuestState  # `protected`, `syncing`, `unprotected`, `switching`, `blocked`, `stopped` or `unknown`
     detail: Problem | None = None  # why it is in that state, and what to do; usually null if it is protected
+    last_failure: Failure | None = None  # in a cluster: the last failed attempt to protect it, until one succeeds
     split_brain: Problem | None = None  # how a host's copy has diverged; the guest may be protected elsewhere
     edited_file: Problem | None = None  # how a host's xl configuration file differs from what the cluster boots
     start_refusal: Problem | None = None  # why a guest of a pair that has no daemon here must not boot here
@@ -350,6 +353,7 @@ class _GuestView:
         self._copies = [host for host, report in named if host and report and report.has_final_disks(record)]
         engine = self._owner.engine if self._owner else None
         self._roles = self._primary or engine, self._secondary or self._replica
+        self._failure = next((it.last_failure for it in (self._primary, self._owner) if it and it.last_failure), None)
 
     def summary(self) -> GuestSummary:
         state, detail = self._verdict()
@@ -362,6 +366,9 @@ class _GuestView:
         overdue = next((each for each in self._guest_obstacles() if each.code == "action-overdue"), None)
         if detail and overdue and detail != overdue:  # a boot that hangs is still a boot
             detail = replace(detail, message=f"{detail.message} {overdue.message}", hint=detail.hint or overdue.hint)
+        failure = None if state in _WITHOUT_ATTEMPTS else self._failure
+        if detail and failure and failure.problem.message not in detail.message:
+            detail = Problem(detail.code, f"{detail.message} {failure.note}", detail.hint or failure.problem.hint)
         learner, target = self._learner(), self._spec.move_to
         if learner and detail and detail.code == "learner-sync":
             detail = replace(detail, message=learner.note)
@@ -371,6 +378,7 @@ class _GuestView:
             domid=self._primary.domid if self._primary else None,
             state=state,
             detail=detail,
+            last_failure=failure,
             split_brain=next(self._split_brains(), None),
             edited_file=next(self._edited_files(), None),
             host=self._owner_name,
@@ -555,6 +563,9 @@ class _GuestView:
             message = f"The copy to {standby} is complete. Waiting for both hosts to confirm the protection."
             return GuestState.SYNCING, Problem("full-sync", message)
         progress = sync_progress(self._primary) if self._primary and current is EngineState.SYNCING else ""
+        is_copying = bool(progress) if self._has_statuses else current is EngineState.SYNCING
+        if self._failure and not is_copying:
+            return GuestState.UNPROTECTED, Problem("retrying", "Retrying.")
         sync = self._primary.sync if self._primary and progress else None
         if sync and sync.is_queued:
             return GuestState.SYNCING, Problem("sync-queued", f"{sync.note} Copied to {standby}: {progress}.")

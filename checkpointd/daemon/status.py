@@ -12,6 +12,7 @@ from enum import StrEnum
 from typing import Final, Literal, cast
 
 from checkpointd.daemon.drill import DrillResult
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import OWNER_NOT_READY, STANDBY_NOT_READY, Verdict, fitness_verdicts, worst
 from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, RoleState, SecondaryState
 from checkpointd.daemon.units import MINUTE, SECOND, format_duration, format_rate, format_share
@@ -321,6 +322,10 @@ class PrimaryStatus(GuestStatus):
     pause_share: float | None = None  # the part of the last seconds that the guest has spent in checkpoints' pauses
     pause_p50_ns: int | None = None  # median time from a checkpoint's suspend request to the resume
     pause_p99_ns: int | None = None  # 99th percentile of that time
+    suspend_p50_ns: int | None = None  # median time that the guest takes to suspend itself; null if its host stops it
+    suspend_advice: Problem | None = None  # `suspend-dominates`, if that is the main cost; the health is unaffected
+    device_model_warning: Problem | None = None  # `device-model-memory`, if the guest's QEMU endangers dom0
+    last_failure: Failure | None = None  # the last failure of a sync or of its checkpoint, until the guest is protected
     dirty_pages: int | None = None  # pages changed in the last epoch
     copied_pages: int = 0  # progress of the full sync of memory
     mapped_bytes: int | None = None  # guest memory that is kept mapped

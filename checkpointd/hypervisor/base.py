@@ -260,6 +260,14 @@ class Domain(Protocol):
         """Return the state of the last suspend request, which may be a dead engine's. Does not block."""
         ...
 
+    def suspends_itself(self) -> bool:
+        """Return whether the guest's kernel is known to take part in each suspend. Thread-safe; never blocks."""
+        ...
+
+    def device_model_warning(self) -> Problem | None:
+        """Return how the guest's device model endangers this host. Thread-safe; never blocks."""
+        ...
+
     def vcpu_times_ns(self) -> list[int]:
         """Return the total CPU time of each vCPU. Empty: it is unknown. Never blocks."""
         ...

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from checkpointd.util.check_result import CheckResult
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.problem import Problem
+
+GUEST_TYPES_PAGE: Final = "docs/guide/guest-types.md"
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,6 +22,7 @@ class EngineFacts:
     # why the guest is not protected.
     secondary: str | None = None
     problem: Problem | None = None
+    suspend_advice: Problem | None = None  # as in PrimaryStatus
 
     @property
     def protects(self) -> bool:

@@ -22,7 +22,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["no-daemon", "no-evidence", "owner-not-ready"], "State is unknown"]
     | Annotated[Literal[
         "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "full-sync", "daemon-unresponsive",
-        "possible-replica", "foreign-secondary", "secondary-failed", "awaiting-host",
+        "possible-replica", "foreign-secondary", "secondary-failed", "awaiting-host", "retrying",
     ], "Cluster guest is unprotected"]
     | Annotated[Literal[
         "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped", "guest-stopping",
@@ -177,9 +177,11 @@ ProblemCode: TypeAlias = (
         "shared-link", "link-unknown", "no-secondary", "no-keys", "suspend-not-advertised", "possible-network-disk",
         "map-count-limit", "policer-burst", "outdated-driver", "autostart", "no-peer-fence", "fence-untested",
         "clock-skew", "untestable-requirement", "cpu-unknown", "version-unknown", "peer-memory-tight",
-        "peer-spill-space-low", "bridge-runs-stp", "no-estimate",
+        "peer-spill-space-low", "bridge-runs-stp", "no-estimate", "pv-drivers-active", "no-hpet",
     ], "Check reports a warning"]
     | Annotated[Literal["guest-throttled"], "Guest is throttled"]
+    | Annotated[Literal["suspend-dominates"], "Guest's suspend dominates"]
+    | Annotated[Literal["device-model-memory"], "Device model uses too much memory"]
     | Annotated[Literal[
         "guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term",
         "peer-restarted", "peer-reconnected", "peer-timeout-raised", "no-replica", "replica-invalidated", "claim-won",

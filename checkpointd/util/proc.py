@@ -92,6 +92,12 @@ def is_trusted(process: Path) -> bool:
     return False
 
 
+def anonymous_memory(pid: int) -> int:
+    """Return the bytes of a process's anonymous memory, resident or swapped. Raises OSError if it has ended."""
+    lines = _read(f"/proc/{pid}/status").split(b"\n")
+    return sum(int(line.split()[1]) << 10 for line in lines if line.startswith((b"RssAnon:", b"VmSwap:")))
+
+
 def cpu_time(pid: int) -> float:
     """Return the CPU seconds that process `pid` has used, even if it is a zombie. Raises ProcessLookupError."""
     fields = _stat(pid)

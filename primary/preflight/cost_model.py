@@ -44,6 +44,7 @@ class GuestSample:
     pause_ns: int  # from the suspend request to the resume, without copying
     capture: StageSample  # into whole pages and deltas
     codec: StageSample  # on the output of `capture`
+    own_suspend_ns: int = 0  # the median time that the guest takes to suspend itself; 0: its host stops it
 
     def dirty_bytes(self, run_ns: float) -> float:
         """Interpolate `dirty`. Beyond its end, the last slope continues."""
@@ -101,6 +102,11 @@ def predict(guest: GuestSample, link: LinkSample, policy: IntervalPolicy, compre
         slowdown=1 - epoch.run_ns / period_ns,
         throttled=period_ns > epoch.run_ns + epoch.pause_ns,
     )
+
+
+def typical_pause_ns(guest: GuestSample, policy: IntervalPolicy) -> int:
+    """Return the pause, with its copying, after the guest has run for the base interval."""
+    return round(guest.pause_ns + guest.dirty_bytes(policy.ns) * guest.capture.ns_per_byte)
 
 
 def _scheduled_run_ns(epoch: _Epoch, policy: IntervalPolicy, cpu_share: float) -> float:

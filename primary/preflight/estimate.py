@@ -26,11 +26,12 @@ from checkpointd.primary import main
 from checkpointd.primary.machine.policy import interval_policy
 from checkpointd.primary.machine.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight import guest_sample
-from checkpointd.primary.preflight.cost_model import Cost, GuestSample, predict
+from checkpointd.primary.preflight.cost_model import Cost, GuestSample, predict, typical_pause_ns
 from checkpointd.primary.preflight.facts import Facts, PeerFacts
 from checkpointd.primary.preflight.gather import primary_status
 from checkpointd.primary.preflight.link_sample import sample_link
-from checkpointd.primary.preflight.local_checks import run_checks
+from checkpointd.primary.preflight.local_checks import run_checks, suspend_cost
+from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.util.check_result import CheckResult, failed, first_refusal, ok, unknown, warning
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.domain_info import ArbiterKind
@@ -110,6 +111,7 @@ def _predict(options: PrimaryOptions, domain: DomainFacts, standby: Host | None)
         ),
         reliability(os.getloadavg()[0] / (os.cpu_count() or 1)),
         *cost_results(cost),
+        *suspend_cost(suspend_advice(guest.own_suspend_ns, typical_pause_ns(guest, policy))),
     ]
 
 

@@ -126,7 +126,9 @@ def _with_status(engine: EngineFacts, info: DomainInfo, run_dir: Path) -> Engine
     if (found := primary_status(info, run_dir)) is None:
         return engine
     pid, status = found
-    return replace(engine, pid=pid, secondary=status.secondary, problem=status.not_ready)
+    return replace(
+        engine, pid=pid, secondary=status.secondary, problem=status.not_ready, suspend_advice=status.suspend_advice
+    )
 
 
 def primary_status(info: DomainInfo, run_dir: Path) -> tuple[int, PrimaryStatus] | None:

@@ -81,6 +81,7 @@ def sample_guest(domain: Domain, options: PrimaryOptions, cache_bytes: int, writ
         pause_ns=median_low(each.pause.pause_ns for each in rounds),
         capture=_total([each.capture for each in warm]),
         codec=_total([work for each in warm for work in each.codec]),
+        own_suspend_ns=median_low(each.pause.suspend_ns for each in rounds) if domain.suspends_itself() else 0,
     )
 
 

@@ -21,6 +21,7 @@ from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, Doma
 
 if TYPE_CHECKING:
     from checkpointd.primary.preflight.facts import Facts, PrimaryConfig
+    from checkpointd.util.problem import Problem
 
 
 def run_checks(facts: Facts) -> list[CheckResult]:
@@ -76,7 +77,14 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:
             yield ok("COLO", "The guest can have a secondary VM.")
     yield _state(domain)
     yield _engine(domain)
+    yield from suspend_cost(domain.engine.suspend_advice if domain.engine else None)
     yield from domain.resources
+
+
+def suspend_cost(advice: Problem | None) -> Iterator[CheckResult]:
+    """Yield the line for a result of suspend_advice(), if there is one."""
+    if advice:
+        yield warning("suspend cost", advice.code, advice.message, advice.hint)
 
 
 def _state(domain: DomainFacts) -> CheckResult:

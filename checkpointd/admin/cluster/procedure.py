@@ -14,6 +14,7 @@ from typing import Final, Self
 
 from checkpointd.admin.cluster.client import UNCHANGED, ClusterClient, Survey
 from checkpointd.cluster.summary import host_name
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.waiting import Deadline, Output
 from checkpointd.ha import requests
@@ -28,6 +29,10 @@ LONG_POLL: Final = 2.0  # s between two surveys from then on
 # s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
 # problem from before the command takes as long to disappear.
 PATIENCE: Final = 10.0
+# s for which the attempts to protect a guest must keep failing before a command stops waiting. A guest that is booting
+# may be refused until it has loaded its drivers.
+RETRY_PATIENCE: Final = 30.0
+MIN_FAILURES: Final = 3  # in that time or longer; the first may be from before the command
 WRITE_ATTEMPTS: Final = 10  # more than the writes of an agent in one failover or boot
 # The details of a guest that waits for its turn, or for a step that the agents limit.
 _QUEUED: Final = (
@@ -37,8 +42,27 @@ _QUEUED: Final = (
     "learner-sync",
     "awaiting-host",
     "awaiting-failover",
+    "retrying",  # limited by RepeatedFailures
 )
 _CONFLICT: Final = "An agent or another command has just changed the same entry."
+
+
+class RepeatedFailures:
+    """Detects that the attempts to protect one guest keep failing, although each begins like a sync. Pure; times are
+    seconds.
+    """
+
+    def __init__(self, patience: float) -> None:
+        self._patience = patience
+        self._seen: dict[Failure, float] = {}  # when each was first reported
+
+    def observe(self, failure: Failure | None, now: float) -> bool:
+        """Take GuestSummary.last_failure. Return whether to stop waiting."""
+        if failure is None:
+            return False
+        latest = self._seen.setdefault(failure, now)
+        has_lasted = len(self._seen) >= MIN_FAILURES and latest - min(self._seen.values()) >= self._patience
+        return has_lasted and now - latest < 2 * self._patience  # beyond the longest back-off, a retry is succeeding
 
 
 class Procedure:
@@ -48,6 +72,7 @@ class Procedure:
         self._client, self._output, self._deadline = client, output, deadline
         self._started = time.monotonic()
         self._true_since: dict[str, float] = {}  # see _has_lasted()
+        self._failures: dict[str, RepeatedFailures] = {}  # by UUID
         self._latest: Survey | None = None
         self._is_frozen = False  # at the last poll()
         # The entries in which this command has made a request, with their last known values.
@@ -111,6 +136,8 @@ class Procedure:
                 self._output.line(f"{guest.name} is protected by {guest.standby}.")
                 break
             if self._stays_unprotected(survey, uuid) or guest.state is GuestState.STOPPED:
+                if guest.last_failure and guest.state is not GuestState.BLOCKED and survey.is_running(uuid):
+                    return f"{guest.name} is unprotected, and keeps running on {guest.host}. {guest.detail}"
                 return f"{guest.name} is {guest.state}. {guest.detail}"
             self._output.progress(f"{guest.name}: {guest.activity}")
         return None
@@ -226,8 +253,13 @@ class Procedure:
         return survey
 
     def is_stuck(self, survey: Survey, uuid: str) -> bool:
-        """Return whether the guest has made no progress for PATIENCE, and the agents have reported why."""
+        """Return whether the guest has made no progress for PATIENCE and the agents have reported why, or whether
+        their attempts keep failing.
+        """
         guest = survey.guest(uuid)
+        failures = self._failures.setdefault(uuid, RepeatedFailures(RETRY_PATIENCE * self._client.factor))
+        if failures.observe(guest.last_failure, time.monotonic()):
+            return True
         problem = guest.detail
         if guest.needs_only_spare_quorum:  # which delays no action of an agent
             problem = survey.report(survey.state.guests[uuid].record.owner, uuid).problem

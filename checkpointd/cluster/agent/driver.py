@@ -369,8 +369,9 @@ class Agent(Closing):
                 self._events.problem(self._cache.state, uuid, problem)
             crashes = self._reconciler.recent_crashes(uuid)
             self._events.crashes(self._cache.state, uuid, crashes)
-            if crashes or problem is not guest.problem:
-                guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes)
+            failure = self._reconciler.last_failure(uuid)
+            if crashes or failure or problem is not guest.problem:
+                guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes, last_failure=failure)
         for uuid, action in self._running.items():
             # A PrepareStandby has its own timeout, and is abandoned when the guest needs the agent.
             if self._clock() >= self._overdue_ns[uuid] and not isinstance(action, a.PrepareStandby):

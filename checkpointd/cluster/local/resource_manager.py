@@ -42,6 +42,7 @@ from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Request
+from checkpointd.daemon.failure import last_exit
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, LearnerStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
@@ -335,6 +336,7 @@ class LocalHost:
         return replace(
             report,
             stored=StoredRecord.of(record),
+            engine_exit=last_exit(self._run_dir, uuid) if record.arbiter is ArbiterKind.CLUSTER else None,
             restored=record.copy is Copy.UNKNOWN,
             permitted=permits.is_permitted(self.records, self._run_dir, record),
             never_ran=record.never_ran,

@@ -132,6 +132,11 @@ def standby_lost(host: str) -> Problem:
     return Problem("standby-lost", f"The secondary on {host} is unreachable, or does not accept the guest.")
 
 
+def with_cause(problem: Problem, cause: Problem | None) -> Problem:
+    """Append the message of `cause`. Its hint is omitted, because that of a daemon is for a pair."""
+    return Problem(problem.code, f"{problem.message} {cause.message}", problem.hint) if cause else problem
+
+
 def copy_unverified(host: str) -> Problem:
     return Problem("volume-unverified", f"{host} has received the disks, and cannot verify them.", "Check its storage.")
 

@@ -18,6 +18,7 @@ from typing import Final
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, problems
+from checkpointd.cluster.machine.attempts import Attempts
 from checkpointd.cluster.machine.move_queue import MoveQueue
 from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
@@ -33,6 +34,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import Desired, Guest, GuestSpec, Host, Shutdown
 from checkpointd.ha.term import Cause, HostId, TermRecord
@@ -89,6 +91,7 @@ class _Memory:
     switchover: Backoff = field(default_factory=Backoff)
     move_failure: Problem | None = None  # why `move_to` is to be cleared
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
+    attempts: Attempts = field(default_factory=Attempts)
     problem: Problem | None = None
     deadline: int | None = None
 
@@ -136,7 +139,9 @@ class Reconciler:
         in_term = memory.in_term
         match action:
             case a.PrepareStandby(_, spec, host) | a.StartLearner(_, spec, host) if problem:
-                memory.host_failed(spec, host.id, now_ns, problems.standby_refused(host.name, problem))
+                refusal = problems.standby_refused(host.name, problem)
+                memory.host_failed(spec, host.id, now_ns, refusal)
+                memory.attempts.failed(refusal, now_ns)
                 return
             case a.PrepareStandby():
                 memory.choice.prepared = True
@@ -147,6 +152,8 @@ class Reconciler:
                 memory.switching, memory.move_failure = True, problem
             case a.StartEngine():
                 in_term.engine_starts += 1
+                if problem:
+                    memory.attempts.failed(problem, now_ns)
             case a.CompleteShutdown() if problem is None:
                 memory.restarts.domain_removed()
             case a.ShutDownGuest():  # also after a failure, because a guest that does not reply blocks the action
@@ -171,6 +178,11 @@ class Reconciler:
         """Return why the last step could not run, protect or move the guest."""
         memory = self._memory.get(uuid)
         return memory.problem if memory else None
+
+    def last_failure(self, uuid: str) -> Failure | None:
+        """Return the last failed attempt to protect the guest, until one succeeds; None on any host but its owner."""
+        memory = self._memory.get(uuid)
+        return memory.attempts.last_failure if memory else None
 
     def recent_crashes(self, uuid: str) -> int:
         """Return how often the guest has crashed on this host since it was last stable; 0 on any but its owner."""
@@ -273,6 +285,7 @@ class _GuestStep:
     def decide(self) -> a.Action | None:
         memory = self.memory
         memory.problem = memory.deadline = None
+        memory.attempts.observe(self.local, self.now)
         if self.local.stored:
             memory.choice.observe(self.view, self.uuid, self.local.stored.record, self.now)
         stops_learner = self._has_obsolete_learner()
@@ -720,6 +733,8 @@ class _GuestStep:
             self.in_term.standby_failed = False
             self.memory.problem = self.obstacle
             return a.StartEngine(self.uuid, self.spec) if runnable and (adopted or local.output_blocked) else None
+        if self.in_term.engine_starts and runnable and not self.memory.attempts.has_failed_in_term:  # it was killed
+            self.memory.attempts.failed(problems.engine_failed(name), self.now)
         # A new engine would keep the output blocked for its entire full sync.
         if local.output_blocked or local.held or self.in_term.engine_starts >= ENGINE_STARTS_MAX:
             return self._standby_failed(standby, problems.engine_failed(name), first=RETRY_FIRST)
@@ -736,6 +751,10 @@ class _GuestStep:
         if not self.in_term.standby_failed and not self.obstacle:
             self.in_term.standby_failed = True
             self.memory.host_failed(self.spec, standby, self.now, problem, first)
+            engine, attempts = self.local.engine, self.memory.attempts
+            if engine or not attempts.has_failed_in_term:  # otherwise the primary has exited with a precise message
+                cause = (self._report_of(standby) or NO_REPORT).problem or (engine.problem if engine else None)
+                attempts.failed(problems.with_cause(problem, cause), self.now)
         return self._remove_standby()
 
     def _awaits_takeover(self, standby: HostId) -> bool:

@@ -351,6 +351,12 @@ class EmbeddedDomain:
     def suspend_state(self) -> SuspendState:
         return SuspendState.RUNNING  # the host suspends the guest without its cooperation
 
+    def suspends_itself(self) -> bool:
+        return False
+
+    def device_model_warning(self) -> Problem | None:
+        return None
+
     def vcpu_times_ns(self) -> list[int]:
         try:
             return [time.clock_gettime_ns(~self._info.host.pid << 3 | 2)]  # Linux's result of clock_getcpuclockid(3)

@@ -19,6 +19,7 @@ from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, Susp
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
+from checkpointd.hypervisor.xen.devices import device_model
 from checkpointd.hypervisor.xen.devices.attached import (
     Device,
     device_changes,
@@ -131,6 +132,8 @@ class XenDomain:
         self._stop = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # stops the monitor thread
         self._monitor = threading.Thread(target=self._run_monitor, name=f"domain-{info.domid}", daemon=True)
         try:
+            is_hvm = json.loads(str(info.config.get("xl", "{}"))).get("c_info", {}).get("type") == "hvm"
+            self._device_model = device_model.pid_of(self._store, info.domid) if is_hvm else None
             self._devices = devices_of(self._store, info.domid)
             # Why vifs cannot be buffered; None: no buffering was requested.
             self._obstacles = None if output_limit is None else obstacles_for(info.domid, self._devices)
@@ -303,6 +306,12 @@ class XenDomain:
 
     def suspend_state(self) -> SuspendState:
         return _SUSPEND_STATES[lib.xen_suspend_state(self._attached())]
+
+    def suspends_itself(self) -> bool:
+        return self._device_model is None or bool(lib.xen_can_self_suspend(self._libs, self._info.domid) > 0)
+
+    def device_model_warning(self) -> Problem | None:
+        return device_model.check_memory(self._device_model) if self._device_model else None
 
     def vcpu_times_ns(self) -> list[int]:
         info = ffi.new("struct xen_dominfo *")

@@ -34,7 +34,7 @@ from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
 from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
-from checkpointd.hypervisor.xen.devices import disk_config, virtio
+from checkpointd.hypervisor.xen.devices import device_model, disk_config, virtio
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
@@ -544,8 +544,8 @@ def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:
     """Return whether the QEMU that libxl has started for this `struct xen_dominfo *` is known to have exited."""
     if not lib.xen_has_emulator(domain):
         return False
-    pid = store.read(f"/local/domain/{domain.domain}/image/device-model-pid") or ""
-    return pid.isdecimal() and is_exiting(int(pid))
+    pid = device_model.pid_of(store, domain.domain)
+    return pid != 0 and is_exiting(pid)
 
 
 def _is_virtio(info: DomainInfo) -> bool:

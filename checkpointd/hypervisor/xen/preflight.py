@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -11,14 +12,14 @@ from checkpointd.devices.block.capture.nbd_server import RING_BYTES
 from checkpointd.devices.block.kernel_modules import missing_modules
 from checkpointd.devices.net.checks import InterfaceProblems
 from checkpointd.hypervisor.base import DomainInfo, EndReason, UnsafeOptions
-from checkpointd.hypervisor.domain_facts import DomainFacts, EngineFacts
+from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE, DomainFacts, EngineFacts
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices, devices_of
 from checkpointd.hypervisor.xen.devices.vifs import obstacles_for, policers_for
 from checkpointd.hypervisor.xen.recovery import engine_state
-from checkpointd.hypervisor.xen.toolstack import autostart, xl
+from checkpointd.hypervisor.xen.toolstack import autostart, permissions, xl
 from checkpointd.hypervisor.xen.toolstack.eligibility import (
     CHECK_NAMES,
     SMALLER_P2M,
@@ -32,7 +33,8 @@ from checkpointd.util.problem import Problem
 
 _DEVICE_CHECKS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}
 _NO_DEVICE: Final = {"disk": "None.", "output": "The guest has no network interface.", "passthrough": "None."}
-# dom0 cannot detect a disk that the guest attaches over the network, so every guest with a vif and no disk gets this.
+# dom0 cannot detect a disk that the guest attaches over the network, so every guest that suspends itself, and has a
+# vif and no disk, gets this.
 _POSSIBLE_NETWORK_DISK: Final = warning(
     "disk",
     "possible-network-disk",
@@ -61,6 +63,12 @@ class GuestFacts:
     # By a vif's name in dom0: the smallest burst of its ingress policers, as a time (ns) at the policer's rate.
     policers: dict[str, int] = field(default_factory=dict, kw_only=True)
     drivers: tuple[str, ...] = ()  # the PV driver versions that a Windows guest reports
+    suspends_itself: bool = True  # False: it is an HVM guest without active PV drivers, which Xen stops
+
+    @property
+    def settings(self) -> dict[str, Any]:
+        """`b_info` of libxl's configuration."""
+        return dict(json.loads(str(self.info.config.get("xl", "{}"))).get("b_info", {}))
 
 
 def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
@@ -95,6 +103,8 @@ def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
         missing_modules(),
         named,
         policers=policers_for(info.domid, devices),
+        suspends_itself=config.kind != "hvm"
+        or bool(check(lib.xen_can_self_suspend(libs, info.domid), f"Cannot query domain {info.domid}")),
     )
 
 
@@ -139,16 +149,58 @@ def evaluate(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> Doma
 def _eligibility(domain: GuestFacts) -> Iterator[CheckResult]:
     unsupported = problems(domain.build)
     if not any(CHECK_NAMES[problem.code] == "type" for problem in unsupported):
-        yield ok("type", domain.build.kind.upper())
+        yield _guest_type(domain)
     for problem in unsupported:
         yield refused(CHECK_NAMES[problem.code], problem.code, problem.message, problem.hint, UnsupportedGuestError)
     if p2m := domain.info.p2m_problem:
         yield refused("address space", p2m.code, p2m.message, SMALLER_P2M, UnsupportedGuestError)
 
 
+def _guest_type(domain: GuestFacts) -> CheckResult:
+    has_wrapper = domain.settings.get("device_model") == permissions.VIRTIO_DEVICE_MODEL
+    if not domain.suspends_itself:
+        if has_wrapper:
+            return ok("type", "HVM with virtio devices. Xen stops it for each checkpoint.")
+        hint = f"A virtio guest has faster devices. See {GUEST_TYPES_PAGE}."
+        return ok("type", "HVM without active PV drivers. Xen stops it for each checkpoint.", hint)
+    if has_wrapper:
+        return warning(
+            "type",
+            "pv-drivers-active",
+            "HVM with virtio devices, but its kernel uses Xen's PV interfaces. So it still suspends itself for each "
+            "checkpoint.",
+            f"Add xen_nopv to the guest's kernel command line, and reboot it. See {GUEST_TYPES_PAGE}.",
+        )
+    kind = "PVH" if domain.build.kind == "pvh" else "HVM with PV drivers"
+    hint = f"That cost grows with its threads, and --estimate measures it. See {GUEST_TYPES_PAGE}."
+    return ok("type", f"{kind}. It suspends itself for each checkpoint.", hint)
+
+
+def _emulated_hardware(domain: GuestFacts) -> Iterator[CheckResult]:
+    """Check the devices that only a guest without PV drivers uses."""
+    hvm = domain.settings.get("type.hvm", {})
+    if hvm.get("hdtype") == "ahci":
+        yield refused(
+            "disk",
+            "unsupported-settings",
+            "The guest has not loaded PV drivers, and DMA from its emulated AHCI disk bypasses the dirty log.",
+            'Wait until the guest has booted, or remove hdtype="ahci" from its configuration and restart it.',
+        )
+    # acpi_save() in Xen's hvm/pmtimer.c adds the time since `last_gtime` to the timer, and does not update that field.
+    if hvm.get("hpet") == "False":
+        yield warning(
+            "clock",
+            "no-hpet",
+            "The guest has no HPET, so it may keep time with the ACPI PM timer. Xen advances that timer at each "
+            "checkpoint, and the guest's clock would run fast.",
+            "Remove hpet=0 from the guest's configuration, and restart it.",
+        )
+
+
 def _resources(domain: GuestFacts, allow: UnsafeOptions, interval_ns: int) -> Iterator[CheckResult]:
-    # Xen itself suspends an HVM guest that has no PV drivers.
-    if not domain.advertises_suspend and domain.build.kind != "hvm":
+    if not domain.suspends_itself:
+        yield from _emulated_hardware(domain)
+    elif not domain.advertises_suspend and domain.build.kind != "hvm":
         yield warning(
             "suspend",
             "suspend-not-advertised",
@@ -200,7 +252,8 @@ def _devices(domain: GuestFacts, allow: UnsafeOptions) -> Iterator[CheckResult]:
     present = {_DEVICE_CHECKS.get(device.kind) for device in domain.devices}
     for name, message in _NO_DEVICE.items():
         if name not in present:
-            yield _POSSIBLE_NETWORK_DISK if name == "disk" and "output" in present else ok(name, message)
+            may_block = name == "disk" and "output" in present and domain.suspends_itself
+            yield _POSSIBLE_NETWORK_DISK if may_block else ok(name, message)
 
 
 def _supported_device(name: str, device: Device) -> CheckResult:

@@ -18,6 +18,7 @@ from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import options, registry, status
 from checkpointd.daemon.config import AgentOptions, CommonOptions, DaemonOptions, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.drill import DrillResult
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.history import Command, StateChange
 from checkpointd.daemon.metrics import Metrics, PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.options import Setting
@@ -95,6 +96,7 @@ STATUS_TABLES: dict[str, tuple[type, ...]] = {
     "`colo` on the primary": (status.ColoStatus,),
     "`disks` on the primary": (status.PrimaryDiskStatus,),
     "`disks.scrub`, in regions of 1 MiB": (status.ScrubStatus,),
+    "`last_failure`": (Failure,),
     "`throttle`": (status.ThrottleStatus,),
     "`fitness` and `peer_fitness`": (Fitness,),
     "Each resource in `fitness` and `peer_fitness`": (Evidence,),

@@ -23,6 +23,7 @@ from checkpointd.cluster.reports import (
     StoredRecord,
 )
 from checkpointd.cluster.summary import EtcdSummary, summarize
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import (
     Bottleneck,
@@ -41,6 +42,7 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.primary.colo import problems as colo_problems
+from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -400,3 +402,25 @@ def test_move_is_blocked_by_a_fault_of_the_new_host_only(step: str, resource: st
     ):
         (guest,) = each.guests
         assert (guest.state, guest.detail and guest.detail.code) == (GuestState.BLOCKED, FULL.code)
+
+
+@pytest.mark.parametrize("in_cluster", [True, False])
+def test_suspend_advice_keeps_the_health_and_a_large_device_model_degrades_it(in_cluster: bool) -> None:
+    def status(**fields: Any) -> Status:
+        role = primary(domain="web", **fields)
+        return summary(statuses=(role,)) if in_cluster else status_of(local_daemons(role), None)
+
+    advised, warned = status(suspend_advice=suspend_advice(10**8, 10**8)), status(device_model_warning=FULL)
+    assert (advised.health, warned.health, warned.protected) == (Health.HEALTHY, Health.DEGRADED, True)
+    assert "guest-types.md" in " ".join(page(advised))
+    assert f"web on alpha: {FULL}" in page(warned)
+
+
+@pytest.mark.parametrize("state", [None, EngineState.UNRESPONSIVE, EngineState.SYNCING, EngineState.PEER_LOST])
+@pytest.mark.parametrize("record", [RECORD, ALONE])
+def test_last_failure_is_shown_in_each_phase_of_a_retry(state: EngineState | None, record: TermRecord) -> None:
+    owner = replace(engine(state) if state else RUNNING, last_failure=Failure(1, FULL))
+    connecting = replace(primary(), state=PrimaryState.CONNECTING)
+    (guest,) = summary(owner, GuestReport(), record=record, statuses=(connecting,)).guests
+    assert FULL.message in guest.activity
+    assert "Copying" not in guest.activity

@@ -121,3 +121,26 @@ def test_lag_does_not_include_the_epochs_since_the_last_heartbeat() -> None:
     stats.has_committed(10, 0)
     stats.lag(20, 18)
     metrics.lag.assert_called_once_with(1)
+
+
+def after_pauses(stats: PrimaryStats, count: int, suspend_ms: int, pause_ms: int, *, itself: bool = True) -> bool:
+    """Record equal pauses, and return whether the status has the advice on the suspend."""
+    outcome = Mock(suspend_ns=suspend_ms * MILLISECOND, pause_ns=pause_ms * MILLISECOND)
+    for _ in range(count):
+        stats.paused(outcome)
+    status = PrimaryStatus(uuid="", state=PrimaryState.PROTECTED, since=0)
+    return stats.add_to(status, suspends_itself=itself).suspend_advice is not None
+
+
+def test_suspend_advice_needs_many_long_and_dominant_suspends_by_the_guest() -> None:
+    assert after_pauses(PrimaryStats(Mock(), 1), 20, 30, 50)
+    assert not after_pauses(PrimaryStats(Mock(), 1), 19, 30, 50)
+    assert not after_pauses(PrimaryStats(Mock(), 1), 20, 30, 50, itself=False)
+    assert not after_pauses(PrimaryStats(Mock(), 1), 20, 30, 100)
+    assert not after_pauses(PrimaryStats(Mock(), 1), 20, 2, 3)
+
+
+def test_suspend_advice_does_not_flap_at_its_limit_or_after_a_stall() -> None:
+    stats = PrimaryStats(Mock(), 1)
+    phases = (20, 4, 8), (3, 900, 901), (30, 6, 8), (60, 4, 8), (120, 2, 8)
+    assert [after_pauses(stats, *each) for each in phases] == [False, False, True, True, False]

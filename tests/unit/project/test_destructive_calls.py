@@ -81,6 +81,7 @@ REVIEWED = {
         "daemon.agent_wake": "unlink unlink",
         "daemon.control": "rename unlink unlink",
         "daemon.crash_report": "open",
+        "daemon.failure": "write_bytes",
         "daemon.history": "O_WRONLY rename",
         "daemon.registry": "rename unlink write_bytes",
         "daemon.stop_markers": "unlink",

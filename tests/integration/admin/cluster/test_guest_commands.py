@@ -39,6 +39,7 @@ from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.store import frozen_key
 from checkpointd.daemon import systemd, waiting
 from checkpointd.daemon.dispatch import Handlers
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus, SyncStatus
@@ -183,6 +184,7 @@ class FakeAgent:
                 engine=engine,
                 learner=self.cluster.learner,
                 problem=self.cluster.problem,
+                last_failure=self.cluster.last_failure,
             )
         if record.standby == self.host.id:
             return replace(report, replica=ReplicaReport(state=ReplicaState.STANDBY, term=record.term))
@@ -200,6 +202,7 @@ class FakeCluster:
         self.options = OptionsStatus()  # of the guest's primary
         self.late_until = 0.0  # until this time the engine's checkpoint is overdue
         self.sync: SyncStatus | None = None  # of the guest's primary
+        self.fails_until = 0.0  # until this time an attempt to protect the guest fails in each step
         self.disk_mib = 0  # a learner receives one in each step
         self.learner: LearnerReport | None = None
         self._now, self._capsys = 0.0, capsys
@@ -214,6 +217,10 @@ class FakeCluster:
     @property
     def web(self) -> Guest:
         return self.store.read().guests[WEB.uuid]
+
+    @property
+    def last_failure(self) -> Failure | None:
+        return Failure(int(min(self._now, self.fails_until)), NO_SPACE) if self.fails_until else None
 
     def run(self, line: str) -> tuple[int, str]:
         """Run a command on gamma. Return its exit code and its output."""
@@ -315,6 +322,25 @@ def test_protect_with_bad_input_changes_nothing(cluster: FakeCluster) -> None:
     cluster.refuses("protect web", 2, "exists on alpha")
     assert not cluster.store.read().guests
     assert not any(agent.prepared for agent in cluster.agents)
+
+
+def test_protect_whose_attempts_keep_failing_ends_with_the_cause_and_the_state(cluster: FakeCluster) -> None:
+    cluster.late_until = cluster.fails_until = math.inf
+    code, output = cluster.run("protect web")
+    assert code == 14
+    for text in ("is unprotected, and keeps running on alpha", NO_SPACE.message, "The agents continue"):
+        assert text in output
+
+
+def test_drain_whose_attempts_keep_failing_ends_with_the_cause(protected: FakeCluster) -> None:
+    protected.late_until = protected.fails_until = math.inf
+    code, output = protected.run("drain alpha")
+    assert (code, NO_SPACE.message in output) == (14, True), output
+
+
+def test_protect_waits_for_a_long_sync_after_brief_failures(cluster: FakeCluster) -> None:
+    cluster.fails_until, cluster.late_until = procedure.RETRY_PATIENCE * 2 / 3, 3 * procedure.RETRY_PATIENCE
+    assert cluster.run("protect web")[0] == 0
 
 
 def test_protect_in_colo_mode_of_unsupported_guest_changes_nothing(cluster: FakeCluster) -> None:

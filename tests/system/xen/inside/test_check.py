@@ -81,7 +81,7 @@ def test_check_pvh_guest_passes_without_side_effects(tmp_path: Path, idle: int) 
     for _ in range(2):  # the second run shows that the first has disabled the dirty log again
         code, items = check(tmp_path, idle)
         assert code == 0, refused(items)
-        assert items["type"][0]["message"] == "PVH"
+        assert items["type"][0]["message"].startswith("PVH.")
         assert items["dirty log"][0]["message"] == "Available."
         assert items["output"][0]["verdict"] == items["memory"][0]["verdict"] == "ok"
         assert items["secondary"][0]["verdict"] == "unknown"

@@ -24,6 +24,7 @@ from checkpointd.cluster.reports import (
     StoredRecord,
     VolumeReport,
 )
+from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import STANDBY_SLOW
 from checkpointd.daemon.status_snapshot import HUNG
 from checkpointd.daemon.units import SECOND
@@ -654,3 +655,45 @@ def test_claim_with_an_older_status_of_its_replica_waits_for_its_cause() -> None
     assert (action, time > 0) == (a.CompareAndSwap(UUID, PAIRED, WON), True)
     switchover = a.CompareAndSwap(UUID, PAIRED, replace(WON, cause=Cause.SWITCHOVER))
     assert first_action(claimed(ReplicaState.CLAIMED, handover=True)) == (switchover, 0)
+
+
+# -------------------------------------------------------------------- failed attempts
+
+
+@pytest.mark.parametrize("source", ["start", "exit", "candidate", "session", "standby's agent"])
+def test_cause_of_a_failed_attempt_is_reported_across_terms_until_the_guest_is_protected(source: str) -> None:
+    reconciler = Reconciler()
+    reconciler.step(view(PAIRED), 0)
+    match source:
+        case "start":
+            for _ in range(r.ENGINE_STARTS_MAX):
+                reconciler.completed(a.StartEngine(UUID, SPEC), REFUSAL, 1)
+            reconciler.step(view(PAIRED), 1)
+        case "exit":  # systemd has already restarted the primary
+            reconciler.step(view(PAIRED, engine=engine(EngineState.SYNCING), engine_exit=Failure(1, REFUSAL)), 1)
+        case "candidate":
+            reconciler.completed(a.PrepareStandby(UUID, SPEC, B), REFUSAL, 1)
+        case "session":
+            reconciler.step(view(PAIRED, engine=replace(engine(EngineState.PEER_LOST), problem=REFUSAL)), 1)
+        case _:
+            reconciler.step(with_peer(view(PAIRED), B, problem=REFUSAL), r.PEER_GRACE)
+    later = replace(PAIRED, term=7)
+    reconciler.step(view(later, engine=EngineReport(state=EngineState.SYNCING, term=7)), r.PEER_GRACE)
+    assert REFUSAL.message in str(reconciler.last_failure(UUID))
+    reconciler.step(view(later, engine=EngineReport(state=EngineState.PROTECTED, term=7)), r.PEER_GRACE)
+    assert reconciler.last_failure(UUID) is None
+
+
+def test_old_exit_and_loss_of_a_working_standby_are_no_failed_attempts() -> None:
+    reconciler = Reconciler()
+    for state in (EngineState.SYNCING, EngineState.SYNCING, EngineState.PROTECTED, EngineState.PEER_LOST):
+        reconciler.step(view(PAIRED, engine=engine(state), engine_exit=Failure(1, REFUSAL)), 0)
+        assert reconciler.last_failure(UUID) is None
+
+
+def test_primary_that_is_killed_during_its_sync_is_a_failed_attempt() -> None:
+    reconciler = Reconciler()
+    reconciler.step(view(PAIRED), 0)
+    reconciler.completed(a.StartEngine(UUID, SPEC), None, 1)
+    reconciler.step(view(PAIRED), 2)
+    assert "engine-failed" in str(reconciler.last_failure(UUID))

@@ -460,7 +460,7 @@ def test_inspect_reports_type_and_state_of_the_domain(
     monkeypatch.setattr(xl, "configuration", lambda _: xl.XlConfig.of(xl_config("pvh")))
     assert "was tested in the lab" in hypervisor.check_release().message
     facts = hypervisor.inspect(info_of(), 0)
-    assert (facts.state, facts.engine, facts.eligibility[0].message) == ("running", None, "PVH")
+    assert (facts.state, facts.engine, facts.eligibility[0].message[:3]) == ("running", None, "PVH")
     hypervisor.pause(info_of())
     assert hypervisor.inspect(info_of(), 0).state == "paused"
     engine_state.store(tmp_path, engine_state.SavedEngineState(UUID, DOMID, identify()))

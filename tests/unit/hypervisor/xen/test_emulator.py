@@ -362,6 +362,12 @@ def test_guest_with_unsavable_device_is_refused(dom0: Dom0, start: Callable[...,
     assert model.runs
 
 
+def test_guest_suspends_itself_only_with_pv_drivers(dom0: Dom0, engine: Attached) -> None:
+    assert engine.domain.suspends_itself()
+    dom0.guest.drivers = 0
+    assert not engine.domain.suspends_itself()
+
+
 def test_guest_with_ahci_disk_is_refused_until_pv_drivers_load(dom0: Dom0, model: DeviceModel, tmp_path: Path) -> None:
     config = '{"c_info": {"type": "hvm"}, "b_info": {"type.hvm": {"hdtype": "ahci"}}}'
     info = replace(HVM, config={**HVM.config, "xl": config})

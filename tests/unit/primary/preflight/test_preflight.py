@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from checkpointd.primary.preflight.client import clock_ahead
 from checkpointd.primary.preflight.facts import Facts, PeerFacts, PrimaryConfig
 from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import exit_code, run_checks
+from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
 from checkpointd.util.check_result import CheckResult, Verdict, ok, refused
@@ -599,3 +601,32 @@ def test_policer_with_a_burst_below_two_intervals_warns() -> None:
     facts = with_guest(interval_ns=100_000_000, policers={"vif4.0": 10**7, "vif4.1": 10**9})
     result = result_of(facts, "policer")
     assert (result.verdict, "vif4.0" in result.message, "200 ms" in result.hint) == (Verdict.WARNING, True, True)
+
+
+WRAPPER = {"device_model": "/etc/xen/scripts/qemu-checkpointd"}
+
+
+@pytest.mark.parametrize(
+    ("settings", "itself", "kind", "codes"),
+    [
+        (WRAPPER, False, "virtio", set()),
+        (WRAPPER, True, "still suspends", {"pv-drivers-active", "possible-network-disk"}),
+        ({"type.hvm": {"hpet": "False"}}, False, "without active PV", {"no-hpet"}),
+        ({"type.hvm": {"hdtype": "ahci", "hpet": "True"}}, False, "without active PV", {"unsupported-settings"}),
+        ({"type.hvm": {"hdtype": "ahci", "hpet": "False"}}, True, "with PV", {"possible-network-disk"}),
+    ],
+)
+def test_hvm_guest_gets_only_the_advice_for_its_kind(
+    settings: dict[str, object], itself: bool, kind: str, codes: set[str]
+) -> None:
+    info = replace(INFO, config={"xl": json.dumps({"b_info": settings})})
+    vif = Device("vif", "0", "vif0", interface="vif4.0")
+    facts = with_guest(info=info, build=BuildInfo("hvm"), suspends_itself=itself, devices=(vif,))
+    assert kind in result_of(facts, "type").message
+    assert {each.code for each in run_checks(facts)} == {"ok", *codes}
+
+
+def test_suspend_advice_of_a_running_primary_is_a_warning() -> None:
+    facts = with_guest(engine=EngineFacts(1, True, "standby", suspend_advice=suspend_advice(10**8, 10**8)))
+    assert (result_of(facts, "suspend cost").code, exit_code(run_checks(facts))) == ("suspend-dominates", 0)
+    assert "guest-types.md" in result_of(GOOD, "type").hint

@@ -1,0 +1,45 @@
+"""Keeps the last failure to protect a guest across retries and terms, for `status`. Pure; times are nanoseconds."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from checkpointd.cluster.reports import DomainState, EngineState, GuestReport
+from checkpointd.daemon.failure import Failure
+from checkpointd.util.problem import Problem
+
+
+@dataclass(slots=True)
+class Attempts:
+    """The attempts of one guest's owner. No decision of the agent depends on them."""
+
+    last_failure: Failure | None = None  # since the guest was last protected or booted
+    _term: int = 0  # the adopted one; 0: this host does not run the guest as its owner
+    _protected_term: int = 0  # a failure in it is a loss of protection, and no failed attempt
+    _failed_term: int = 0
+    _exit: Failure | None = None  # the last one that was reported
+
+    @property
+    def has_failed_in_term(self) -> bool:
+        return self._failed_term == self._term
+
+    def observe(self, local: GuestReport, now: int) -> None:
+        """Take this host's report of the guest, in any role."""
+        if local.engine_exit and local.engine_exit != self._exit:
+            self._exit = local.engine_exit
+            self.failed(self._exit.problem, now)  # before `_term` is set, so that an old exit is ignored
+        stored = local.stored
+        self._term = stored.record.term if stored and stored.is_owner and local.domain is not DomainState.ABSENT else 0
+        if local.engine and local.engine.state is EngineState.PROTECTED:
+            self._protected_term = local.engine.term
+        if not self._is_attempting:
+            self.last_failure = None
+
+    def failed(self, problem: Problem, now: int) -> None:
+        """Record a refusal or a failure of the primary, of a standby or of a candidate."""
+        if self._is_attempting:
+            self.last_failure, self._failed_term = Failure(now, problem), self._term
+
+    @property
+    def _is_attempting(self) -> bool:
+        return self._term not in (0, self._protected_term)
