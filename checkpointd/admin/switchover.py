@@ -274,7 +274,8 @@ class _AgentMove:
             latest = self._cluster.poll(f"{self.name} has not moved yet") or survey
             self._cluster.withdraw_move(latest, uuid, target)
             problem = latest.report(self._owner.id, uuid).problem or now.detail
-            reason = problem if problem and not is_waiting(problem) else _REQUEST_ENDED
+            fallback = now.last_failure.problem if now.last_failure and not ended else _REQUEST_ENDED
+            reason = problem if problem and not is_waiting(problem) else fallback
             error = ClusterError(f"{self.name} has not moved to {target.name}. Its host is {now.host}. {reason}")
             if not ended:  # only the owner can rule that out
                 error.add_note("The request was withdrawn, but a handover that has already begun continues.")

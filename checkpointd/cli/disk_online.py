@@ -118,7 +118,6 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
     if primary is None:
         disks.grow(run_dir, uuid)
         result.changed = True
-        _report_sizes(run_dir, uuid)
     else:
         factor = daemons.tolerant_timeout_factor()
         _require_capacity(primary[0], wanted, factor)
@@ -131,6 +130,7 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
                     f"The primary has not grown the disks of {guest} in {RESIZE_TIMEOUT:g} s. Find the cause with "
                     f"`journalctl -u checkpointd-primary@{uuid}`, and retry."
                 )
+    _report_sizes(run_dir, uuid)  # a primary also does this, but only logs a failure
     for disk, size in wanted.items():
         result.line(f"{guest}: {disk} has grown from {sizes[disk].disk} to {size} bytes")
     if primary is not None:

@@ -257,6 +257,8 @@ class Procedure:
         their attempts keep failing.
         """
         guest = survey.guest(uuid)
+        if guest.state is GuestState.PROTECTED:
+            self._failures.pop(uuid, None)
         failures = self._failures.setdefault(uuid, RepeatedFailures(RETRY_PATIENCE * self._client.factor))
         if failures.observe(guest.last_failure, time.monotonic()):
             return True

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock, call
+from unittest.mock import MagicMock, Mock, call
 
 import pytest
 
@@ -336,6 +336,29 @@ def test_drain_whose_attempts_keep_failing_ends_with_the_cause(protected: FakeCl
     protected.late_until = protected.fails_until = math.inf
     code, output = protected.run("drain alpha")
     assert (code, NO_SPACE.message in output) == (14, True), output
+
+
+def test_failures_before_a_guest_was_protected_do_not_end_a_later_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(procedure, "time", clock := Mock())
+    command, survey = procedure.Procedure(Mock(factor=1), Mock(), Mock()), MagicMock()
+    for number in range(procedure.MIN_FAILURES):
+        clock.monotonic.return_value = number * procedure.RETRY_PATIENCE
+        for state, failure in ((GuestState.SYNCING, Failure(number, NO_SPACE)), (GuestState.PROTECTED, None)):
+            survey.guest.return_value = Mock(state=state, last_failure=failure, is_progressing=True)
+            assert not command.is_stuck(survey, WEB.uuid)
+
+
+def test_switchover_whose_attempts_keep_failing_ends_with_the_cause(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def step(uuid: str, guest: Guest) -> None:
+        protected.fails_until = math.inf
+        if (old := guest.record).standby:
+            protected.store.compare_and_swap(uuid, old, old.next(old.owner, None, Cause.STANDBY))
+
+    monkeypatch.setattr(protected, "_step", step)
+    code, output = protected.run("switchover web --to gamma")
+    assert (bool(code), NO_SPACE.message in output.partition("has not moved")[2]) == (True, True), output
 
 
 def test_protect_waits_for_a_long_sync_after_brief_failures(cluster: FakeCluster) -> None:
