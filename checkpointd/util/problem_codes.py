@@ -160,6 +160,7 @@ ProblemCode: TypeAlias = (
     ], "Client network has failed"]
     | Annotated[Literal[
         "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated",
+        "virtio-settings", "virtio-hotplug",
         "output-not-bufferable", "persistent-grants", "passthrough-device", "colo-needs-pvh",
         "colo-disk-not-replicated", "colo-backend-not-supported", "colo-vif-routed", "driver-domain", "xl-remus-buffer",
         "unknown-device", "disk-backend-missing", "tcx-program", "xdp-program", "interface-missing",

@@ -34,7 +34,7 @@ from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
 from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
-from checkpointd.hypervisor.xen.devices import device_model, disk_config, virtio
+from checkpointd.hypervisor.xen.devices import device_model, disk_config, virtio, virtio_config
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
@@ -266,8 +266,8 @@ class XenHypervisor:
 
     def report_disk_sizes(self, info: DomainInfo) -> None:
         """See Hypervisor. xen-blkback does this by itself."""
-        if _is_virtio(info):
-            sizes = {path: info.disks[disk] for path, disk in _disk_devices(info).items() if disk in info.disks}
+        if virtio_config.is_virtio(json.loads(info.restore_config)):
+            sizes = {path: info.disks[disk] for path, disk in virtio.disk_devices(info).items() if disk in info.disks}
             virtio.set_disk_sizes(Path(EMULATORS.decode(), f"qmp-libxl-{info.domid}"), sizes)
 
     def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
@@ -500,11 +500,9 @@ class XenHypervisor:
         prefix = f"Cannot protect domain {info.domid} ({info.name})."
         for problem in eligibility.problems(xl.XlConfig.of(str(info.config["xl"]))):
             raise UnsupportedGuestError(f"{prefix} {problem}")
-        if _is_virtio(info) and (names := self._detached_devices(info)):
-            raise UnsupportedGuestError(
-                f"{prefix} xl has detached {', '.join(names)}, but the guest keeps its virtio devices, so a failover "
-                "would fail. Shut down the guest, and start it with the devices that it needs."
-            )
+        with closing(Xenstore(self._libs)) as store:
+            if hotplug := virtio.check_hotplug(info, device_model.pid_of(store, info.domid)):
+                raise UnsupportedGuestError(f"{prefix} {hotplug}")
         if inspection.inspect_domain(info.domid, engine_attached=True).pod_pages:
             raise HypervisorError(
                 f"{prefix} Part of its memory is populated on demand, and reading that memory would populate it. "
@@ -517,15 +515,6 @@ class XenHypervisor:
                 f"{prefix} It was suspended by another program: a save or migration is running, or was interrupted. "
                 f"If none is running, resume the guest with `checkpointd recover --domid {info.domid} --force`."
             )
-
-    def _detached_devices(self, info: DomainInfo) -> list[str]:
-        with closing(Xenstore(self._libs)) as store:
-            pid = store.read(f"/local/domain/{info.domid}/image/device-model-pid")
-        try:
-            arguments = Path(f"/proc/{pid}/cmdline").read_text(encoding="utf-8", errors="replace").split("\0")
-        except OSError:  # QEMU has exited, which XenDomain reports
-            return []
-        return virtio.detached(arguments, info.restore_config, _disk_devices(info))
 
     def _is_paused(self, info: DomainInfo) -> bool:
         """Raises NoSuchDomainError if the domid no longer belongs to this guest."""
@@ -546,22 +535,6 @@ def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:
         return False
     pid = device_model.pid_of(store, domain.domain)
     return pid != 0 and is_exiting(pid)
-
-
-def _is_virtio(info: DomainInfo) -> bool:
-    build = json.loads(info.restore_config).get("b_info", {})
-    return bool(build.get("device_model") == permissions.VIRTIO_DEVICE_MODEL)
-
-
-def _disk_devices(info: DomainInfo) -> dict[str, str]:
-    """Return the guest's replicated disks, also detached ones, by the path that QEMU opens. Raises HypervisorError."""
-    prefix = dm.device_name(info.uuid, "")
-    try:
-        return {dm.path_of(dm.number(name)): name.removeprefix(prefix) for name in dm.names(prefix)}
-    except OSError as error:
-        raise HypervisorError(
-            f"Cannot list the disks of domain {info.domid}: {error}. Check `dmsetup ls --tree`, then retry."
-        ) from error
 
 
 def _is_shell(info: DomainInfo) -> bool:

@@ -16,10 +16,12 @@ from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE, DomainFacts, E
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.core.versions import XenVersion
+from checkpointd.hypervisor.xen.devices import device_model, virtio
 from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices, devices_of
 from checkpointd.hypervisor.xen.devices.vifs import obstacles_for, policers_for
+from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.recovery import engine_state
-from checkpointd.hypervisor.xen.toolstack import autostart, permissions, xl
+from checkpointd.hypervisor.xen.toolstack import autostart, xl
 from checkpointd.hypervisor.xen.toolstack.eligibility import (
     CHECK_NAMES,
     SMALLER_P2M,
@@ -64,6 +66,7 @@ class GuestFacts:
     policers: dict[str, int] = field(default_factory=dict, kw_only=True)
     drivers: tuple[str, ...] = ()  # the PV driver versions that a Windows guest reports
     suspends_itself: bool = True  # False: it is an HVM guest without active PV drivers, which Xen stops
+    hotplug_problem: Problem | None = None  # see virtio.check_hotplug()
 
     @property
     def settings(self) -> dict[str, Any]:
@@ -87,6 +90,7 @@ def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
         suspend = store.read(f"/local/domain/{info.domid}/control/feature-suspend")
         drivers = f"/local/domain/{info.domid}/drivers"
         named = tuple(store.read(f"{drivers}/{number}") or "" for number in store.list(drivers))
+        hotplug = virtio.check_hotplug(info, device_model.pid_of(store, info.domid))
     finally:
         store.close()
     return GuestFacts(
@@ -103,6 +107,7 @@ def gather(libs: Any, info: DomainInfo, run_dir: Path) -> GuestFacts:
         missing_modules(),
         named,
         policers=policers_for(info.domid, devices),
+        hotplug_problem=hotplug,
         suspends_itself=config.kind != "hvm"
         or bool(check(lib.xen_can_self_suspend(libs, info.domid), f"Cannot query domain {info.domid}")),
     )
@@ -152,12 +157,14 @@ def _eligibility(domain: GuestFacts) -> Iterator[CheckResult]:
         yield _guest_type(domain)
     for problem in unsupported:
         yield refused(CHECK_NAMES[problem.code], problem.code, problem.message, problem.hint, UnsupportedGuestError)
+    if hotplug := domain.hotplug_problem:
+        yield refused("device", hotplug.code, hotplug.message, hotplug.hint, UnsupportedGuestError)
     if p2m := domain.info.p2m_problem:
         yield refused("address space", p2m.code, p2m.message, SMALLER_P2M, UnsupportedGuestError)
 
 
 def _guest_type(domain: GuestFacts) -> CheckResult:
-    has_wrapper = domain.settings.get("device_model") == permissions.VIRTIO_DEVICE_MODEL
+    has_wrapper = domain.settings.get("device_model") == VIRTIO_DEVICE_MODEL
     if not domain.suspends_itself:
         if has_wrapper:
             return ok("type", "HVM with virtio devices. Xen stops it for each checkpoint.")

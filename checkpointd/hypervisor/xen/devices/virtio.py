@@ -3,34 +3,54 @@
 from __future__ import annotations
 
 import json
-import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from io import BufferedRWPair
 from pathlib import Path
 from typing import Any, Final
 
+from checkpointd.devices.block import dm
+from checkpointd.hypervisor.xen.devices import virtio_config
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.problem import Problem
 
 QMP_TIMEOUT: Final = 60.0  # s for each reply; a resize waits for the disk's requests in flight
 _REPLY_MAX: Final = 1 << 20  # bytes; query-block returns about 1 KiB per disk
-# Arguments of QEMU, from libxl and deploy/xen/qemu-checkpointd.
-_NIC: Final = re.compile(r"virtio-net(?:-pci)?,id=nic(\d+),")
-_DRIVE: Final = re.compile(r"file=([^,]+),")
 
 
-def detached(arguments: Sequence[str], config: str, devices: Mapping[str, str]) -> list[str]:
-    """Return the names of the disks and NICs that QEMU has in its `arguments`, but `config` (libxl's JSON) has lost.
-    `devices`: the name of each replicated disk, by the path of its device.
+def check_hotplug(info: DomainInfo, pid: int) -> Problem | None:
+    """Return a problem if xl has attached or detached devices of a virtio guest. `pid`: of its QEMU. Raises
+    HypervisorError.
     """
-    fields = json.loads(config)
-    configured = {
-        *(disk["vdev"] for disk in fields.get("disks", ())),
-        *(f"vif{nic.get('devid', 0)}" for nic in fields.get("nics", ())),
-    }
-    used = [devices[found[1]] for found in map(_DRIVE.match, arguments) if found and found[1] in devices]
-    used += [f"vif{found[1]}" for found in map(_NIC.match, arguments) if found]
-    return [name for name in used if name not in configured]
+    config = json.loads(info.restore_config or "{}")
+    if not virtio_config.is_virtio(config) or any(virtio_config.corrections(config)):
+        return None
+    try:
+        command = Path(f"/proc/{pid}/cmdline").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        command = ""
+    if not command:  # QEMU has exited, which XenDomain reports
+        return None
+    if names := virtio_config.changed_devices(config, command.split("\0"), disk_devices(info)):
+        return Problem(
+            "virtio-hotplug",
+            f"xl has attached or detached {', '.join(names)}, but a virtio guest keeps the devices with which it was "
+            "started. A failover could fail or lose writes.",
+            "Detach what was added, or shut down the guest and start it with the devices that it needs.",
+        )
+    return None
+
+
+def disk_devices(info: DomainInfo) -> dict[str, str]:
+    """Return the guest's replicated disks, also detached ones, by the path that QEMU opens. Raises HypervisorError."""
+    prefix = dm.device_name(info.uuid, "")
+    try:
+        return {dm.path_of(dm.number(name)): name.removeprefix(prefix) for name in dm.names(prefix)}
+    except OSError as error:
+        raise HypervisorError(
+            f"Cannot list the disks of domain {info.domid}: {error}. Check `dmsetup ls --tree`, then retry."
+        ) from error
 
 
 def set_disk_sizes(monitor: Path, sizes: Mapping[str, int]) -> None:

@@ -22,8 +22,8 @@ from typing import Any, Final
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.xen.core.context import CPU_RECORD, CheckpointContext, cpu_policy, entries
 from checkpointd.hypervisor.xen.core.lib import check, ffi, lib
+from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.scratch.domain import MEMORY, ScratchDomain
-from checkpointd.hypervisor.xen.toolstack.permissions import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.toolstack.stub_kernel import stub_kernel
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
 from checkpointd.util.problem import Problem, ProblemCode
 
 
@@ -176,6 +177,7 @@ CHECK_NAMES: Final = {
     "nested-virtualization": "nested virtualization",
     "altp2m": "altp2m",
     "unsupported-settings": "settings",
+    "virtio-settings": "settings",
     "no-start-gate": "start gate",
 }
 
@@ -192,6 +194,7 @@ class BuildInfo:
     traditional: bool = False  # the device model is qemu-xen-traditional
     unsupported: tuple[str, ...] = ()  # devices and settings that are not on the allow-list
     ungated: bool = False  # the guest has a network, and none of its hotplug scripts calls the start gate
+    virtio_corrections: tuple[str, ...] = ()  # see virtio_config.corrections()
 
 
 def problems(build: BuildInfo) -> list[Problem]:
@@ -259,6 +262,12 @@ def rules(build: BuildInfo) -> tuple[tuple[bool, Problem], ...]:
             f"The guest's configuration has {', '.join(build.unsupported)}. The I/O or state of these settings would "
             "bypass the checkpoints, or their behaviour in a failover is unknown.",
             remove("these settings"),
+        ),
+        rule(
+            bool(build.virtio_corrections),
+            "virtio-settings",
+            "With this configuration, a virtio guest does not start, or has missing or unsupported devices.",
+            f"{' '.join(build.virtio_corrections)} Then restart the guest. See {GUEST_TYPES_PAGE}.",
         ),
         rule(
             build.ungated,

@@ -19,9 +19,8 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
 from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
+from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.util.errors import HypervisorError
-
-VIRTIO_DEVICE_MODEL: Final = "/etc/xen/scripts/qemu-checkpointd"  # the installed deploy/xen/qemu-checkpointd
 
 _PLAIN: Final = r"[^/,\x00-\x1f]*"  # neither a path nor a list of QEMU options
 _TEXT: Final = r"[^\x00]*"  # passed to the guest, or as a separate argument

@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.devices.net.uplink import Attachment, Bridged, Routed
+from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.toolstack import permissions
 from checkpointd.hypervisor.xen.toolstack.installation import XenPaths, installed
 from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run, vif_script
@@ -177,7 +178,7 @@ def _device_model(fields: Fields) -> Iterator[Requirement]:
         return
     if override := build.get("device_model"):
         yield Requirement(f"a working device model {override}", lambda root: _runs(_below(root, str(override))))
-    if override and override != permissions.VIRTIO_DEVICE_MODEL:
+    if override and override != VIRTIO_DEVICE_MODEL:
         yield Requirement(f"device model {override} loads the saved device state")
     else:  # the hosts compare the versions of this one
         yield Requirement("a working QEMU (Debian: qemu-system-xen)", lambda root: _runs(_qemu(root)))

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.xen.devices import virtio_config
 from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 from checkpointd.hypervisor.xen.toolstack.eligibility import BuildInfo, unsupported
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError
@@ -51,6 +52,7 @@ class XlConfig(BuildInfo):
             traditional=build.get("device_model_version") == "qemu_xen_traditional",
             unsupported=unsupported(config),
             ungated=_bypasses_start_gate(config),
+            virtio_corrections=tuple(virtio_config.corrections(config)),
             text=text,
             max_pages=int(build.get("max_memkb", 0)) * 1024 // PAGE_SIZE,
             vcpus=int(build.get("max_vcpus", 1)),

@@ -4,39 +4,48 @@ from __future__ import annotations
 
 import json
 import os
+import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.admin import daemons
+from checkpointd.cli import disk_online
+from checkpointd.cli.result import Result
 from checkpointd.cluster.local import resource_manager
 from checkpointd.cluster.local.resource_manager import LocalHost
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.reports import GuestReport, HostReport
+from checkpointd.devices.block import dm
+from checkpointd.devices.block.capture import resize
 from checkpointd.devices.net import state as output_state
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
-from checkpointd.hypervisor.xen import inspection
+from checkpointd.hypervisor.xen import inspection, preflight
 from checkpointd.hypervisor.xen.core import lib as xen
 from checkpointd.hypervisor.xen.core import versions
+from checkpointd.hypervisor.xen.devices import virtio
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl, xl_log
 from checkpointd.hypervisor.xen.toolstack.last_domain import RECREATE_TIMEOUT, LastDomains
+from checkpointd.primary import main as primary_main
 from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
-from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError
+from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, identify
 from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.local_host import POLL
 from tests.support.fakes.scripts import script
-from tests.support.fakes.xl_configs import xl_config
+from tests.support.fakes.xl_configs import disk, virtio_config, xl_config
 from tests.support.processes import until
 
 NAME = f"/local/domain/{DOMID}/name"
@@ -541,3 +550,67 @@ def test_prepare_standby_creates_volume_only_if_all_checks_pass(
     assert refusal() == "requirements-missing"
     monkeypatch.setattr(requirements, "missing", lambda *_: [])
     assert refusal() is None
+
+
+@pytest.fixture
+def virtio_guest(hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch) -> DomainInfo:
+    """A virtio guest whose disk xvda is /dev/dm-1."""
+    info = replace(info_of(), config={"xl": virtio_config({"disks": [disk("xvda")]})}, disks={"xvda": 8192})
+    monkeypatch.setattr(hypervisor, "find", lambda **_: info)
+    monkeypatch.setattr(dm, "names", lambda prefix: [f"{prefix}xvda"])
+    monkeypatch.setattr(dm, "number", lambda _: (253, 1))
+    monkeypatch.setattr(dm, "path_of", lambda number: f"/dev/dm-{number[1]}")
+    return info
+
+
+def test_check_and_engine_refuse_a_virtio_guest_whose_qemu_has_a_detached_device(
+    dom0: Dom0, hypervisor: XenHypervisor, virtio_guest: DomainInfo, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def is_refused_by_check() -> bool:
+        return any(each.code == "virtio-hotplug" for each in hypervisor.inspect(virtio_guest, 1).eligibility)
+
+    monkeypatch.setattr(xl, "configuration", lambda _: xl.XlConfig.of(virtio_guest.restore_config))
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: Mock(pod_pages=0, dirty_log_problem=None))
+    monkeypatch.setattr(preflight, "missing_modules", tuple)
+    arguments = "file=/dev/dm-1,if=none,id=disk0,", "virtio-net,id=nic0,netdev=", "virtio-net,id=nic1,netdev="
+    command = "sh", "-c", "echo; read line", *arguments
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as qemu:
+        assert qemu.stdout is not None
+        qemu.stdout.readline()  # /proc has the arguments only after the exec is complete
+        dom0.put(DEVICE_MODEL, str(qemu.pid))
+        assert is_refused_by_check()
+        with pytest.raises(UnsupportedGuestError, match="detached vif1, but"):
+            hypervisor.attach(DOMID)
+    dom0.put(DEVICE_MODEL, NO_PROCESS)
+    assert not is_refused_by_check()
+
+
+@pytest.fixture
+def failing_resize(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Replaces virtio.set_disk_sizes()."""
+    monkeypatch.setattr(resize, "grow", lambda *_: {})
+    monkeypatch.setattr(virtio, "set_disk_sizes", failing := Mock(side_effect=HypervisorError("old sizes")))
+    return failing
+
+
+def test_primary_continues_if_qemu_rejects_the_new_disk_sizes(
+    hypervisor: XenHypervisor, virtio_guest: DomainInfo, failing_resize: Mock, tmp_path: Path
+) -> None:
+    assert primary_main._resize(hypervisor, tmp_path, replace(virtio_guest, disks={"xvda": 4096})) == virtio_guest
+    hypervisor.report_disk_sizes(replace(virtio_guest, config={"xl": xl_config("hvm")}))
+    failing_resize.assert_called_once_with(Path(xen.EMULATORS.decode(), f"qmp-libxl-{DOMID}"), {"/dev/dm-1": 8192})
+
+
+@pytest.mark.usefixtures("virtio_guest", "failing_resize")
+@pytest.mark.parametrize(("has_primary", "size"), [(False, 4096), (True, 4096), (True, 8192)])
+def test_disk_resize_fails_if_qemu_rejects_the_new_disk_sizes(
+    hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, size: int, *, has_primary: bool
+) -> None:
+    sizes = [{"xvda": Mock(disk=each, volume=8192)} for each in (size, 8192)]
+    monkeypatch.setattr(resize, "sizes", Mock(side_effect=sizes))
+    monkeypatch.setattr(daemons, "find", lambda *_: (Mock(), Mock()) if has_primary else None)
+    monkeypatch.setattr(disk_online, "choose_hypervisor", lambda *_: hypervisor)
+    for name in ("choose_backend", "send_command", "_require_capacity"):
+        monkeypatch.setattr(disk_online, name, Mock())
+    with pytest.raises(HypervisorError, match="old sizes"):
+        disk_online.resize(tmp_path, "web", Result())

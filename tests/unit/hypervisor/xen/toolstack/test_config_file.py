@@ -106,6 +106,7 @@ REFUSED = {
     "PV guests": lambda it: it.parsed["c_info"].update(type="pv"),
     "Remove `maxmem`": lambda it: it.parsed["b_info"].update(max_memkb=1 << 20),
     "needs another 864": lambda it: it.parsed["b_info"].update(max_memkb=1 << 20, target_memkb=1 << 20),
+    "model=virtio-net": lambda it: it.parsed["b_info"].update(device_model="/etc/xen/scripts/qemu-checkpointd"),
     "as root": lambda it: it.parsed["b_info"].update(bootloader="/root/program"),
     "requires bridge guests": lambda it: it.missing.append("bridge guests"),
     "cannot be replicated": lambda it: it.parsed["disks"][0].pop("script"),

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.toolstack import requirements
-from checkpointd.hypervisor.xen.toolstack.permissions import VIRTIO_DEVICE_MODEL
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
 

@@ -1,0 +1,67 @@
+"""deploy/xen/qemu-checkpointd, with the arguments of libxl and the real QEMU."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.rigs import device_model
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
+
+MACHINE = "-machine", "pc,accel=qtest,suppress-vmdesc=on"
+NIC = "-device", "virtio-net,id=nic0,netdev=net0,mac=00:16:3e:00:00:02", "-netdev", "hubport,id=net0,hubid=0"
+
+
+def run(*arguments: str, monitor: str = "") -> subprocess.CompletedProcess[str]:
+    command = [str(ROOT / "deploy/xen/qemu-checkpointd"), "-nodefaults", "-display", "none", "-monitor", "stdio"]
+    return subprocess.run(
+        [*command, *arguments], input=f"{monitor}\nquit\n", capture_output=True, text=True, check=False
+    )
+
+
+def volume(path: Path) -> Path:
+    path.write_bytes(bytes(4096))
+    return path
+
+
+def test_disks_become_uncached_virtio_disks_and_a_cdrom_stays(tmp_path: Path) -> None:
+    first, second, last = (volume(tmp_path / name) for name in ("first", "with * and space", "last"))
+    result = run(
+        *MACHINE,
+        *NIC,
+        *("-drive", f"file={second},if=ide,index=1,media=disk,format=raw,cache=writeback"),
+        *device_model.ide_disk(str(first)),
+        *("-drive", "if=ide,index=2,readonly=on,media=cdrom,id=ide-5632"),
+        *("-drive", f"file={last},id=scsi0-hd15,format=raw,if=none,readonly=on,cache=writeback"),
+        *("-device", "scsi-hd,drive=scsi0-hd15,scsi-id=15"),
+        monitor="info block\ninfo qtree",
+    )
+    assert result.returncode == 0, result.stderr
+    drives = re.findall(
+        r"(?m)^(\S+) \(#block\d+\): (.*) \(raw.*\n.*\n +Cache mode: +writethrough$", result.stdout
+    )
+    assert dict(drives) == {"disk0": str(first), "disk1": str(second), "scsi0-hd15": str(last)}
+    assert sorted(re.findall(r"scsi-id = (\d+)", result.stdout)) == ["0", "1", "15"]
+    legacy = re.findall(r"(?s)dev: virtio-(\w+)-pci.*?disable-modern = (\w+)", result.stdout)
+    assert dict(legacy) == {"scsi": "false", "net": "true"}
+    assert "ioeventfd = true" not in result.stdout
+    assert re.findall(r"dev: (ide-\w+)", result.stdout) == ["ide-cd"]
+
+
+@pytest.mark.parametrize("name", ["xenfv", "virtio-net", "$(exit 1) *"])
+def test_other_arguments_are_unchanged(name: str) -> None:
+    assert f"\n{name}\n" in run(*MACHINE, "-name", name, monitor="info name").stdout
+
+
+@pytest.mark.parametrize(
+    ("arguments", "remedy"),
+    [(("-machine", "xenfv,suppress-vmdesc=on"), "xen_platform_pci=0"), (("-device", "ahci,id=ahci0"), "hdtype")],
+)
+def test_incomplete_configuration_starts_no_guest(arguments: tuple[str, ...], remedy: str) -> None:
+    result = run(*arguments)
+    assert (result.returncode, result.stdout, remedy in result.stderr) == (1, "", True)
