@@ -61,6 +61,7 @@ def record(output: Path, failures: int) -> None:
     if found := results.read(output):
         report.write_section("real_guest", origin(one.commit for one in found.values()) + results.client_table(found))
         report.write_section("real_guest_cost", results.cost_table(found))
+        report.write_section("guest_types", origin(one.commit for one in found.values()) + results.type_table(found))
         results.draw(found, PLOT)
     if busy := results.read_workloads(output):
         report.write_section("workloads", origin(one.commit for one in busy.values()) + results.workload_table(busy))
@@ -98,8 +99,8 @@ def main(arguments: Sequence[str]) -> int:
     found = results.read(args.into / "results.json")
     results.draw(found, args.into / "plot.png")
     workloads = results.workload_table(results.read_workloads(args.into / "results.json"))
-    tables = results.client_table(found), results.cost_table(found), workloads, results.differences(earlier, found)
-    sys.stdout.write("\n".join(tables))
+    tables = results.client_table(found), results.type_table(found), results.cost_table(found), workloads
+    sys.stdout.write("\n".join([*tables, results.differences(earlier, found)]))
     log(f"wrote results.json and plot.png in {args.into}; failed trials: {failures}")
     if args.record:
         record(args.into / "results.json", failures)

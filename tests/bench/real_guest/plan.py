@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import NamedTuple
 
-from tests.support.lab.database import DATABASE
+from tests.support.lab.database import DATABASE, VIRTIO_DATABASE
 
-PVH, HVM, MINIMAL_HVM, BUSY = "PVH", "HVM", "minimal HVM", "busy"
+PVH, VIRTIO, HVM, MINIMAL_HVM, BUSY = "PVH", "virtio", "HVM", "minimal HVM", "busy"
 GUESTS = {
     PVH: DATABASE,
+    VIRTIO: VIRTIO_DATABASE,
     HVM: replace(DATABASE, hvm=True),
     MINIMAL_HVM: replace(
         DATABASE,
@@ -24,15 +25,19 @@ METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms"
 SUSPEND_ONLY, XL_REMUS = "suspend only", "xl remus"  # baselines at 100 ms; neither buffers output or replicates disks
 IDLE, INSIDE = "idle", "pgbench inside"
 TRANSACTION, STATEMENTS, HTTPS, SSH, DOWNLOAD = "one request", "by statement", "HTTPS", "SSH login", "download"
+THREADS = "one request, 1,000 idle threads"
 # The numbers of clients, by load. Loads that open connections come last, because they make COLO fall back to Remus.
 CLIENTS = {
     IDLE: (0,),
     INSIDE: (4,),
+    THREADS: (1,),
     **dict.fromkeys((TRANSACTION, STATEMENTS, HTTPS), (1, 4, 32)),
     **dict.fromkeys((SSH, DOWNLOAD), (1,)),
 }
 LOADS = [(load, clients) for load, counts in CLIENTS.items() for clients in counts]
 COST_LOADS = [(IDLE, 0), (INSIDE, 4), (TRANSACTION, 4)]  # for which the cost of a checkpoint is reported
+# For which the two recommended types of guest are compared.
+TYPE_LOADS = [(TRANSACTION, 1), (THREADS, 1), (TRANSACTION, 4), (STATEMENTS, 1), (INSIDE, 4)]
 # The programs of the script `workload`, each with the unit of its rate, and the work that makes one such unit.
 WORKLOADS = {
     "xz": ("KiB/s", 1 << 10),
@@ -55,6 +60,7 @@ CASES = [
     *(Case(PVH, SUSPEND_ONLY, *load) for load in COST_LOADS),
     *(Case(PVH, method, *load) for method in (DEFAULT, FIXED, COLO) for load in LOADS),
     *(Case(PVH, XL_REMUS, *load) for load in COST_LOADS),  # last, because it cannot be stopped cleanly
+    *(Case(VIRTIO, method, *load) for method in (UNPROTECTED, DEFAULT) for load in TYPE_LOADS),
     *(Case(guest, method, *load) for guest in (HVM, MINIMAL_HVM) for method in (DEFAULT, FIXED) for load in COST_LOADS),
     *(Case(BUSY, method, load, 1) for method in (UNPROTECTED, DEFAULT) for load in WORKLOADS),
 ]

@@ -20,7 +20,9 @@ from tests.bench.real_guest.plan import (
     LOADS,
     METHODS,
     PVH,
+    TYPE_LOADS,
     UNPROTECTED,
+    VIRTIO,
     WORKLOADS,
     Case,
 )
@@ -133,6 +135,16 @@ def client_table(trials: dict[Case, Trial]) -> str:
     return _markdown(["load"], ["clients", *METHODS], [row for row in rows if any(row[2:])])
 
 
+def type_table(trials: dict[Case, Trial]) -> str:
+    """Return the results of the virtio guest beside those of the PVH guest, in Markdown."""
+    columns = [(guest, method) for method in (UNPROTECTED, DEFAULT) for guest in (PVH, VIRTIO)]
+    rows = [
+        [load, str(clients), *(summary(trials.get(Case(*column, load, clients))) for column in columns)]
+        for load, clients in TYPE_LOADS
+    ]
+    return _markdown(["load"], ["clients", *map(", ".join, columns)], [row for row in rows if any(row[2:])])
+
+
 def cost_table(trials: dict[Case, Trial]) -> str:
     """Return the cost of the checkpoints in Markdown. `kept` relates to the unprotected PVH guest."""
     rows = []
@@ -149,7 +161,7 @@ def cost_table(trials: dict[Case, Trial]) -> str:
                 f"{trial.guest_share:.0%}",
             ]
             for case, trial in trials.items()
-            if (case.load, case.clients) == load
+            if (case.load, case.clients) == load and case.guest != VIRTIO  # whose probe cannot detect checkpoints
         ]
     numbers = (
         *("epochs/s", "transactions/s", "kept", "stall in the guest, ms", "reported pause, ms"),

@@ -29,7 +29,7 @@ from tests.support.lab.guests import ADDRESS
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, SUITES, LabError, Place
 from tests.support.lab.requirements import run
-from tests.support.lab.rig import PROTECT_LIMIT, Rig, RunningGuest
+from tests.support.lab.rig import CONSOLE_FILE, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import CARD, Wire
 from tests.support.lab.tellers import PSQL
 
@@ -79,8 +79,9 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
         provision.provision((a, b), log)
         daemons.exchange_keys(a, b)
         _make_drive(image, directory / "drive")
+        database.make_bootable(directory / "drive", a)
         for host in (a, b):
-            run("truncate", f"--size={DISK_BYTES}", directory / host.name)
+            run("truncate", "--reference", directory / "drive", directory / host.name)
             stack.enter_context(database.plugged_in(host, directory / host.name))
             stack.callback(host.pull_plug)  # a drive that is in use cannot be detached
         wire = stack.enter_context(Wire(place))
@@ -90,16 +91,10 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
 
 def _make_drive(image: Path, drive: Path) -> None:
     """Copy the guest's file system, and add the benchmark's programs."""
-    programs = [HERE / name for name in ("measure", "workload", "service.js")]
-    for source in HERE.glob("*.c"):
-        programs.append(drive.with_name(source.stem))
-        run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-pthread", "-o", programs[-1], source)
     shutil.copyfile(image, drive)
-    for program in programs:
-        path = f"/usr/local/bin/{program.name}"
-        mode = "0104755" if program.name == "probe" else "0100755"  # SCHED_FIFO requires root
-        for command in (f'write "{program}" {path}', f"set_inode_field {path} mode {mode}"):
-            run("debugfs", "-w", "-R", command, drive)
+    for name in ("measure", "workload", "service.js", "threads.c"):
+        database.add_program(drive, HERE / name)
+    database.add_program(drive, HERE / "probe.c", 0o4755)  # SCHED_FIFO requires root
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +139,7 @@ class Hosts:
 def _start_secondary(rig: Rig) -> None:
     rig.assign(UUID, DRIVE, discard=True)
     # This fence always fails, so a heartbeat timeout costs one trial, and not host a.
-    daemons.start(rig.b, "secondary", "secondary", f"--listen={rig.b.address}", "--fence-command=false")
+    daemons.start(rig.b, "secondary", "secondary", f"--listen={rig.b.address}", "--fence-command=false", CONSOLE_FILE)
 
 
 @contextmanager
@@ -234,7 +229,15 @@ class Bench:
 
     def measure(self, case: Case) -> Trial | WorkloadTrial:
         """Run a load under the current method, and measure it."""
-        return self._measure_workload(case) if case.guest == BUSY else self._measure_database(case)
+        if case.guest == BUSY:
+            return self._measure_workload(case)
+        if case.load != plan.THREADS:
+            return self._measure_database(case)
+        # The program replies once it has all threads, and exits at the end of its input.
+        self._shell("({ echo; sleep 1d; } | /usr/local/bin/threads &) | head -n 1")
+        trial = self._measure_database(case)
+        self._shell("/bin/busybox killall sleep")
+        return trial
 
     def _measure_workload(self, case: Case) -> WorkloadTrial:
         state, window = self._report()[0], WORKLOAD_WINDOWS[case.method]
@@ -254,7 +257,7 @@ class Bench:
         with self._clients_outside(case) as outside:
             console.clear()
             command = f"/usr/local/bin/measure {warm_up} {window} {case.clients if case.load == INSIDE else ''}"
-            self._sql(f"COPY (SELECT WHERE false) TO PROGRAM $$exec >&2; {command} &$$")  # prints to the console
+            self._shell(f"{command} &")
             console.wait_for("probe begin", WINDOW_LIMIT)
             before, begin = self.sample(), time.monotonic()
             probe = console.wait_for("probe end", WINDOW_LIMIT).text
@@ -286,6 +289,7 @@ class Bench:
         url = f"postgresql://postgres@{ADDRESS}/postgres?sslmode=disable"
         scripts = {
             plan.TRANSACTION: clients.pgbench("transaction", url, case.clients),
+            plan.THREADS: clients.pgbench("transaction", url, case.clients),
             plan.STATEMENTS: clients.pgbench("statements", url, case.clients),
             plan.HTTPS: clients.https(f"https://{ADDRESS}/10kB", case.clients),
             plan.SSH: clients.repeated(shlex.join([*database.ssh(self.rig.a.place), "true"])),
@@ -309,6 +313,10 @@ class Bench:
         ).out.split("\n", 1)
         values = _totals(text)
         return state, values["checkpointd_epoch_pause_seconds_sum"], values["checkpointd_epoch_pause_seconds_count"]
+
+    def _shell(self, command: str) -> None:
+        """Run a command in the guest. Its output goes to the console."""
+        self._sql(f"COPY (SELECT WHERE false) TO PROGRAM $$exec >&2; {command}$$")
 
     def _sql(self, statement: str) -> None:
         """Run a statement, and wait for its reply."""

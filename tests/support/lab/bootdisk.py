@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
 from typing import Final
 
 from tests.support.lab.requirements import EFI_LOADER, run
 
 SIZE: Final = 16  # MiB; kernel and ramdisk take 11
+SECTOR: Final = 512  # bytes
+MBR: Final = Path("/usr/lib/SYSLINUX/mbr.bin")  # loads the active partition
 # Boot loader configurations without a prompt: syslinux for BIOS, systemd-boot for UEFI.
 MENUS: Final = {
     "syslinux.cfg": "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n",
@@ -40,3 +43,13 @@ def make(path: Path, kernel: Path, ramdisk: Path, line: str) -> None:
         run("mcopy", "-i", path, menu, f"::{name}")
     menu.unlink()
     run("syslinux", "--install", path)
+
+
+def append_partition(drive: Path, partition: Path) -> None:
+    """Make a drive that holds only ext4 boot from an image of make(). ext4 leaves its first sector unused."""
+    first, count = (path.stat().st_size // SECTOR for path in (drive, partition))
+    entry = struct.pack("<B3xB3xII", 0x80, 0x0E, first, count)  # active, FAT16 with LBA
+    with drive.open("r+b") as file:
+        file.write(MBR.read_bytes().ljust(446, b"\0") + entry.ljust(64, b"\0") + b"\x55\xaa")
+        file.seek(first * SECTOR)
+        file.write(partition.read_bytes())

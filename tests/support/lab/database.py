@@ -7,14 +7,16 @@ drive, and an empty drive of the same size to host b, so that no emulated proces
 from __future__ import annotations
 
 import secrets
+import stat
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.lab import image, ramdisk, requirements
-from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, Guest
+from tests.support.lab import bootdisk, image, ramdisk, requirements
+from tests.support.lab.console import CONSOLES
+from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, VIRTIO_MODULES, VIRTIO_NIC, VIRTIO_SETTINGS, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, LabError, Place, digest
 from tests.support.lab.requirements import run
@@ -36,10 +38,12 @@ LEFT_OUT = (
 )
 SIZE = 432 << 20  # bytes; a quarter is free for the database's writes
 MODULES = ("xen-blkfront", "xen-netfront", "ext4")
+BUTTON_MODULES = ("button", "evdev")  # for `xl shutdown -F`
+KERNEL_LINE = f"quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init address={ADDRESS}/24"
 UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
 MEMORY = 192  # MiB
-BOOTED = 600.0  # s from `xl create` until the database accepts connections
+BOOTED = 900.0  # s from `xl create` until the database accepts connections
 UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
 
 
@@ -52,23 +56,27 @@ class DatabaseGuest(Guest):
     parameters: str = ""  # further ones of its kernel
 
     def config(self) -> str:
-        line = f"console=hvc0 quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init disk={DISK} address={ADDRESS}/24"
+        if self.virtio:
+            boot = f'{VIRTIO_SETTINGS}\nserial = "file:{CONSOLES}/guest-{self.name}.log"'
+        else:
+            line = f"console=hvc0 {KERNEL_LINE} disk={DISK} {self.parameters}"
+            boot = f'kernel = "/root/vmlinuz"\nramdisk = "/root/{self.name}.initrd"\nextra = "{line}"'
         return f"""
 name = "{self.name}"
 uuid = "{UUID}"
 type = "{"hvm" if self.hvm else "pvh"}"
-kernel = "/root/vmlinuz"
-ramdisk = "/root/{self.name}.initrd"
+{boot}
 memory = {MEMORY}
+vcpus = {self.vcpus}
 {TSC}
-vif = ["{self.vif},mac={MAC}"]
+vif = ["{self.vif},mac={MAC}{VIRTIO_NIC * self.virtio}"]
 disk = ["format=raw,vdev={DISK},access=rw,script=block-checkpointd,target={DRIVE}"]
-extra = "{line} {self.parameters}"
 {self.settings}
 """
 
 
 DATABASE = DatabaseGuest("database")
+VIRTIO_DATABASE = DatabaseGuest("database", hvm=True, pv_drivers=False, virtio=True)  # needs make_bootable()
 
 
 def ensure(
@@ -109,15 +117,45 @@ def ssh(place: Place, address: str = ADDRESS) -> list[str]:
     return ["ssh", "-F", "none", "-i", str(place.identity), *(f"-o{option}" for option in options), f"root@{address}"]
 
 
-def put_ramdisk(host: Machine) -> None:
-    """Install the guest's ramdisk on a running host."""
+def _image_of(host: Machine) -> Path:
     record = host.record
     assert record, host.name
+    return Path(record.facts["image"])
+
+
+@contextmanager
+def _ramdisk(host: Machine, *modules: str) -> Iterator[Path]:
+    """Provide a ramdisk for the host's kernel, in a temporary directory."""
     with tempfile.TemporaryDirectory() as directory:
         tree, initrd = Path(directory) / "tree", Path(directory) / f"{DATABASE.name}.initrd"
-        ramdisk.plant(tree, Path(record.facts["image"]) / "root", FILES / "init", MODULES)
+        ramdisk.plant(tree, _image_of(host) / "root", FILES / "init", modules)
         initrd.write_bytes(ramdisk.pack(tree))
+        yield initrd
+
+
+def put_ramdisk(host: Machine) -> None:
+    """Install the guest's ramdisk on a running host."""
+    with _ramdisk(host, *MODULES) as initrd:
         host.put("/root", initrd)
+
+
+def make_bootable(drive: Path, host: Machine) -> None:
+    """Extend a copy of the image by the boot partition of VIRTIO_DATABASE, with the kernel of a running host."""
+    line = f"xen_nopv tsc=reliable console=ttyS0,115200 {KERNEL_LINE} disk=sda"
+    with _ramdisk(host, *VIRTIO_MODULES, *BUTTON_MODULES, "ext4") as initrd:
+        partition = initrd.with_name("partition")
+        bootdisk.make(partition, _image_of(host) / "vmlinuz", initrd, line)
+        bootdisk.append_partition(drive, partition)
+
+
+def add_program(drive: Path, program: Path, mode: int = 0o755) -> None:
+    """Add a script to /usr/local/bin in a copy of the image. A C file is compiled first."""
+    if program.suffix == ".c":
+        source, program = program, drive.with_name(program.stem)
+        run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-pthread", "-o", program, source)
+    path = f"/usr/local/bin/{program.name}"
+    for command in (f'write "{program}" {path}', f"set_inode_field {path} mode 0{stat.S_IFREG | mode:o}"):
+        run("debugfs", "-w", "-R", command, drive)
 
 
 def built_in(drive: Path) -> list[str]:
@@ -153,5 +191,5 @@ def boot(rig: Rig, host: Machine, guest: DatabaseGuest = DATABASE) -> RunningGue
 
 
 def shut_down(rig: Rig, host: Machine) -> None:
-    host.ssh(f"xl shutdown -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
+    host.ssh(f"xl shutdown -F -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
     until(lambda: not rig.state(host, DATABASE.name), "xl has not destroyed the domain", FAILOVER_LIMIT)

@@ -21,6 +21,10 @@ MEMORY = 160  # MiB; the minimum for Debian's kernel, with some margin
 
 # QEMU's TSC is not invariant, so by default Xen emulates every read, and a guest that polls the clock does little else.
 TSC = 'tsc_mode="native"'
+# What docs/guide/guest-types.md recommends.
+VIRTIO_SETTINGS = 'device_model_override="/etc/xen/scripts/qemu-checkpointd"\nxen_platform_pci=0\nvga="none"\nvnc=0'
+VIRTIO_NIC = ",model=virtio-net"
+VIRTIO_MODULES = ("virtio_pci", "virtio_scsi", "sd_mod", "virtio_net")
 
 _TICK = re.compile(
     r"^tick (?P<number>\d+) uptime (?P<uptime>[\d.]+) checked (?P<checked>OK|CORRUPT) ops (?P<ops>\d+)"
@@ -101,6 +105,7 @@ class Guest:
     shim: bool = False  # a PV guest in Xen's PV shim
     hvm: bool = False  # with firmware and emulated devices; it boots from a disk
     pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks, NIC and serial port
+    virtio: bool = False  # without PV drivers: its disks and NIC are virtio devices
     ide: bool = False  # with PV drivers: boot from IDE instead of AHCI, so that it can be protected from the start
     uefi: bool = False  # of an HVM guest: use OVMF instead of SeaBIOS
 
@@ -109,7 +114,7 @@ class Guest:
         """Whether the guest's IDE disk chain-loads a SCSI disk with the kernel. SeaBIOS reads SCSI by DMA, but IDE by
         PIO, which takes 15 minutes on a slow machine.
         """
-        return not self.uefi and (self.ide or not self.pv_drivers)
+        return not (self.uefi or self.virtio) and (self.ide or not self.pv_drivers)
 
     def config(self) -> str:
         """Return the guest's configuration file for xl."""
@@ -119,7 +124,7 @@ class Guest:
         if self.network:
             # An HVM guest gets xl's default NIC, rtl8139. The e1000 driver reads about 60 registers every 2 s, which
             # is too slow under emulation.
-            lines.append(f"vif=['bridge=guests,mac={MAC}']")
+            lines.append(f"vif=['bridge=guests,mac={MAC}{VIRTIO_NIC * self.virtio}']")
         if self.store or self.hvm:
             lines.append(f"uuid='{STORE_UUID}'")
         return "\n".join([*lines, *(self._hvm_config() if self.hvm else self._pvh_config()), ""])
@@ -170,7 +175,9 @@ class Guest:
             lines.append(f"device_model_args={argv}")
         if self.uefi:
             lines.append('bios="ovmf"')
-        elif not self.chains:
+        if self.virtio:
+            lines.append(VIRTIO_SETTINGS)
+        elif not (self.uefi or self.chains):
             lines.append('hdtype="ahci"')  # which SeaBIOS reads by DMA
         if not self.pv_drivers:
             lines.append(

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.support.lab import ramdisk
+from tests.support.lab.guests import VIRTIO_MODULES
 from tests.support.lab.image import VENV
 from tests.support.lab.paths import GUEST_FILES, ROOT, digest
 from tests.support.lab.requirements import run
@@ -20,7 +21,7 @@ SOURCES = (
     *("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"),
     *("checkpointd", "primary", "secondary", "docs/reference/runbook.md"),
 )
-MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", "sd_mod")  # the last three for emulated devices
+MODULES = ("xen-netfront", "xen-blkfront", "8139cp", "ata_piix", *VIRTIO_MODULES)
 PACKAGES = "lib/python3*/site-packages"  # of VENV
 DISK_BLOCKS = 2048  # of 4 KiB: 8 MiB, too much to stay in the guest's page cache
 

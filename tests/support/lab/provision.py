@@ -20,6 +20,7 @@ STAMP = "/var/lib/lab-provisioned"  # identifies the installed versions; written
 GUEST_DIR = "/root"
 HOTPLUG = ROOT / "deploy/xen/block-checkpointd"
 OVS_SCRIPT = ROOT / "deploy/xen/vif-openvswitch-checkpointd"
+DEVICE_MODEL = ROOT / "deploy/xen/qemu-checkpointd"
 HOOK = ROOT / "deploy/xen/checkpointd.hook"
 
 
@@ -56,7 +57,7 @@ def _image(machine: Machine) -> Path:
 
 
 def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], None]) -> None:
-    content = f"{package.name} {guest.name} samples-{digest([TOOLS, HOTPLUG, HOOK], *SAMPLES.values())}"
+    content = f"{package.name} {guest.name} samples-{digest([TOOLS, HOTPLUG, DEVICE_MODEL, HOOK], *SAMPLES.values())}"
     if machine.ssh(f"cat {STAMP}", check=False).out == content:
         return
     log(f"host {machine.name}: installing checkpointd and the guest")
@@ -69,7 +70,7 @@ def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], 
             samples.append(path)
         machine.put(GUEST_DIR, guest / "initrd.gz", guest / "disk.img", *samples)
     machine.put("/usr/local/sbin", *TOOLS.iterdir())
-    machine.put("/etc/xen/scripts", HOTPLUG, OVS_SCRIPT)
+    machine.put("/etc/xen/scripts", HOTPLUG, OVS_SCRIPT, DEVICE_MODEL)
     machine.ssh("mkdir -p /etc/xen/scripts/vif-post.d")
     machine.put("/etc/xen/scripts/vif-post.d", HOOK)
     with package.open("rb") as files:

@@ -12,7 +12,7 @@ from typing import Any
 
 from checkpointd.util.closing import Closing
 from tests.support.lab import daemons, machine
-from tests.support.lab.console import TICK_LIMIT, Console, Follower
+from tests.support.lab.console import CONSOLES, TICK_LIMIT, Console, Follower
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.guests import ADDRESS, BOOT, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.image import VENV
@@ -44,6 +44,7 @@ COLO = (
     *("--mode", "colo", "--max-interval", "10m", "--ack-timeout", "10m", "--stall-timeout", "20m"),
     *("--heartbeat", "1s"),  # less work for dom0, whose processor also runs the guest
 )
+CONSOLE_FILE = f"--allow-guest-settings=serial=file:{CONSOLES}/*"  # for the log of a guest without PV drivers
 CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes
 REBOOT_LIMIT = 900.0  # s from a reboot until the guest is up and protected again

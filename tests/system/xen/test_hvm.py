@@ -15,10 +15,10 @@ import pytest
 
 from tests.support.lab.clients import Client, check_blocked_without_acks, check_no_rollback
 from tests.support.lab.console import CONSOLES
-from tests.support.lab.daemons import Daemon
+from tests.support.lab.daemons import LOGS, Daemon
 from tests.support.lab.disks import wait_disk_io
 from tests.support.lab.failover import Failover, lose_host
-from tests.support.lab.guests import Guest
+from tests.support.lab.guests import ADDRESS, Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.metrics import check_hot_pages
@@ -28,6 +28,7 @@ from tests.support.lab.switch import Wire
 
 DRIVERS = Guest("drivers", pages=256, rate=50, hvm=True, store=True, requests=8)
 EMULATED = replace(DRIVERS, name="emulated", pv_drivers=False)
+VIRTIO = replace(EMULATED, name="virtio", virtio=True, network=True)
 BOTH = pytest.mark.parametrize("guest", [pytest.param(DRIVERS, id="pv-drivers"), pytest.param(EMULATED, id="emulated")])
 FULL_ROUNDS = 3  # power failures of each guest in a campaign
 # On a slow machine a pause takes half a second, and each access to an emulated device 10 ms or more. With a shorter
@@ -131,6 +132,16 @@ def test_dma_of_an_emulated_disk_is_replicated(rig: Rig) -> None:
     the comparison must find differences.
     """
     running = create(rig, EMULATED)
+    assert differing_pages(rig, running) == 0
+    assert differing_pages(rig, running, "unlogged") > 0
+    rig.check_runs_on_a(running)
+
+
+def test_dma_and_rings_of_virtio_devices_are_replicated(rig: Rig) -> None:
+    """As above, while the guest also receives packets."""
+    running = create(rig, VIRTIO)
+    rig.a.ssh(f"ping -q -i 0.05 -s 4000 {ADDRESS} </dev/null >/dev/null 2>&1 & echo $! >{LOGS}/ping.pid")
+    assert rig.echoes(rig.a)
     assert differing_pages(rig, running) == 0
     assert differing_pages(rig, running, "unlogged") > 0
     rig.check_runs_on_a(running)
