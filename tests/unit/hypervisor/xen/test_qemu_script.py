@@ -42,9 +42,7 @@ def test_disks_become_uncached_virtio_disks_and_a_cdrom_stays(tmp_path: Path) ->
         monitor="info block\ninfo qtree",
     )
     assert result.returncode == 0, result.stderr
-    drives = re.findall(
-        r"(?m)^(\S+) \(#block\d+\): (.*) \(raw.*\n.*\n +Cache mode: +writethrough$", result.stdout
-    )
+    drives = re.findall(r"(?m)^(\S+) \(#block\d+\): (.*) \(raw.*\n.*\n +Cache mode: +writethrough$", result.stdout)
     assert dict(drives) == {"disk0": str(first), "disk1": str(second), "scsi0-hd15": str(last)}
     assert sorted(re.findall(r"scsi-id = (\d+)", result.stdout)) == ["0", "1", "15"]
     legacy = re.findall(r"(?s)dev: virtio-(\w+)-pci.*?disable-modern = (\w+)", result.stdout)
