@@ -137,7 +137,7 @@ def test_reverse_resync_after_one_percent_changed_reads_and_sends_at_most_three_
     hosts.save("new", 5)
     _, _, traffic = hosts.protect("secondary", "primary")
     assert hosts.volumes_are_equal()
-    assert 5 * REGION_BYTES <= traffic["read"] <= 0.03 * size
+    assert 0 < traffic["read"] <= 0.03 * size  # the changed regions are mostly holes, which are not read
     assert 0 < traffic["sent"] <= 0.03 * size
 
 
