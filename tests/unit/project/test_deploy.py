@@ -11,6 +11,7 @@ from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon import config, options
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
 from checkpointd.daemon.states import GUEST_STATES
+from checkpointd.hypervisor.xen.toolstack.lifecycle import AS_UNIT
 from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"
@@ -61,3 +62,11 @@ def test_units_use_existing_options_and_exit_codes(unit: str, cls: type[options.
     assert set(flags) <= set(options.rows(cls))
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.*)$", text, re.MULTILINE)
     assert {int(code) for code in codes.split()} <= set(exit_codes())
+
+
+def test_units_and_transient_units_disable_swap_and_core_dumps() -> None:
+    units = [unit.read_text().splitlines() for unit in DEPLOY.glob("systemd/*.service")]
+    assert units
+    for settings in (*units, [word.removeprefix("--property=") for word in AS_UNIT]):
+        assert {"MemorySwapMax=0", "LimitCORE=0:infinity", "CoredumpFilter=0", "UMask=0077"} <= set(settings)
+        assert "KillMode=process" in settings

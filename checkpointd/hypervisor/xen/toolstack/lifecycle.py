@@ -33,8 +33,9 @@ from checkpointd.util.spawn import module_command
 log = logging.getLogger(__name__)
 
 # Runs a command as a separate unit. Processes that outlive it, such as a QEMU disk backend, belong to the guest and
-# must not be killed.
-AS_UNIT: Final = ("systemd-run", "--quiet", "--pipe", "--wait", "--collect", "--property=KillMode=process")
+# must not be killed. It inherits nothing from this unit, so the settings that keep guest data private are repeated.
+_PROPERTIES: Final = ("KillMode=process", "MemorySwapMax=0", "LimitCORE=0:infinity", "CoredumpFilter=0", "UMask=0077")
+AS_UNIT: Final = ("systemd-run", "--quiet", "--pipe", "--wait", "--collect", *(f"--property={p}" for p in _PROPERTIES))
 # s; how long to wait for xl's monitor process or libvirt, which act as soon as xenstored reports the shutdown. Short,
 # because the guest is down in the meantime, but long enough for a busy dom0.
 MONITOR_TIMEOUT: Final = 3.0

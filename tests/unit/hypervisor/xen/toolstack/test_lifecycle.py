@@ -212,7 +212,7 @@ def test_run_under_systemd_uses_separate_unit(tmp_path: Path, monkeypatch: pytes
     script(tmp_path / "systemd-run", 'echo "$@"')
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     monkeypatch.setenv("INVOCATION_ID", "1")
-    words = "--quiet --pipe --wait --collect --property=KillMode=process"
+    words = " ".join(lifecycle.AS_UNIT[1:])
     assert lifecycle.run(("xl", "destroy", "4")) == f"{words} xl destroy 4\n"
     monkeypatch.delenv("INVOCATION_ID")
     assert lifecycle.run(("echo", "plain")) == "plain\n"
