@@ -116,6 +116,14 @@ def untested_irreversible_steps(document: Path) -> Iterator[str]:
             yield f"irreversible step without a test: {row}"
 
 
+def untested_promises(document: Path) -> Iterator[str]:
+    tables = re.findall(r"Promise \|.*\n.*\n((?:\|.*\n)+)", read(document))
+    for row in "".join(tables).splitlines() or ["(no table)"]:
+        tests = re.findall(r"\[`?(\w+)`?\]\((tests/\S+\.py)\)", row)
+        if not tests or not all((ROOT / file).exists() and f"\ndef {name}(" in read(file) for name, file in tests):
+            yield f"promise without a link to an existing test: {row}"
+
+
 def unlisted_pages(index: Path) -> Iterator[str]:
     for page in DOCUMENTS:
         below = page != index and page.is_relative_to(index.parent)
@@ -131,6 +139,7 @@ def long_front_page(document: Path) -> Iterator[str]:
 CHECKS = [
     *((document, check) for document in DOCUMENTS for check in (broken_citations, broken_links, long_lines)),
     (ROOT / "README.md", long_front_page),
+    (ROOT / "SECURITY.md", untested_promises),
     (ROOT / "docs/README.md", unlisted_pages),
     (ROOT / "docs/design/primary.md", wrong_module_list),
     (ROOT / "docs/design/secondary.md", wrong_module_list),
