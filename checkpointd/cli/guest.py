@@ -1,27 +1,19 @@
-"""checkpointd guest: run and manage embedded guests, or replay a guest's input logs."""
+"""checkpointd guest: run and manage embedded guests."""
 
 from __future__ import annotations
 
 import argparse
-import mmap
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 from uuid import UUID
 
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import units
 from checkpointd.daemon.config import NAMESPACE
-from checkpointd.daemon.options import integer
-from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason
+from checkpointd.hypervisor.base import DomainInfo, EndReason
 from checkpointd.util import selector
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, NoSuchDomainError, UsageError
-
-if TYPE_CHECKING:
-    from checkpointd.hypervisor.embedded.replay import MemoryDiff, ReplayedGuest
-
-DIFFERS = 1  # exit code of --compare
 
 DESCRIPTION = """\
 Run an embedded guest in the foreground: a small simulated machine with memory, a dirty log and a UDP address that
@@ -49,9 +41,6 @@ Actions on existing guests, in all namespaces or in --namespace:
   list [GUEST]      Show their state, how they were started, and the command that protects them.
   destroy GUEST     Destroy a guest, as by a power failure. Its secondary does not fail over.
   resume GUEST      Unpause a guest. If the guest has failed over, this copy is stale: destroy it instead.
-
---replay LOG does not run a guest. It recomputes the guest's memory up to a given step from the input logs of its
-hosts, in the order of the failovers, and can compare the result with an image.
 """
 
 
@@ -125,31 +114,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="directory for its socket and input log (default: the daemons' run directory)",
     )
     arguments.add_state_dir(parser)
-
-    replay = parser.add_argument_group("replay")
-    replay.add_argument("--replay", type=Path, nargs="+", metavar="LOG", help="replay these input logs")
-    replay.add_argument(
-        "--until", type=integer(0, 10**15).parse, metavar="STEP", help="last step to replay (default: all)"
-    )
-    replay.add_argument(
-        "--compare",
-        type=Path,
-        metavar="IMAGE",
-        help=f"compare with a raw image or a libxc stream; exit code {DIFFERS} if it differs",
-    )
-    replay.add_argument("--out", type=Path, metavar="FILE", help="write the memory to FILE as a raw image")
     declare(parser, Kind.QUERY)
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.action:
-        return _manage(args)
-    if args.replay:
-        return _replay(args)
-    unusable = [f"--{name}" for name in ("until", "compare", "out") if getattr(args, name) is not None]
-    if unusable:
-        raise UsageError(f"{', '.join(unusable)} requires --replay. Add --replay, or omit these options.")
-    return _run(args)
+    return _manage(args) if args.action else _run(args)
 
 
 def _manage(args: argparse.Namespace) -> int:
@@ -253,56 +222,3 @@ def _run(args: argparse.Namespace) -> int:
     )
     args.result.line(f"guest stopped: {reason}")
     return 1 if reason is EndReason.CRASH else 0
-
-
-def _replay(args: argparse.Namespace) -> int:
-    from checkpointd.hypervisor.embedded.replay import replay
-
-    with replay(args.replay, args.until) as memory:
-        populated = sum(byte.bit_count() for byte in memory.populated)
-        args.result.line(f"step {memory.step}: {populated} of {memory.nr_pfns} pages populated")
-        if args.out:
-            try:
-                memory.write(args.out)
-            except OSError as error:
-                raise UsageError(f"--out {args.out}: {error.strerror}. Specify a new file.") from error
-        if not args.compare:
-            return 0
-        difference = _compare(memory, args.compare)
-    args.result.line(f"{args.compare}: {difference}")
-    return DIFFERS if difference else 0
-
-
-def _compare(memory: ReplayedGuest, path: Path) -> MemoryDiff:
-    try:
-        with path.open("rb") as file:
-            if file.read(8) == b"\xff" * 8:  # the marker of a libxc stream
-                return _compare_stream(memory, path)
-            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as image:
-                return memory.diff(image)
-    except (OSError, ValueError) as error:
-        raise UsageError(f"--compare {path}: {error}. Specify a readable memory image or migration stream.") from error
-
-
-def _compare_stream(memory: ReplayedGuest, path: Path) -> MemoryDiff:
-    """Compare the computed memory with an image in Xen's stream format. The stream lists the pages that exist, so a
-    page that only one of the two has is a difference, too.
-    """
-    from checkpointd.wire.stream.image import read_image
-
-    image = bytearray(memory.nr_pfns * PAGE_SIZE)
-    populated = bytearray((memory.nr_pfns + 63) // 64 * 8)
-
-    def keep(pfn: int, _page_type: int, page: memoryview | None) -> None:
-        if page is None:
-            return
-        if pfn >= memory.nr_pfns:
-            raise UsageError(
-                f"--compare {path}: pfn {pfn} is beyond the guest's {memory.nr_pfns} pages. Specify a stream of this "
-                "guest."
-            )
-        image[pfn * PAGE_SIZE : (pfn + 1) * PAGE_SIZE] = page
-        populated[pfn // 8] |= 1 << pfn % 8
-
-    read_image(path, keep)
-    return memory.diff(image, bytes(populated))

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
+from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.proof import ProofResult, prove_domain
 from deploy.demos.rig import PATIENCE
 from deploy.demos.scenario import CLIENTS, DISK, Checks, DemoResult, conclusion, interval_option

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, KvLoad, UdpTransport
 from checkpointd.util.spawn import module_command
 from deploy.demos import scenario
+from deploy.demos.kv import KvClient, KvLoad, UdpTransport
 from deploy.demos.rig import PATIENCE, Rig
 from deploy.demos.scenario import CLIENTS, DISK, DOMID, DemoError, DemoResult
 

@@ -12,9 +12,9 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
-from checkpointd.wire.stream.image import read_image
+from deploy.demos.image import read_image
+from deploy.demos.replay import replay
 
 # Pages of the buffer through which a guest is read: 16 MiB.
 READ_PAGES = 4096

@@ -12,9 +12,9 @@ from typing import Any
 from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvLoad, LoadReport, UdpTransport
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError
+from deploy.demos.kv import KvLoad, LoadReport, UdpTransport
 from deploy.demos.proof import ProofResult, prove_guest
 from deploy.demos.rig import Daemon, Rig
 

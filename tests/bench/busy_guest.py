@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-from checkpointd.hypervisor.embedded.kv import KvClient
+from deploy.demos.kv import KvClient
 from tests.bench.embedded_guest import DOMID, POLL_INTERVAL, SYNC_TIMEOUT, BenchGuest
 from tests.bench.engine import PAGE, BenchError
 from tests.bench.results import Goal, Measurement, Spread, compare, percentile

@@ -11,7 +11,7 @@ from queue import Queue
 from statistics import fmean
 from typing import Any
 
-from checkpointd.hypervisor.embedded.kv import KvClient
+from deploy.demos.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.latency import answers, request_rate
 from tests.bench.results import Goal, Measurement, Spread, compare

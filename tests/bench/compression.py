@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import partial
 
-from checkpointd.hypervisor.embedded.kv import UdpTransport
+from deploy.demos.kv import UdpTransport
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.engine import PAGE
 from tests.bench.null_domain import NullDomain

@@ -12,8 +12,8 @@ from typing import Any
 from checkpointd.daemon.units import parse_duration
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.closing import Closing
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import Daemon, Rig
 
 DOMID = 4

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import Queue
 from statistics import fmean
 
-from checkpointd.hypervisor.embedded.kv import KvClient
+from deploy.demos.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size

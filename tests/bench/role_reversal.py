@@ -11,9 +11,9 @@ from pathlib import Path
 from checkpointd.daemon import history
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.domain_info import DomainInfo
 from deploy.demos.cluster_rig import ClusterRig
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE
 from tests.bench.cluster_outages import protected_since
 from tests.bench.results import Goal, Measurement, Spread

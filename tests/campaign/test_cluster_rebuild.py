@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
+from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.processes import TIMEOUT, until
 
 pytestmark = pytest.mark.campaign

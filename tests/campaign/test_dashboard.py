@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from deploy.demos.kv import KvLoad, UdpTransport
 from tests.support.clock import IN_REAL_TIME
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.processes import until

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from deploy.demos.cluster_rig import ClusterRig
+from deploy.demos.kv import KvLoad, UdpTransport
 from tests.support import ROOT
 from tests.support.clock import IN_REAL_TIME
 from tests.support.processes import until

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
+from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.rig import Daemon, Rig
 from tests.support import clock
 from tests.support.docs.report import commit, machine, write_section

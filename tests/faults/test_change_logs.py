@@ -18,8 +18,8 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.hypervisor.embedded.domain import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.domain_info import DomainInfo
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until

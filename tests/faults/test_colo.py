@@ -13,7 +13,6 @@ import pytest
 
 from checkpointd.hypervisor.embedded import secondary_vm
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedRestorer
-from checkpointd.hypervisor.embedded.kv import KvChecker, KvClient, KvReply
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
@@ -25,6 +24,7 @@ from checkpointd.secondary.guest import colo_driver as vm_driver
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine.states import SessionState
 from checkpointd.util import failpoints
+from deploy.demos.kv import KvChecker, KvClient, KvReply
 from deploy.demos.proof import prove_guest
 from tests.support.chaos.colo_kills import VM_AND_MACHINE, VM_ONLY, run_plan, steady
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, SECONDARY_ONLY, Plan, during_failover

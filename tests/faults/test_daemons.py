@@ -24,7 +24,6 @@ from checkpointd.ha import requests
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import (
     DomainBusyError,
     FenceError,
@@ -34,6 +33,7 @@ from checkpointd.util.errors import (
     UsageError,
 )
 from checkpointd.util.spawn import module_command
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.proof import prove_guest, prove_image
 from deploy.demos.rig import Daemon, Rig
 from tests.support.clock import DIRECTORY_VARIABLE, TIMED_OUT_NS

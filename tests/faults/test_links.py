@@ -16,9 +16,9 @@ from checkpointd.admin.status import Health, LocalFacts, status_of
 from checkpointd.daemon.control import send_command
 from checkpointd.ha import requests, start_gate
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.proc import is_stopped
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.daemon_clocks import ClockedRig, reported
 from tests.support.rigs.network import Host, skip_reason

@@ -14,7 +14,7 @@ import pytest
 from checkpointd.hypervisor.base import SuspendState
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of

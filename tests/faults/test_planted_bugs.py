@@ -11,11 +11,9 @@ from typing import Any
 import pytest
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.embedded import inputlog, toolstack
-from checkpointd.hypervisor.embedded.kv import KvChecker, KvReply
+from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.primary.machine import PrimaryMachine, hot_set
 from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged, StageFailed
 from checkpointd.primary.machine.inflight import InFlightParts
@@ -26,6 +24,9 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import NativeError
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
+from deploy.demos import inputlog
+from deploy.demos.kv import KvChecker, KvReply
+from deploy.demos.replay import replay
 from tests.support.fakes import parts
 from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import until

@@ -15,13 +15,13 @@ import pytest
 
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.hypervisor.embedded.lib import lib
-from checkpointd.hypervisor.embedded.replay import _newest, disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import BytesLike, Header
+from deploy.demos.replay import _newest, disk_step, replay
 from tests.support import planted_merge
 from tests.support.oracles.kv_history import Overwriter
 from tests.support.processes import until

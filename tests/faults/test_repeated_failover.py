@@ -12,8 +12,8 @@ import pytest
 
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from deploy.demos.rig import Daemon, Rig
 from tests.support.oracles.leaks import nothing_leaks

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from checkpointd.hypervisor.embedded import volume
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import SplitBrainError
 from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterRig
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks

@@ -14,9 +14,9 @@ from checkpointd.devices.block.tracking.change_log import FINGERPRINT_REGIONS
 from checkpointd.ha import requests
 from checkpointd.ha.ownership import Copy
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import OwnershipError, UsageError, WrongHostError
 from checkpointd.util.proc import boot_id
+from deploy.demos.replay import replay
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, expire

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.util import failpoints
+from deploy.demos.kv import UdpTransport
 from tests.support.rigs.backends import EmbeddedRig
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE

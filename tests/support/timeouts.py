@@ -43,6 +43,7 @@ LENGTHENED = {
     "daemon.history": ("CLOSE_TIMEOUT",),
     "daemon.http": ("REQUEST_TIMEOUT",),
     "daemon.logs": ("CLOSE_TIMEOUT",),
+    "deploy.demos.kv": ("REQUEST_TIMEOUT",),
     "devices.block.capture.nbd_server": ("READY_TIMEOUT", "RECONNECT_TIMEOUT", "RESTART_GRACE", "RING_FULL_TIMEOUT"),
     "devices.net.buffer": ("FLUSH_TIMEOUT",),
     "ha.consent": ("LEASE_TIMEOUT",),
@@ -53,7 +54,6 @@ LENGTHENED = {
     "hypervisor.embedded.fence": ("FIRST_REPLY_TIMEOUT",),
     "hypervisor.embedded.hypervisor": ("DESTROY_GRACE", "QUERY_TIMEOUT"),
     "hypervisor.embedded.incoming": ("BIND_CHECK_TIMEOUT", "BIND_TIMEOUT", "START_CHECK_TIMEOUT"),
-    "hypervisor.embedded.kv": ("REQUEST_TIMEOUT",),
     "hypervisor.embedded.protocol": ("TIMEOUT",),
     "hypervisor.embedded.toolstack": ("EXIT_TIMEOUT",),
     "hypervisor.xen.devices.hotplug": ("TIMEOUT",),
@@ -112,7 +112,7 @@ class _Importer(SourceFileLoader):
 
     @classmethod
     def find_spec(cls, name: str, path: Sequence[str] | None, _: ModuleType | None = None) -> ModuleSpec | None:
-        is_listed = name.startswith(_PACKAGE) and name.removeprefix(_PACKAGE) in LENGTHENED
+        is_listed = name.removeprefix(_PACKAGE) in LENGTHENED
         if (spec := PathFinder.find_spec(name, path) if is_listed else None) and spec.origin:
             spec.loader = cls(name, spec.origin)
         return spec
@@ -130,7 +130,7 @@ def apply() -> None:
     for name, old in list(_applied.items()):
         if (new := _value(name)) != old:  # the others may have been patched
             module, _, constant = name.rpartition(".")
-            vars(sys.modules[_PACKAGE + module])[constant] = _applied[name] = new
+            vars(sys.modules.get(_PACKAGE + module) or sys.modules[module])[constant] = _applied[name] = new
 
 
 def environment(*names: str, after: float | None = None) -> Mapping[str, str]:

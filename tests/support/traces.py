@@ -57,9 +57,9 @@ class Trace:
 
 def record(program: str, *, clients: int = 0) -> dict[str, object]:
     from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-    from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
     from checkpointd.hypervisor.embedded.lib import ffi, lib
     from checkpointd.native import Bitmap
+    from deploy.demos.kv import KvLoad, UdpTransport
     from tests.bench.embedded_guest import DOMID, BenchGuest
 
     last: dict[int, int] = {}

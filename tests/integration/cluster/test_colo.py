@@ -16,9 +16,9 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import history
 from checkpointd.daemon.paths import RUN_VARIABLE
 from checkpointd.daemon.states import GuestState
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.proc import with_environment
 from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
+from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.processes import stop_process, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 

@@ -14,8 +14,8 @@ from checkpointd.devices.block.regions import RegionSet
 from checkpointd.hypervisor.base import Disks, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
+from deploy.demos.replay import replay
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.rigs.backends import EmbeddedRig, Table, dying_engine
 from tests.support.rigs.host_processes import PATIENCE, wait_step

@@ -17,10 +17,10 @@ from checkpointd.daemon.units import SECOND
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.hypervisor.embedded.drill import ADDRESS_VARIABLE, EmbeddedCopy
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util import failpoints
 from checkpointd.util.errors import DrillAbortedError
 from checkpointd.util.proc import identify
+from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.pair import Pair
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from checkpointd.hypervisor.embedded.replay import ReplayedGuest
+from deploy.demos.replay import ReplayedGuest
 
 UUID = "12345678-9abc-4ef0-8123-456789abcdef"
 

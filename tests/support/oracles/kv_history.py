@@ -9,9 +9,9 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from checkpointd.hypervisor.embedded import inputlog
-from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError, UdpTransport
 from checkpointd.hypervisor.embedded.lib import lib
+from deploy.demos import inputlog
+from deploy.demos.kv import KvLoad, KvTimeoutError, UdpTransport
 from tests.support.processes import TIMEOUT
 
 # s between a reply and the next request. A few hundred requests per second dirty a few pages per epoch, and keep the

@@ -5,8 +5,8 @@ from __future__ import annotations
 from contextlib import closing
 from uuid import uuid4
 
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost
+from deploy.demos.kv import KvClient, UdpTransport
 
 
 def count_on(host: ClusterHost) -> int:

@@ -13,8 +13,8 @@ from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import RETRY, KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
+from deploy.demos.kv import RETRY, KvClient, UdpTransport
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_exit
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from checkpointd.util.spawn import module_command
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.processes import until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig

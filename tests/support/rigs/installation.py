@@ -13,13 +13,13 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import UdpTransport
-from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.util.errors import OwnershipError
 from checkpointd.util.proc import with_environment
+from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
+from deploy.demos.replay import disk_step, replay
 from deploy.demos.rig import Daemon
 from tests.support.clock import NEVER
 from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies

@@ -30,11 +30,11 @@ from typing import Any, ParamSpec
 import pytest
 
 from checkpointd.ha.term import TermRecord
-from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
 from checkpointd.util.spawn import module_command
+from deploy.demos import inputlog
 from deploy.demos.cluster_rig import ready_hosts
 from deploy.demos.etcd import EtcdCluster, Member
 from tests.support import ROOT

@@ -36,7 +36,6 @@ from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
@@ -57,6 +56,7 @@ from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import HEADER_BYTES, BulkFrames, BytesLike, Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from deploy.demos.proof import ProofResult, Snapshot
 from tests.support import DISK_JOURNAL

@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Self
 from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
-from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import Bitmap
+from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import ProofResult, prove_domain
 from tests.support.rigs.backends import Table
 from tests.support.rigs.embedded_guests import Image, Side, capture

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from checkpointd.hypervisor.embedded.kv import KvClient
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.util.clock import Clock
+from deploy.demos.kv import KvClient
 from tests.support.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Engine, Pair
 

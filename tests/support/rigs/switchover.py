@@ -15,11 +15,11 @@ from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.ha.store import has_primary
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import DaemonError, HypervisorError
 from checkpointd.util.proc import kill, start_time
 from checkpointd.wire.keys import KeyStore
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.processes import until, wait_stopped

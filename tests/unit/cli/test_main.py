@@ -110,7 +110,6 @@ def test_every_command_has_run_and_help_within_80_columns(
         (["secondary", "--peer-timeout", "1"], "--peer-timeout: '1' is not a duration"),
         (["guest", "--namespace", "a/b"], "--namespace: 'a/b' is not a name"),  # a primary could not select it
         (["save", "--domid", "4", "--namespace", "", "x"], "--namespace: '' is not a name"),
-        (["guest", "--replay", "x", "--until", "9" * 20], "--until: '99999999999999999999' is not an integer"),
     ],
 )
 def test_invalid_usage_exits_with_code_2(argv: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:

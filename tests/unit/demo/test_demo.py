@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import LoadReport
 from checkpointd.util.errors import UsageError
 from deploy.demos import scenario
 from deploy.demos.__main__ import main
+from deploy.demos.kv import LoadReport
 from deploy.demos.proof import ProofResult
 
 LAST = {"acked_epoch": 77, "pause_p50_ns": 60_000, "pause_p99_ns": 90_000, "sent_bytes": 7_000_000}

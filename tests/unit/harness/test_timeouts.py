@@ -36,8 +36,8 @@ UNCHANGED = {
 def test_every_short_timeout_is_classified() -> None:
     defined = {
         ".".join((*path.relative_to(ROOT).with_suffix("").parts, constant)).removeprefix("checkpointd."): value
-        for package in ("checkpointd", "primary", "secondary")
-        for path in (ROOT / package).rglob("*.py")
+        for pattern in ("checkpointd/**/*.py", "primary/**/*.py", "secondary/**/*.py", "deploy/demos/kv.py")
+        for path in ROOT.glob(pattern)
         for constant, value in DEFINITION.findall(path.read_text(encoding="utf-8"))
     }
     short = {name for name, value in defined.items() if value[0].isdigit() and float(value) < SHORT}

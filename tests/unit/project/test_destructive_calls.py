@@ -67,7 +67,6 @@ REVIEWED = {
         "admin.snapshot.save": "replacing",
         "cli.diagnose": "O_WRONLY open open",
         "cli.stream": "replacing",
-        "hypervisor.embedded.replay": "truncate truncate",
         "wire.stream.file_io": "replace unlink",
     },
     "The file is memory, a kernel interface, or has a name that checkpointd has chosen. It is no volume.": {

@@ -22,8 +22,8 @@ from checkpointd.cluster import etcd
 from checkpointd.cluster.agent.certificate_expiry import read_expiries
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
 from checkpointd.cluster.membership import Membership
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
 from deploy.demos.cluster_rig import ClusterHost
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, send_signal, until
 

@@ -21,11 +21,11 @@ from checkpointd.admin.snapshot.save import AfterSave, SaveOptions, SaveResult, 
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, SavedConfig
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
-from checkpointd.hypervisor.embedded.kv import UdpTransport
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError, StreamError, UsageError
 from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.verify import Shape, verify
+from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import Snapshot, read_guest
 from tests.support.rebuild import rebuild
 from tests.support.rigs.embedded_guests import Side, capture, client_of

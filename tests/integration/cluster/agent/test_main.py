@@ -15,10 +15,10 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import EngineState, GuestReport
 from checkpointd.cluster.store import read_copy
 from checkpointd.daemon import registry
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.util.errors import StateError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.cluster_rig import ClusterHost, wait_ready
+from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support.processes import TIMEOUT, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks

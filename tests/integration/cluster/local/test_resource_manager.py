@@ -34,14 +34,15 @@ from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import ClusterState, Desired, Guest, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.hypervisor.base import Capacity
-from checkpointd.hypervisor.embedded import inputlog, toolstack
-from checkpointd.hypervisor.embedded.kv import KvClient, UdpTransport
+from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, OwnershipError, UnsupportedGuestError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
+from deploy.demos import inputlog
+from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support.fakes.local_host import POLL
 from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until

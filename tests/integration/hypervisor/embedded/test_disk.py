@@ -19,11 +19,11 @@ from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.sparse import allocated_bytes, data_regions
 from checkpointd.devices.block.tracking.baseline import SyncPoints
 from checkpointd.hypervisor.base import Disks, Domain, EndReason
-from checkpointd.hypervisor.embedded.kv import UdpTransport
-from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError
+from deploy.demos.kv import UdpTransport
+from deploy.demos.replay import disk_step, replay
 from tests.support.fakes.disks import listed
 from tests.support.oracles.shadow_disk import ShadowDisk
 from tests.support.processes import until

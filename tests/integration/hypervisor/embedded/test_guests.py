@@ -17,12 +17,11 @@ from checkpointd.cli.main import main
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
-from checkpointd.hypervisor.embedded.kv import KvLoad, UdpTransport
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
 from checkpointd.util.proc import is_alive
-from checkpointd.wire.stream.writer import write_image
+from deploy.demos.kv import KvLoad, UdpTransport
 from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import until
 from tests.support.rigs.embedded_guests import capture, client_of
@@ -194,12 +193,9 @@ def test_guest_command_reports_all_bad_arguments(tmp_path: Path, capsys: pytest.
     assert "--program 'vk'" in stderr
     assert "--memory" in stderr
     assert "--domid" in stderr
-    assert main(["guest", "--until", "3"]) == 2
 
 
-def test_guest_command_runs_until_sigterm(
-    primary: Side, tmp_path: Path, transports: list[UdpTransport], capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_guest_command_runs_until_sigterm(primary: Side, tmp_path: Path, transports: list[UdpTransport]) -> None:
     command = [sys.executable, "-m", "checkpointd.cli.main", "guest", "--domid", "3", "--memory", "1MiB"]
     address = f"127.0.0.1:{free_port()}"
     with subprocess.Popen(
@@ -212,23 +208,9 @@ def test_guest_command_runs_until_sigterm(
         domain = primary.hypervisor.attach(3)
         with closing(domain):
             process.send_signal(signal.SIGHUP)  # its terminal closes
-            image = capture(domain)
+            capture(domain)
             process.send_signal(signal.SIGTERM)
             assert process.communicate(timeout=PATIENCE)[0] == "guest stopped: destroyed\n"
             assert domain.ended() is EndReason.DESTROYED
     assert process.returncode == 0
     assert primary.hypervisor.domains() == []
-
-    raw, stream, log = tmp_path / "raw", tmp_path / "stream", str(primary.log(info))
-    raw.write_bytes(image.memory)
-    words = list(range(256))
-    with stream.open("wb") as file:
-        write_image(file, image.static, [(words, image.memory)], image.context)
-    for path in (raw, stream):
-        assert main(["guest", "--replay", log, "--until", "1", "--compare", str(path)]) == 0
-        assert "equal" in capsys.readouterr().out
-        assert main(["guest", "--replay", log, "--until", "0", "--compare", str(path)]) == 1
-        assert "different" in capsys.readouterr().out
-    out = tmp_path / "out"
-    assert main(["guest", "--replay", log, "--out", str(out)]) == 0
-    assert out.read_bytes() == image.memory

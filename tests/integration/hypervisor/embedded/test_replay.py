@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.kv import UdpTransport
-from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
+from deploy.demos.kv import UdpTransport
+from deploy.demos.replay import replay
 from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 

@@ -19,10 +19,10 @@ from checkpointd.devices.block.overlay import EXTENT_BYTES, DiskOverlay
 from checkpointd.devices.net.packet_mirror import RecordKind
 from checkpointd.hypervisor.base import PAGE_SIZE, ReplicaView
 from checkpointd.hypervisor.embedded import secondary_vm, toolstack
-from checkpointd.hypervisor.embedded.kv import KvClient
 from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError
+from deploy.demos.kv import KvClient
 from tests.support.processes import stop_process, until
 from tests.support.rigs.backends import wait_buffered
 from tests.support.rigs.embedded_guests import Side

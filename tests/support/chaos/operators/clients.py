@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from itertools import cycle
 
-from checkpointd.hypervisor.embedded.kv import KvLoad, KvTimeoutError
+from deploy.demos.kv import KvLoad, KvTimeoutError
 from tests.support.chaos.operators.checks import History, Reply, SplitBrainDetector
 
 WORKERS = 2

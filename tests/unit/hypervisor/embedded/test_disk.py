@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from checkpointd.hypervisor.embedded.lib import lib
-from checkpointd.hypervisor.embedded.replay import disk_step, replay
 from checkpointd.util.errors import StateError
+from deploy.demos.replay import disk_step, replay
 from tests.support.fakes.bare_guest import Guest, entry, write_log
 
 BLOCK, SLOTS = lib.DISK_BLOCK, lib.DISK_SLOTS

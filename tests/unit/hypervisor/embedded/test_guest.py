@@ -15,10 +15,10 @@ from checkpointd.hypervisor.embedded.domain_dir import DomainDir
 from checkpointd.hypervisor.embedded.host import bind
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.records import GuestContext, static_records
-from checkpointd.hypervisor.embedded.replay import replay
 from checkpointd.util.errors import DomainBusyError, HypervisorError, StateError
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import write_image
+from deploy.demos.replay import replay
 from tests.support.fakes.bare_guest import UUID, Guest, entry, write_log
 
 DATAGRAM, OUT, IN = lib.STEP_DATAGRAM, lib.STEP_BALLOON_OUT, lib.STEP_BALLOON_IN

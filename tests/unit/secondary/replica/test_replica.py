@@ -29,10 +29,10 @@ from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import BufferFullError, SpillError
 from checkpointd.util import failpoints
 from checkpointd.util.errors import StateError
-from checkpointd.wire.stream.image import read_image
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import headers, record
+from deploy.demos.image import read_image
 from tests.support.deltas import encode, entry, with_words
 from tests.support.fakes.page_parts import (
     KEY,

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from checkpointd.util.errors import StreamError
-from checkpointd.wire.stream import bodies, image, reader, writer
+from checkpointd.wire.stream import bodies, reader, writer
 from checkpointd.wire.stream.libxl import Emulator, LibxlHeader, XlHeader, pack_xenstore
 from checkpointd.wire.stream.records import (
     BATCH_MAX,
@@ -24,6 +24,7 @@ from checkpointd.wire.stream.records import (
     RecordType,
     split_records,
 )
+from deploy.demos import image
 
 # Reproducible examples, and no deadline, because the machine may be busy.
 repeatable = settings(derandomize=True, deadline=None)

@@ -263,7 +263,7 @@ class KvLoad(threading.Thread):
         stop() or cancel().
         """
         super().__init__(name=f"kv-load-{seed}", daemon=True)
-        self._random = random.Random(seed)  # noqa: S311 - a load, no secret
+        self._random = random.Random(seed)
         # The name must be unique, also across runs against the same guest.
         self._name = f"load{seed}-{random.SystemRandom().getrandbits(48):012x}"
         self._client = KvClient(transport, self._name, timeout=timeout)

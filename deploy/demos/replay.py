@@ -16,10 +16,10 @@ from typing import Any
 
 from checkpointd.devices.block.volume import data_extents
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
+from deploy.demos import inputlog
 
 BLOCK: int = lib.DISK_BLOCK  # bytes
 _STAMPS = struct.Struct("<240xQQ")  # struct disk_stamp in csrc/guest.h, at the end of each 256 bytes
@@ -138,16 +138,6 @@ class ReplayedGuest(Closing):
             self.disk[block] = data[_BLOCK_NUMBER.size :]
         if kind == lib.STEP_DISK_DONE and (written := self._request(int.from_bytes(data, "little"))) is not None:
             self.disk[written[0]] = written[1]
-
-    def write(self, path: Path) -> None:
-        """Write the memory to a new file as a raw image, with zeros for pages that have no memory. Raises OSError."""
-        with path.open("xb") as file:
-            for pfn in range(self.nr_pfns):
-                page = self.page(pfn)
-                if page is not None and any(page):
-                    file.seek(pfn * PAGE_SIZE)
-                    file.write(page)
-            file.truncate(self.nr_pfns * PAGE_SIZE)
 
     def close(self) -> None:
         if self._machine is not None:

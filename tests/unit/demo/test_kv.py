@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from checkpointd.hypervisor.embedded.kv import KvChecker, KvClient, KvReply, KvTimeoutError
+from deploy.demos.kv import KvChecker, KvClient, KvReply, KvTimeoutError
 
 
 class Network:
