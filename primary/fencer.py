@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.ha.fencing.base import FenceTarget, HostFence
 from checkpointd.ha.fencing.factory import host_fence, no_fence
@@ -14,6 +13,7 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.peer import SecondaryPeer
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.problem import Problem
+from checkpointd.util.threads import JobThread
 from checkpointd.wire.control_client import ControlLink
 
 log = logging.getLogger(__name__)
@@ -41,8 +41,8 @@ class SecondaryFencer:
         self._control = control
         self._clock = clock
         self._report = report
-        self._call = BackgroundCall("peer-fence")
-        self._check_call = BackgroundCall("fence-check")
+        self._call = JobThread("peer-fence")
+        self._check_call = JobThread("fence-check")
         self._check_due_ns = 0
         self._connected_ns = self._clock()  # the last tick without a connection
 

@@ -10,15 +10,18 @@ import os
 import time
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from checkpointd.hypervisor.base import Domain
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.events import CheckpointRequested
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.primary.overhead_table import OverheadThread
+from checkpointd.primary.overhead_table import OverheadTable
 from checkpointd.util.clock import Clock
 from checkpointd.util.event_queue import EventQueue
+from checkpointd.util.threads import Poller
+
+CLOSE_TIMEOUT: Final = 0.2  # s after which close() abandons a thread that hangs in the file system
 
 
 class SchedulerDriver:
@@ -34,7 +37,8 @@ class SchedulerDriver:
         self._events = events
         self._clock = clock
         self._triggers: dict[int, Trigger] = {}  # by descriptor
-        self._overhead: OverheadThread | None = None  # None: the interval is fixed
+        self._overhead: OverheadTable | None = None  # None: the interval is fixed
+        self._poller: Poller | None = None  # of that table, so that the epoch loop does no I/O for it
         self._engine_cpu_ns = 0  # the total at the end of the last pause
         self._vcpus_ns: list[int] = []  # the same for each vCPU
 
@@ -44,8 +48,11 @@ class SchedulerDriver:
         if self._scheduler.share is not None:
             self._triggers[self._domain.output.fileno()] = Trigger.OUTPUT_WAITS
             self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
-            self._overhead = OverheadThread(self._run_dir, lambda: self._scheduler.spent_ns)
-            self._overhead.start()
+            self._overhead = table = OverheadTable(self._run_dir)
+            self._poller = Poller(
+                "overhead", lambda: table.poll(self._scheduler.spent_ns, time.monotonic_ns()), finish=table.close
+            )
+            self._poller.start()
         for fd in self._triggers:
             self._events.watch(fd, partial(self._on_trigger, fd))
 
@@ -53,9 +60,9 @@ class SchedulerDriver:
         """Undo start(). Idempotent."""
         for fd in self._triggers:
             self._events.unwatch(fd)
-        if self._overhead is not None:
-            self._overhead.close()
-        self._triggers, self._overhead = {}, None
+        if self._poller is not None:
+            self._poller.stop(CLOSE_TIMEOUT)
+        self._triggers, self._overhead, self._poller = {}, None, None
 
     def _on_trigger(self, fd: int) -> None:
         trigger = self._triggers[fd]

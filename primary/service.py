@@ -29,7 +29,7 @@ from checkpointd.hypervisor.capacity import total_memory
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
 from checkpointd.primary.disk.capture import DiskCapture
-from checkpointd.primary.disk.checksums import DiskThread, LocalChecksums, RegionComparer
+from checkpointd.primary.disk.checksums import LocalChecksums, RegionComparer
 from checkpointd.primary.disk.content import ContentResponder
 from checkpointd.primary.disk.monitor import StorageMonitor, VolumePathMonitor
 from checkpointd.primary.fencer import SecondaryFencer
@@ -57,8 +57,10 @@ from checkpointd.util.clock import Clock
 from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
 from checkpointd.util.event_queue import EventQueue
 from checkpointd.util.fitness import OK, Condition
+from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
+from checkpointd.util.threads import JobThread
 from checkpointd.wire import messages
 from checkpointd.wire.control_client import ControlLink
 
@@ -173,7 +175,7 @@ class PrimaryService:
         if disks:
             if not replicated:
                 disks.write_log.clear_failed()
-            thread = DiskThread(self._events.put)
+            thread = JobQueue(JobThread("disk-reader"), self._events)  # also writes the change logs
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)

@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.daemon import sync_queue
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.status import SyncStatus
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine.full_sync import FullSync
 from checkpointd.primary.slot_table import SlotTable
 from checkpointd.util.clock import Clock
+from checkpointd.util.threads import JobThread
 from checkpointd.wire.messages import SyncGrant, SyncRequest
 
 NAME: Final = "syncs"
@@ -59,7 +59,7 @@ class SyncDriver:
         self._send = send
         self._clock = clock
         self._table = open_table(run_dir)
-        self._call = BackgroundCall("sync-queue")
+        self._call = JobThread("sync-queue")
         self._due_ns: int | None = None  # of the next request; None: the sync is in no queue
         # Each with its time. No grant: the first one is outstanding.
         self._grant: tuple[SyncGrant | None, int] = None, 0

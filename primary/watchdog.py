@@ -8,8 +8,8 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.util.errors import EngineStalledError
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +63,6 @@ class Watchdog:
                     "host's load and storage, and restart `checkpointd primary`.",
                     idle,
                 )
-                BackgroundCall("crash-report").start(self._write_report)
+                JobThread("crash-report").start(self._write_report)
                 self._stopped.wait(EXIT_GRACE)
                 self._end(EngineStalledError.exit_code)

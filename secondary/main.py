@@ -9,7 +9,6 @@ from functools import partial
 from checkpointd import native
 from checkpointd.daemon import logs, malloc, systemd
 from checkpointd.daemon.agent_wake import wake_agent
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.history import DRILL_ROLE, HistoryWriter, StateChange
 from checkpointd.daemon.lifecycle import serve, stop_on_signal
@@ -21,6 +20,7 @@ from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.secondary import reload
 from checkpointd.util.clock import Clock
 from checkpointd.util.proc import uptime_ns
+from checkpointd.util.threads import JobThread
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import SERVER_BULK_THREADS, new_context, raise_file_limit
 
@@ -48,9 +48,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
         if not failover_log.unfinished():
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
-        BackgroundCall("change-logs").start(
-            partial(close_after_host_crash, hypervisor.records(options.state_dir).host_dir)
-        )
+        JobThread("change-logs").start(partial(close_after_host_crash, hypervisor.records(options.state_dir).host_dir))
         hypervisor.destroy_orphaned_vms(failover_log)
         if not failover_log.unfinished():  # which must not wait for this; the next drill also removes them
             hypervisor.drills.remove_orphans()

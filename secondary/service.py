@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
@@ -62,6 +61,7 @@ from checkpointd.util.fs import make_private_directory
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify
+from checkpointd.util.threads import JobThread
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BulkFrames, FrameError, Header
 from checkpointd.wire.messages import Message
@@ -135,8 +135,8 @@ class SecondaryService:
         self._readiness = ReadinessCheck(options, hypervisor, self._guest_statuses, self.retentions.sizes)
         self._agent = AgentContact(clock)
         self._dropped: Counter[str] = Counter()  # messages of unknown sessions, by kind
-        self._start_checks: list[tuple[str, BackgroundCall]] = []  # each with its guest's UUID
-        self._preflight = BackgroundCall("preflight")
+        self._start_checks: list[tuple[str, JobThread]] = []  # each with its guest's UUID
+        self._preflight = JobThread("preflight")
         self._stopping = False
         self._stop_requested_ns = 0
         # By UUID: HELLOs that are retried at each tick, until the hypervisor reports whether the guest runs here.
@@ -353,7 +353,7 @@ class SecondaryService:
         disks = driver.replica_facts(request.domain).disks if driver else None
         self._start_checks = [each for each in self._start_checks if each[1].running]
         if sum(guest == uuid for guest, _ in self._start_checks) < MAX_START_CHECKS:
-            self._start_checks.append((uuid, call := BackgroundCall("start-check")))
+            self._start_checks.append((uuid, call := JobThread("start-check")))
             call.start(partial(self._probe_volumes, peer, header, request, disks))
 
     def _answer_start(

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.config import timeout_factor
 from checkpointd.util.errors import StateError, UsageError
+from checkpointd.util.threads import JobThread
 
 READ_TIMEOUT: Final = 5.0  # s; the files are small, and normally cached
 # Reads the membership and all records, but no journal.
@@ -30,7 +30,7 @@ def require_responsive(state_dir: Path) -> None:
         child = subprocess.Popen([*_READER, state_dir], stdin=null, stdout=null, stderr=null)
     except OSError:  # the command is also needed on a host that cannot start a process
         return
-    waiter = BackgroundCall("state-directory")  # Popen.wait() with a timeout would poll
+    waiter = JobThread("state-directory")  # Popen.wait() with a timeout would poll
     waiter.start(child.wait)
     waiter.wait(timeout)
     if waiter.running:

@@ -9,6 +9,7 @@ from typing import Final, TypeAlias
 
 from checkpointd.util.fitness import UNKNOWN, Condition, Evidence, Fitness, Resource
 from checkpointd.util.problem import Problem
+from checkpointd.util.threads import Poller
 
 log = logging.getLogger(__name__)
 
@@ -26,7 +27,7 @@ CLOSE_TIMEOUT: Final = 0.2  # s that close() waits for a running test; well belo
 
 
 class Probe:
-    """Repeats a blocking test on its own thread, and keeps the last result. Thread-safe."""
+    """The evidence from a blocking test that a Poller repeats. Thread-safe."""
 
     def __init__(
         self,
@@ -41,13 +42,12 @@ class Probe:
         """`name`: of the thread. `interval`: seconds between two tests. `hung`: the result after DEADLINE_NS.
         `finish` is called on the thread after the last test.
         """
-        self._finish = finish
+        self._name = name
         self._test = test
         self._clock = clock
         self._interval = interval
         self._hung = hung
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name=name, daemon=True)
+        self._poller = Poller(name, self._poll, finish=finish)
         self._lock = threading.Lock()  # for the fields below
         self._result = UNKNOWN
         self._result_ns = self._read_ns = clock()
@@ -55,13 +55,11 @@ class Probe:
 
     def start(self) -> None:
         """Start the first test. Raises RuntimeError if there is no thread for it."""
-        self._thread.start()
+        self._poller.start()
 
     def close(self) -> None:
         """Start no further test. One that is running is abandoned after CLOSE_TIMEOUT, or at once if it has hung."""
-        self._closed.set()
-        if self._thread.is_alive() and (self._running_ns or 0) < DEADLINE_NS:
-            self._thread.join(CLOSE_TIMEOUT)
+        self._poller.stop(CLOSE_TIMEOUT if (self._running_ns or 0) < DEADLINE_NS else 0)
 
     def evidence(self) -> Evidence:
         """Return the last result; an ok one only if it is recent. Call this at least once a second."""
@@ -75,17 +73,15 @@ class Probe:
             late = now_ns - self._result_ns > self._interval * 1e9 + DEADLINE_NS // LATE_DIVISOR
             return UNKNOWN if late and self._result.ok else self._result
 
-    def _run(self) -> None:
-        while not self._closed.is_set():
-            with self._lock:
-                self._running_ns, self._read_ns = 0, self._clock()
-            result = self._test_once()
-            with self._lock:
-                # A resource that completes each test too late must not count as ok between the deadlines.
-                late = self._running_ns >= DEADLINE_NS
-                self._result, self._result_ns, self._running_ns = self._hung if late else result, self._clock(), None
-            self._closed.wait(self._interval)
-        self._finish()
+    def _poll(self) -> float:
+        with self._lock:
+            self._running_ns, self._read_ns = 0, self._clock()
+        result = self._test_once()
+        with self._lock:
+            # A resource that completes each test too late must not count as ok between the deadlines.
+            late = self._running_ns >= DEADLINE_NS
+            self._result, self._result_ns, self._running_ns = self._hung if late else result, self._clock(), None
+        return self._interval
 
     def _test_once(self) -> Evidence:
         try:
@@ -93,7 +89,7 @@ class Probe:
         except Exception as error:  # a bug in a test, or a shortage of descriptors, must not move a guest
             problem = Problem(
                 "probe-failed",
-                f"The probe {self._thread.name} could not run: {error!r}.",
+                f"The probe {self._name} could not run: {error!r}.",
                 "If this persists, report it as a bug, with the output of `checkpointd diagnose`.",
             )
             if problem != self._result.problem:

@@ -22,7 +22,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
 from checkpointd.ha.ownership import Copy, Ownership
@@ -33,6 +32,7 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import lock_failed
 from checkpointd.util.high_water import HighWaterMark
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -224,7 +224,7 @@ class EpochAllocator:
         block = records.reserve_epochs(uuid)
         self.first, self._end = block.start, block.stop
         self._retry_from = 0  # the first epoch at which to start another early reservation
-        self._early = BackgroundCall("reserve-epochs")
+        self._early = JobThread("reserve-epochs")
 
     def reserve(self, epoch: int) -> None:
         """Make sure that `epoch` is reserved before the engine uses it. When half a block is left, more numbers are

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Generic, ParamSpec, Protocol, TypeVar
+
+from checkpointd.util.threads import JobThread
 
 Event_contra = TypeVar("Event_contra", contravariant=True)
 Result = TypeVar("Result")
@@ -20,19 +21,14 @@ class EventSink(Protocol[Event_contra]):
         """Queue an event, or an exception for the loop to raise. Thread-safe."""
 
 
-def job_thread(name: str) -> ThreadPoolExecutor:
-    """Return a thread that runs calls in order. It starts with the first one."""
-    return ThreadPoolExecutor(1, name)
-
-
 class JobQueue(Generic[Event_contra]):
-    """Runs jobs in order on a job_thread(), and queues the events that they return.
+    """Runs jobs in order on a JobThread, and queues the events that they return.
 
     An exception takes the place of its job's event. Later jobs are then skipped, because they may depend on the failed
     one: a commit would complete a torn image.
     """
 
-    def __init__(self, thread: ThreadPoolExecutor, events: EventSink[Event_contra]) -> None:
+    def __init__(self, thread: JobThread, events: EventSink[Event_contra]) -> None:
         self._thread = thread
         self._events = events
         self._failed = False
@@ -67,15 +63,18 @@ class JobQueue(Generic[Event_contra]):
 
     def wait(self) -> None:
         """Block until all jobs are done."""
-        self._thread.submit(lambda: None).result()
+        self._thread.call(lambda: None)
 
-    def close(self, last: Callable[[], None] | None = None) -> None:
-        """Wait for all jobs, run `last`, and end the thread. Raises what `last` raises."""
+    def close(self, last: Callable[[], None] | None = None, *, timeout: float | None = None) -> None:
+        """Wait for all jobs, run `last`, and end the thread. Raises what `last` raises.
+
+        Without `last`, the jobs are abandoned after `timeout` s.
+        """
         try:
             if last is not None:
-                self._thread.submit(last).result()
+                self._thread.call(last)
         finally:
-            self._thread.shutdown(wait=True)
+            self._thread.close(timeout)
 
     def _run_next(self) -> None:
         try:

@@ -6,18 +6,17 @@ The secondary sends its result first. A background thread then reads the same re
 from __future__ import annotations
 
 import logging
-import queue
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple
 
 from checkpointd.devices.block.regions import RegionSet, unpack_bits, without
 from checkpointd.hypervisor.base import Disks
 from checkpointd.native import DIGEST_SIZE, DigestKey
 from checkpointd.util.clock import MONOTONIC, Clock
+from checkpointd.util.jobs import JobQueue
 from checkpointd.wire.messages import HolesReply, HolesRequest, RegionsReply, RegionsRequest
 
 log = logging.getLogger(__name__)
@@ -52,13 +51,6 @@ class _PendingRequest:
     sent_at: float  # s, by the engine's clock
 
 
-class DiskExecutor(Protocol):
-    """Runs disk I/O outside the epoch loop. Implemented by DiskThread."""
-
-    def submit(self, call: Callable[[], LocalChecksums | None]) -> None: ...
-    def close(self) -> None: ...
-
-
 class RegionComparer:
     """Requests checksums from the secondary, and computes the local ones. Epoch loop thread only."""
 
@@ -66,13 +58,13 @@ class RegionComparer:
         self,
         disks: Disks,
         send: Callable[[RegionsRequest | HolesRequest], object],
-        executor: DiskExecutor,
+        jobs: JobQueue[LocalChecksums],
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`send` sends a request to the secondary. Pass the results of `executor` to on_local()."""
+        """`send` sends a request to the secondary. Pass the results of `jobs` to on_local()."""
         self._disks = disks
         self._send = send
-        self._executor = executor
+        self._jobs = jobs
         self._clock = clock
         self._number = 0
         self._pending: dict[int, _PendingRequest] = {}
@@ -114,7 +106,7 @@ class RegionComparer:
             case _:
                 return
         self._answered.add(reply.number)
-        self._executor.submit(lambda: LocalChecksums(reply.number, read()))
+        self._jobs.submit(lambda: LocalChecksums(reply.number, read()))
 
     def on_local(self, result: LocalChecksums) -> None:
         """Accept the result of the local read, and complete the comparison."""
@@ -133,7 +125,7 @@ class RegionComparer:
                 self._request(pending.request, pending.callback)
 
     def close(self) -> None:
-        self._executor.close()
+        self._jobs.close(timeout=CLOSE_TIMEOUT)
 
 
 def _checksums(
@@ -161,29 +153,3 @@ def _digest(disks: Disks, disk: int, region: int, key: DigestKey) -> bytes:
             "Cannot read MiB %d of the guest's disk %d: %s. Check the kernel log for disk errors.", region, disk, error
         )
         return b""
-
-
-class DiskThread:
-    """Reads the guest's disks, and writes their change logs. A disk may hang, so close() waits only briefly."""
-
-    def __init__(self, post: Callable[[LocalChecksums | BaseException], None]) -> None:
-        """`post` is called on the thread with each result, or with a fatal error."""
-        self._post = post
-        self._calls: queue.Queue[Callable[[], LocalChecksums | None] | None] = queue.Queue()
-        self._thread = threading.Thread(target=self._run, name="disk-reader", daemon=True)
-        self._thread.start()
-
-    def submit(self, call: Callable[[], LocalChecksums | None]) -> None:
-        self._calls.put(call)
-
-    def close(self) -> None:
-        self._calls.put(None)
-        self._thread.join(CLOSE_TIMEOUT)
-
-    def _run(self) -> None:
-        try:
-            while (call := self._calls.get()) is not None:
-                if (read := call()) is not None:
-                    self._post(read)
-        except BaseException as error:  # noqa: BLE001 - no resync can complete without this thread
-            self._post(error)

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING
 from checkpointd.devices.block.tracking.write_evidence import ContentReport, Extents
 from checkpointd.ha import start_gate
 from checkpointd.primary.disk.capture import DiskCapture
-from checkpointd.primary.disk.checksums import DiskExecutor
+from checkpointd.primary.disk.checksums import LocalChecksums
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.jobs import JobQueue
 from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.messages import ContentReply, ContentRequest
 
@@ -31,15 +32,15 @@ class ContentResponder:
         domain: Domain,
         volumes: Mapping[str, OpenVolume],
         capture: DiskCapture,
-        executor: DiskExecutor,
+        jobs: JobQueue[LocalChecksums],
         control: ControlLink,
     ) -> None:
-        """`volumes`: by disk. They are read, and the reply is sent, on the thread of `executor`."""
+        """`volumes`: by disk. They are read, and the reply is sent, on the thread of `jobs`."""
         self._records = records
         self._domain = domain
         self._volumes = volumes
         self._capture = capture
-        self._executor = executor
+        self._jobs = jobs
         self._control = control
         self._reading = False  # set by the epoch loop, cleared by the disk thread
 
@@ -57,7 +58,7 @@ class ContentResponder:
         if not self._reading:
             self._reading = True
             self._capture.narrow_change_logs()
-            self._executor.submit(reply)
+            self._jobs.submit(reply)
 
     def _read(self, extents: Extents) -> Mapping[str, ContentReport]:
         info, disks = self._domain.info, self._domain.disks

@@ -22,8 +22,9 @@ from checkpointd.secondary.guest.event_queue import EventQueue
 from checkpointd.secondary.guest.host import Host
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import DrillAbortedError
-from checkpointd.util.jobs import JobQueue, job_thread
+from checkpointd.util.jobs import JobQueue
 from checkpointd.util.proc import is_alive
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ class DrillDriver:
     def __init__(self, host: Host, guests: Guests) -> None:
         self._host, self._guests = host, guests
         self._events = EventQueue[tuple[_Drill, m.Event]](host.server, self._on_queued)
-        self._jobs = JobQueue(job_thread("drill"), self._events)
+        self._jobs = JobQueue(JobThread("drill"), self._events)
         self._current: _Drill | None = None
         self._recent: deque[_Drill] = deque(maxlen=KEPT)  # newest first
         self._unremoved: list[DrillSteps] = []  # only for the drill thread

@@ -24,7 +24,8 @@ from checkpointd.secondary.machine import PROMOTED, SecondaryMachine
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.jobs import JobQueue, job_thread
+from checkpointd.util.jobs import JobQueue
+from checkpointd.util.threads import JobThread
 from checkpointd.wire.frames import BytesLike, FrameError, Header, OutputAck
 from checkpointd.wire.messages import Divergence, SecondaryVmState
 from checkpointd.wire.server import Peer
@@ -79,7 +80,7 @@ class SecondaryVmDriver:
         self._events = jobs.events
         self._connections = connections
         self._metrics = metrics
-        self._jobs = JobQueue(job_thread(f"rollback-{uuid[:8]}"), jobs.events)
+        self._jobs = JobQueue(JobThread(f"rollback-{uuid[:8]}"), jobs.events)
         self._instance: VmInstance | None = None
         self._comparator: Comparator | None = None  # for all rollbacks of `_instance`
         self._watched_fd: int | None = None  # the VM's, while it is compared

@@ -11,7 +11,8 @@ from functools import partial
 from typing import Generic
 
 from checkpointd.secondary.guest.record_writer import RecordWriter
-from checkpointd.util.jobs import Event_contra, JobQueue, job_thread
+from checkpointd.util.jobs import Event_contra, JobQueue
+from checkpointd.util.threads import JobThread
 from checkpointd.wire.server import ReplicationServer
 
 
@@ -65,7 +66,7 @@ class GuestJobs(Generic[Event_contra]):
 
     def __init__(self, uuid: str, records: RecordWriter, events: EventQueue[Event_contra]) -> None:
         self.events = events
-        self.replica = JobQueue(job_thread(f"replica-{uuid[:8]}"), events)  # admits, commits, starts the guest
-        self.disks = JobQueue(job_thread(f"disks-{uuid[:8]}"), events)  # syncs and verifies the volumes
-        self.fencer = JobQueue(job_thread(f"fencer-{uuid[:8]}"), events)  # probes and fences
+        self.replica = JobQueue(JobThread(f"replica-{uuid[:8]}"), events)  # admits, commits, starts the guest
+        self.disks = JobQueue(JobThread(f"disks-{uuid[:8]}"), events)  # syncs and verifies the volumes
+        self.fencer = JobQueue(JobThread(f"fencer-{uuid[:8]}"), events)  # probes and fences
         self.record = JobQueue(records.thread(uuid), events)  # writes the ownership record

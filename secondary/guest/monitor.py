@@ -6,7 +6,6 @@ import logging
 from dataclasses import dataclass
 from typing import Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.secondary.guest.event_queue import GuestJobs
 from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.secondary.guest.host import Host
@@ -14,6 +13,7 @@ from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import problems
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.problem import Problem, sentence
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -82,10 +82,10 @@ class FailoverMonitor:
         self._replica_jobs = jobs.replica
         self._replica_due_ns: int | None = 0  # None: a check of the replica is queued
         self._events = jobs.events
-        self._host_check = BackgroundCall(f"monitor-{uuid[:8]}")
+        self._host_check = JobThread(f"monitor-{uuid[:8]}")
         self._host_check_started_ns = 0
         self._host_problem: Problem | None = CHECK_PENDING  # changes together with its alarm
-        self._switchover_check = BackgroundCall(f"switchover-{uuid[:8]}")
+        self._switchover_check = JobThread(f"switchover-{uuid[:8]}")
 
     def start_session(self, info: DomainInfo, address: str, *, needs_fence: bool) -> None:
         """See Fencer.start_session()."""

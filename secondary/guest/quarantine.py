@@ -12,13 +12,13 @@ from dataclasses import replace
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.ha.ownership import Ownership
 from checkpointd.secondary.guest.driver import GuestDriver
 from checkpointd.secondary.machine import SecondaryState, problems, recovery
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.problem import Problem
+from checkpointd.util.threads import JobThread
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Header
 from checkpointd.wire.server import Peer, ReplicationServer
@@ -69,7 +69,7 @@ class Quarantine:
         self._records = records
         self._phase = _Phase.STOPPING if driver else _Phase.CLOSED
         self._intact_epoch: int | None = None  # from STOPPED on
-        self._background = BackgroundCall(f"quarantine-{uuid[:8]}")
+        self._background = JobThread(f"quarantine-{uuid[:8]}")
 
     @property
     def reason(self) -> Problem:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from functools import partial
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
+from checkpointd.util.threads import JobThread
 from checkpointd.wire.messages import Hello
 
 log = logging.getLogger(__name__)
@@ -28,34 +29,29 @@ class RecordWriter(OwnershipStore):
     def __init__(self, records: OwnershipStore) -> None:
         super().__init__(records.state_dir, records.namespace)
         self._lock = threading.Lock()
-        self._threads: dict[str, ThreadPoolExecutor] = {}  # by UUID; they outlive a quarantine
-        self._current = threading.local()  # a record thread has `uuid`
+        self._threads: dict[str, JobThread] = {}  # by UUID; they outlive a quarantine
 
-    def thread(self, uuid: str) -> ThreadPoolExecutor:
+    def thread(self, uuid: str) -> JobThread:
         """Return a guest's record thread, for a JobQueue. Only end_thread() and close() may end it."""
         with self._lock:
             if uuid not in self._threads:
-                self._threads[uuid] = ThreadPoolExecutor(1, f"record-{uuid[:8]}", self._on_thread_start, (uuid,))
+                self._threads[uuid] = JobThread(f"record-{uuid[:8]}")
             return self._threads[uuid]
 
     def update(self, uuid: str, change: Callable[[Ownership], Ownership], *, always: bool = False) -> Ownership:
         """Run OwnershipStore.update() on the guest's record thread, and wait for it."""
-        if getattr(self._current, "uuid", None) == uuid:
-            return super().update(uuid, change, always=always)
-        return self.thread(uuid).submit(self.update, uuid, change, always=always).result()
+        thread, update = self.thread(uuid), partial(super().update, uuid, change, always=always)
+        return update() if thread.is_current else thread.call(update)
 
     def end_thread(self, uuid: str) -> None:
         """Complete the jobs of a guest that has no driver, and join its thread. Blocks."""
-        self.thread(uuid).shutdown()
+        self.thread(uuid).close()
         del self._threads[uuid]
 
     def close(self) -> None:
         """Join all threads, after all drivers are closed. Idempotent."""
         for uuid in list(self._threads):
             self.end_thread(uuid)
-
-    def _on_thread_start(self, uuid: str) -> None:
-        self._current.uuid = uuid
 
 
 def store_mode(records: OwnershipStore, hello: Hello) -> None:

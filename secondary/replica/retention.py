@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor, RetainedMemory
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -47,7 +47,7 @@ class Retention:
         self._lock = threading.Lock()  # held while `_memory` is in use
         self._cancelled = threading.Event()
         self._mapped = False
-        self._thread = BackgroundCall(f"retention-{uuid[:8]}")
+        self._thread = JobThread(f"retention-{uuid[:8]}")
         self._thread.start(self._run)
 
     @property

@@ -25,7 +25,6 @@ from checkpointd.cluster.agent.events import EventLog, describe_action
 from checkpointd.cluster.agent.handlers import BlockingHandlers
 from checkpointd.cluster.agent.heartbeat import HEARTBEAT_HELD, Conflict, Heartbeat
 from checkpointd.cluster.agent.peer import Peer, digest
-from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.machine.placement import NO_REPORT
@@ -34,7 +33,6 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import HostReport, MemberReport
 from checkpointd.cluster.rpc import RpcClient, RpcServer
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.history import StateChange
 from checkpointd.ha import requests
@@ -47,6 +45,7 @@ from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, StateError, WireError, problem_of
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import machine_boot
+from checkpointd.util.threads import JobThread, Poller
 from checkpointd.util.wake import Wake
 from checkpointd.wire.keys import KeyStore
 
@@ -160,7 +159,7 @@ class Agent(Closing):
         self._certificates = Poller("certificates", self._check_certificates, self._fail)
         self._files = Poller("files", self._check_files, self._fail)
         self._observer = Poller("observer", self._observe, self._fail)
-        self._secondary = BackgroundCall("secondary")
+        self._secondary = JobThread("secondary")
         keys = self._keys.own()
         if keys.public.decode() != host.key:
             raise KeyFileError(

@@ -13,7 +13,6 @@ from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import logs, stop_markers, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.devices.block.tracking.change_log import close_after_host_crash
@@ -23,6 +22,7 @@ from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util.clock import Clock
 from checkpointd.util.errors import ClusterError
+from checkpointd.util.threads import JobThread
 
 if TYPE_CHECKING:
     from checkpointd.cluster.agent.driver import Agent
@@ -91,7 +91,7 @@ class _Process:
 
     def run(self) -> None:
         # The owner of a pair may run no secondary, which does the same.
-        BackgroundCall("change-logs").start(partial(close_after_host_crash, self._options.state_dir))
+        JobThread("change-logs").start(partial(close_after_host_crash, self._options.state_dir))
         membership = Membership.load(self._options.state_dir)
         if membership is None:
             log.info("This host is not a member of a cluster. Only its metrics are served.")

@@ -19,10 +19,10 @@ from checkpointd.cluster.etcd import Endpoint, EndpointError, Voter
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import MemberReport, Route
 from checkpointd.cluster.store import IDENTITY
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.devices.net import topology
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import UsageError
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ def _concurrently(request: Callable[[str], _T], members: Iterable[str]) -> dict[
         except (EndpointError, UsageError) as error:
             log.debug("A request to the etcd member %s has failed: %s", member, error)
 
-    calls = {member: BackgroundCall("member-probe") for member in members}
+    calls = {member: JobThread("member-probe") for member in members}
     for member, call in calls.items():
         call.start(partial(run, member))
     for call in calls.values():

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from checkpointd.cluster.agent.poller import Poller
 from checkpointd.cluster.reports import HostReport
 from checkpointd.cluster.rpc import RpcClient
 from checkpointd.ha import requests
@@ -16,6 +15,7 @@ from checkpointd.ha.schema import Host
 from checkpointd.ha.term import HostId
 from checkpointd.util import codec
 from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.threads import Poller
 
 LINK_CHECK_INTERVAL: Final = 5.0  # s; the result is only displayed, because each request selects its own link
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from checkpointd.daemon.background import BackgroundCall
+from checkpointd.util.threads import JobThread
 
 Key = TypeVar("Key", bound="Hashable")
 Result = TypeVar("Result")
@@ -70,6 +70,6 @@ class Probes(Generic[Key, Result]):
             if probe.late and probe.result is not None:
                 self._arrived()
 
-        if not BackgroundCall("probe").start(run):
+        if not JobThread("probe").start(run):
             probe.done.set()
         return probe

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from checkpointd.daemon import paths
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded import boot, protocol, volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
@@ -35,6 +34,7 @@ from checkpointd.util.errors import CheckpointdError, DomainBusyError, Hyperviso
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, is_alive, is_this_boot
 from checkpointd.util.spawn import module_command
+from checkpointd.util.threads import JobThread
 
 if TYPE_CHECKING:
     from checkpointd.ha.failover_log import FailoverLog
@@ -179,7 +179,7 @@ class EmbeddedIncoming:
             raise
         self._socket.close()
         # The guest's process may outlive this one, which must reap it otherwise.
-        BackgroundCall("guest-reaper").start(self._process.wait)
+        JobThread("guest-reaper").start(self._process.wait)
         return codec.decode(DomainInfo, answer["info"])
 
     def discard(self) -> None:

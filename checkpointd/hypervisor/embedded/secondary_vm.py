@@ -16,7 +16,6 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.devices.net.packets import Datagram
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaView
@@ -28,6 +27,7 @@ from checkpointd.native import Bitmap
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.spawn import module_command
+from checkpointd.util.threads import JobThread
 
 if TYPE_CHECKING:
     from checkpointd.devices.block.overlay import DiskOverlay
@@ -231,7 +231,7 @@ class EmbeddedSecondaryVm:
             reply, _ = self._reply()
         self._promoted = True
         # The guest's process may outlive this one, which must reap it otherwise.
-        BackgroundCall("guest-reaper").start(self._process.wait)
+        JobThread("guest-reaper").start(self._process.wait)
         return codec.decode(DomainInfo, reply["info"])
 
     def close(self) -> None:

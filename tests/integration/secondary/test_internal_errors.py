@@ -168,7 +168,7 @@ def test_kept_replica_counts_against_the_memory_of_the_host(guest: Guest) -> Non
 
 def test_error_with_hung_job_releases_primary_at_once(guest: Guest) -> None:
     storage = threading.Event()
-    guest.driver._jobs.disks._thread.submit(storage.wait, 10 * LIMIT_S)
+    guest.driver._jobs.disks._thread.submit(lambda: storage.wait(10 * LIMIT_S))
     guest.plant("tick")
     try:
         guest.engine.wait(m.Refused)

@@ -106,7 +106,7 @@ def test_hello_ack_part_being_admitted_reports_image(lab: SecondaryLab) -> None:
     engine.wait(m.HelloAck)
     proceed = threading.Event()
     driver = lab.secondary.service._guests.drivers[INFO.uuid]
-    driver._jobs.replica._thread.submit(proceed.wait, LIMIT_S)
+    driver._jobs.replica._thread.submit(lambda: proceed.wait(LIMIT_S))
     engine.send(engine.frames(1, {1: 5}, final=False))
     until(lambda: driver._receiver.assembler and driver._receiver.assembler.current == (1, 0), "the part")
     until(lambda: driver._receiver.has_pages, "its end")

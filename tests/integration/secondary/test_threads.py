@@ -46,7 +46,9 @@ def hanging(lab: SecondaryLab, *job_queues: str) -> Iterator[None]:
     """Block these threads of the guest INFO."""
     resume = threading.Event()
     for name in job_queues:
-        getattr(lab.secondary.service._guests.drivers[INFO.uuid]._jobs, name)._thread.submit(resume.wait, 10 * LIMIT_S)
+        getattr(lab.secondary.service._guests.drivers[INFO.uuid]._jobs, name)._thread.submit(
+            lambda: resume.wait(10 * LIMIT_S)
+        )
     try:
         yield
     finally:
@@ -83,7 +85,7 @@ def test_record_and_machine_have_one_thread_each(
         with pytest.raises(OwnershipError):
             secondary.service.commands.cancel_promotion(INFO.uuid)
     secondary.close()
-    assert [each.name for each in writers] == [f"record-{INFO.uuid[:8]}_0"]
+    assert [each.name for each in writers] == [f"record-{INFO.uuid[:8]}"]
     assert deciders == {secondary._thread}
 
 

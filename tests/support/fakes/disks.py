@@ -141,16 +141,13 @@ class FakeDisks:
 
 
 class FakeReader:
-    """A DiskExecutor whose calls are run by FakeComparison.read_some()."""
+    """A JobQueue whose calls are run by FakeComparison.read_some()."""
 
     def __init__(self) -> None:
         self.calls: list[Callable[[], LocalChecksums | None]] = []
 
     def submit(self, call: Callable[[], LocalChecksums | None]) -> None:
         self.calls.append(call)
-
-    def close(self) -> None:
-        pass
 
 
 class FakeComparison(RegionComparer):
@@ -163,7 +160,7 @@ class FakeComparison(RegionComparer):
         self.unreadable: set[tuple[int, int]] = set()  # disk and region, on the secondary
         self.reader = FakeReader()
         self._key = key
-        super().__init__(disks, self.asked.append, self.reader)
+        super().__init__(disks, self.asked.append, self.reader)  # type: ignore[arg-type]
 
     def find_holes(self, disk: int, first: int, callback: Callable[[RegionSet], None]) -> None:
         if self.sparse:

@@ -405,7 +405,7 @@ class Secondary:
             with replica.lock if replica else nullcontext():
                 return copy()
 
-        snapshot, step = driver._jobs.replica._thread.submit(copy_between_commits).result(LIMIT)
+        snapshot, step = driver._jobs.replica._thread.call(copy_between_commits, LIMIT)
         try:
             return snapshot.against(guest.logs[:1], step, volume)
         finally:

@@ -82,8 +82,8 @@ class SecondaryObserver:
         with ExitStack() as stack:
             submits = [stack.enter_context(patch.object(each, "submit", wraps=each.submit)) for each in threads]
             self._between_events(lambda: None)  # a submission may have been in progress
-            for submit in submits:
-                submit(lambda: None).result(TIMEOUT)
+            for thread in threads:
+                thread.call(lambda: None, TIMEOUT)
             for driver in drivers:
                 driver._monitor._host_check.wait(TIMEOUT)
                 self._between_events(partial(self._service._guests.publish, driver.uuid))

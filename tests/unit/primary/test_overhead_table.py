@@ -7,10 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.primary import overhead_table
 from checkpointd.primary.machine.budget import fair_share
-from checkpointd.primary.overhead_table import EXPIRY_NS, NAME, SLOT, OverheadTable, OverheadThread
-from tests.support.processes import until
+from checkpointd.primary.overhead_table import EXPIRY_NS, NAME, SLOT, OverheadTable
 
 
 @pytest.mark.parametrize(("neighbours", "share"), [((), 0.9), ((0.1,), 0.8), ((5, 0.1), 0.4), ((0.3, 0.5), 0.3)])
@@ -44,17 +42,13 @@ def test_deleted_or_overwritten_file_is_repaired(tmp_path: Path, size: int | Non
         assert first.exchange(0.1, 0) == (0.2,)
 
 
-def test_unusable_file_is_logged_once_and_retried(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    monkeypatch.setattr(overhead_table, "PERIOD", 0.001)
+def test_unusable_file_is_logged_once_and_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / NAME).mkdir()
-    thread = OverheadThread(tmp_path, lambda: 0)
-    thread.start()
-    try:
-        until(lambda: NAME in caplog.text, "the warning")
+    with OverheadTable(tmp_path) as table, OverheadTable(tmp_path) as other:
+        for now in (100, 200, 300):
+            table.poll(1000, now)
         (tmp_path / NAME).rmdir()
-        until((tmp_path / NAME).is_file, "the retry")
-    finally:
-        thread.close()
+        other.exchange(0.5, 400)
+        table.poll(1025, 400)
+        assert (table.neighbours, other.exchange(0.5, 400)) == ((0.5,), (0.25,))
     assert caplog.text.count("does not share --max-overhead") == 1

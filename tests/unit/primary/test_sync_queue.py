@@ -89,7 +89,7 @@ class World(Clock):
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    monkeypatch.setattr("checkpointd.daemon.background.BackgroundCall.start", lambda _, call: call())
+    monkeypatch.setattr("checkpointd.util.threads.JobThread.start", lambda _, call: call())
     made = World(tmp_path)
     yield made
     for guest in made.guests:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from checkpointd.daemon.background import BackgroundCall
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
@@ -20,6 +19,7 @@ from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.util import failpoints
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 from checkpointd.util.problem import Problem
+from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
@@ -81,7 +81,7 @@ class ReplicaDomain:
         self._finish_failed = False  # only the last candidate is used then
         self._not_before = 0.0  # of the next replacement, on `clock`
         self._cancelled = False
-        self._replacing = BackgroundCall(f"replica-domain-{self._uuid[:8]}")
+        self._replacing = JobThread(f"replica-domain-{self._uuid[:8]}")
 
     def reserve(self, extent: int) -> None:
         try:

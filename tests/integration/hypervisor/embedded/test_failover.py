@@ -32,9 +32,7 @@ from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 
 
-def test_promoted_guest_resumes_at_replica_step(
-    primary: Side, secondary: Side, transports: list[UdpTransport], tmp_path: Path
-) -> None:
+def test_promoted_guest_resumes_at_replica_step(primary: Side, secondary: Side, transports: list[UdpTransport]) -> None:
     info = primary.guest(domid=4)
     client = client_of(info, transports)
     for _ in range(10):

@@ -74,7 +74,7 @@ class Owner:
 
 @pytest.fixture
 def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Owner]:
-    for name in ("RpcClient", "RpcServer", "BackgroundCall", "threading"):
+    for name in ("RpcClient", "RpcServer", "JobThread", "threading"):
         monkeypatch.setattr(driver, name, MagicMock())
     made = Owner(tmp_path)
     with made.agent:
