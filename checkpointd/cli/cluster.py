@@ -258,6 +258,8 @@ def _certificates(args: argparse.Namespace) -> int:
         else:
             outcome = f"copy it to {machine.name}, and run `sh {script}` there"
         args.result.line(f"{bundle}: {outcome}.")
+    if any(not (args.out / machine.name / bundles.BOOTSTRAP_FILE).exists() for machine in written):
+        args.result.line(f"etcd accepts only its first members' addresses. {etcd.ALLOW_HINT}")
     args.result.line(
         f"Back up {args.out / bundles.AUTHORITY} for later hosts, and keep it secret. Then run on each new Xen host:"
     )

@@ -44,6 +44,8 @@ NO_SPACE: Final = "etcd-no-space"
 REFUSED: Final = "etcd-refused"
 RESTORED: Final = "etcd-restored"
 
+ALLOW_HINT: Final = "For a new address, run `systemctl set-property etcd IPAddressAllow=ADDRESS` on each member."
+
 # The summary and the hint of each code. If the members fail in different ways, the first code here is reported.
 _EXPLANATIONS: Final[dict[ProblemCode, tuple[str, str]]] = {
     NO_SPACE: ("etcd has exceeded its quota, and refuses writes", "See `checkpointd runbook etcd-no-space`."),
@@ -55,7 +57,8 @@ _EXPLANATIONS: Final[dict[ProblemCode, tuple[str, str]]] = {
     REFUSED: ("etcd refused the request", "Check the URLs, and run `journalctl -u etcd` on the members."),
     UNREACHABLE: (
         "etcd is unreachable",
-        "Check the URLs and the network, and run `systemctl status etcd` on the members: most of them must run.",
+        "Check the URLs and the network, and run `systemctl status etcd` on the members: most of them must run. "
+        + ALLOW_HINT,
     ),
 }
 

@@ -15,6 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import zmq
@@ -30,16 +31,19 @@ from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError
 from checkpointd.util.wake import Wake
 from checkpointd.wire import sockets
 from checkpointd.wire.keys import KeyPair
+from checkpointd.wire.listener import Listener
 from checkpointd.wire.zap import Authenticator
 
 log = logging.getLogger(__name__)
 
-MESSAGE_MAX: Final = 16 << 20  # bytes; the specs of a thousand guests take a few MiB
+REQUEST_MAX: Final = 1 << 20  # bytes; a request has at most one spec, and an unauthenticated peer can send as much
+MESSAGE_MAX: Final = 16 << 20  # bytes of a reply; the specs of a thousand guests take a few MiB
 CALLS_MAX: Final = 64  # slow handlers that may run at a time; each takes a thread
 IDLE_MAX: Final = 2  # connections kept per host: one for the poll and one for wake-ups
 SOCKETS_MAX: Final = 1023  # libzmq's default; a connection with its monitor takes three
 
 _TRAFFIC: Final = sockets.Traffic(io_threads=1, waiting=4, payload_max=MESSAGE_MAX, keepalive=(2, 3))
+_REQUESTS: Final = replace(_TRAFFIC, payload_max=REQUEST_MAX)
 _INTERRUPTED: Final = "was not waited for, because this process is exiting."
 _FAILURES: Final = {
     zmq.EVENT_CONNECT_RETRIED: "cannot be reached. Check that the host is up, and that checkpointd.service runs there.",
@@ -58,9 +62,13 @@ class _ClusterKeys:
 
     def __init__(self, keys: frozenset[bytes]) -> None:
         self.keys = keys
+        self.addresses: list[str] = []
 
     def stamp(self) -> object:
-        return self.keys
+        return self.keys, self.addresses
+
+    def names(self) -> list[str]:
+        return self.addresses
 
     def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]:
         return self.keys
@@ -93,7 +101,8 @@ class RpcServer(Closing):
         with ExitStack() as stack:
             self._context = context = sockets.new_context()
             stack.callback(context.term)
-            stack.callback(Authenticator(context, self._callers, on_fatal=on_fatal).close)
+            self._authenticator = Authenticator(context, self._callers, on_fatal=on_fatal)
+            stack.callback(self._authenticator.close)
             self._wake = Wake()
             stack.callback(self._wake.close)
             self._stack = stack.pop_all()
@@ -105,8 +114,10 @@ class RpcServer(Closing):
         if self._bound == (addresses, port):
             return
         self._stop_listening()
-        self._socket = sockets.router(self._context, addresses, port, self._keys, _TRAFFIC, absent_ok=True)
-        self.port = sockets.bound_port(self._socket)
+        self._listener = Listener(
+            self._context, addresses, port, self._keys, _REQUESTS, self._authenticator, absent_ok=True
+        )
+        self._socket, self.port = self._listener.socket, self._listener.port
         self._bound, self._stopping = (addresses, port), False
         self._thread = threading.Thread(target=self._run, name="rpc", daemon=True)
         self._thread.start()
@@ -118,11 +129,12 @@ class RpcServer(Closing):
         self._bound, self._stopping = None, True
         self._wake.set()
         self._thread.join()
-        sockets.close_router(self._socket)
+        self._listener.close()
 
-    def set_hosts(self, hosts: Iterable[Host]) -> None:
+    def set_hosts(self, hosts: Collection[Host]) -> None:
         """Serve these hosts from now on. Requests of others are refused, also on established connections."""
         self._callers.keys = frozenset([self._keys.public, *(host.key.encode() for host in hosts)])
+        self._callers.addresses = [address for host in hosts for address in host.addresses]
 
     def close(self) -> None:
         """Stop serving, without waiting for running handlers. Idempotent."""
@@ -248,7 +260,9 @@ class RpcClient(Closing):
     ) -> dict[HostId, Reply | CheckpointdError]:
         """Call the hosts concurrently. Return for each its result, or the CheckpointdError that call() would raise."""
         timeout = request.timeout * self._factor if timeout is None else timeout
-        message = encode(request)
+        if len(message := encode(request)) > REQUEST_MAX:
+            reason = f"accepts no request above {REQUEST_MAX >> 20} MiB. Shorten the guest's configuration."
+            return {host.id: _unavailable(host, reason) for host in hosts}
         deadline = time.monotonic() + timeout
         results: dict[HostId, Any] = {}
         pending: dict[_Connection, Host] = {}

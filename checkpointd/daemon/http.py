@@ -2,7 +2,7 @@
 
 It serves GET and HEAD, one request per connection. There is no authentication, because it is read-only, exposes no
 secrets, and listens on loopback by default. To withstand slow or hostile clients, it limits the number of connections
-(the oldest is evicted), their duration, and the length of a request.
+(the oldest is evicted), their rate and duration, the length of a request, and how often a page is computed.
 """
 
 from __future__ import annotations
@@ -10,8 +10,10 @@ from __future__ import annotations
 import http.server
 import io
 import logging
+import math
 import select
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -26,6 +28,7 @@ from checkpointd import __version__
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError, DaemonError
 from checkpointd.util.wake import Wake
+from checkpointd.wire.rate_limit import PortFilter, source_of
 
 log = logging.getLogger(__name__)
 
@@ -33,6 +36,11 @@ CONNECTIONS = 16  # concurrent; enough for Prometheus, health probes and a few o
 REQUEST_TIMEOUT = 5.0  # s from accept to close
 SWEEP = 0.1  # s between checks for expired connections, while any is open
 HEAD_LIMIT = 8192  # bytes of request line and header fields
+PACE = 0.01  # s between two accepts, from any address; a request holds the interpreter lock for up to 1 ms
+REFRESH = 1.0  # s between two computations of a page, on average; a scrape costs each daemon 10 ms
+BURST = 10  # computations above that average, so that only a flood gets cached pages
+
+_Response = tuple[HTTPStatus, str, bytes]  # status, content type and body
 
 
 class ListenError(DaemonError):
@@ -55,7 +63,11 @@ class HealthServer(Closing):
         live: Callable[[], list[str]],
         ready: Callable[[], list[str]],
     ) -> None:
-        self.metrics, self.live, self.ready = metrics, live, ready
+        self._pages = {
+            "/metrics": _Page(lambda: (HTTPStatus.OK, CONTENT_TYPE_LATEST, metrics().encode())),
+            "/livez": _Page(lambda: _verdict(live())),
+            "/readyz": _Page(lambda: _verdict(ready())),
+        }
         try:
             self._server = _Server(self, host, port)
         except (OSError, UnicodeError) as error:  # UnicodeError: not a valid host name
@@ -86,24 +98,55 @@ class HealthServer(Closing):
         self.start()
         return self
 
-    def answer(self, path: str) -> tuple[HTTPStatus, str, bytes]:
-        """Return status, content type and body for a GET of `path`."""
-        match path:
-            case "/metrics":
-                return HTTPStatus.OK, CONTENT_TYPE_LATEST, self.metrics().encode()
-            case "/livez":
-                return _verdict(self.live())
-            case "/readyz":
-                return _verdict(self.ready())
-            case _:
-                return _text(HTTPStatus.NOT_FOUND, "Not found. Available: /metrics, /livez, /readyz")
+    def answer(self, url: str) -> _Response:
+        """Return the response to a GET."""
+        try:
+            path = urlsplit(url).path
+        except ValueError:
+            return _text(HTTPStatus.BAD_REQUEST, "Invalid URL.")
+        if page := self._pages.get(path):
+            return page.get(path)
+        return _text(HTTPStatus.NOT_FOUND, f"Not found. Available: {', '.join(self._pages)}")
 
 
-def _text(code: HTTPStatus, text: str) -> tuple[HTTPStatus, str, bytes]:
+class _Page:
+    """Computes a response at a limited rate, and otherwise repeats the last one. Thread-safe."""
+
+    def __init__(self, compute: Callable[[], _Response]) -> None:
+        self._compute, self._lock = compute, threading.Lock()
+        self._last: _Response | None = None
+        self._due = -math.inf  # when the next computation is allowed
+
+    def get(self, path: str) -> _Response:
+        with self._lock:
+            now = time.monotonic()
+            if self._last is None or now >= self._due:
+                self._last = self._refresh(path)
+                # Its duration is added, so that slow computations cannot follow each other without a pause.
+                self._due = max(self._due, now - BURST * REFRESH) + REFRESH + (time.monotonic() - now)
+            return self._last
+
+    def _refresh(self, path: str) -> _Response:
+        try:
+            return self._compute()
+        except Exception as error:
+            failure = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the log.")
+            if self._last != failure:
+                log.error(
+                    "The HTTP request for %s failed, which affects only monitoring: %s. If this recurs, report it as a "
+                    "bug, with the output of `checkpointd diagnose`.",
+                    path,
+                    str(error).rstrip("."),
+                    exc_info=not isinstance(error, CheckpointdError),  # an expected error needs no traceback
+                )
+            return failure
+
+
+def _text(code: HTTPStatus, text: str) -> _Response:
     return code, "text/plain; charset=utf-8", text.encode() + b"\n"
 
 
-def _verdict(reasons: list[str]) -> tuple[HTTPStatus, str, bytes]:
+def _verdict(reasons: list[str]) -> _Response:
     if reasons:
         return _text(HTTPStatus.SERVICE_UNAVAILABLE, "\n".join(reasons))
     return _text(HTTPStatus.OK, "ok")
@@ -129,20 +172,24 @@ class _Server(http.server.ThreadingHTTPServer):
         self.address_family = family
         self._stopped = Wake()
         super().__init__(address, _Handler)  # type: ignore[arg-type] # IPv6 has more
+        self._filter = PortFilter([self.socket])
 
     def serve(self) -> None:
         """Serve until stop(). Unlike serve_forever(), this takes no CPU time without a connection."""
         poll = select.poll()
         poll.register(self, select.POLLIN)
         poll.register(self._stopped.fd, select.POLLIN)
-        while self._stopped.fd not in dict(poll.poll(SWEEP * 1000 if self._since else None)):
+        while self._stopped.fd not in dict(poll.poll(SWEEP * 1000 if self._since or self._filter.is_active else None)):
             self.handle_request()
             self._evict_expired()
+            self._filter.update([])
+            time.sleep(PACE)
 
     def stop(self) -> None:
         self._stopped.set()
 
     def process_request(self, request: Any, client_address: Any) -> None:
+        self._filter.update([source_of(client_address[0])])
         with self._changed:
             if len(self._since) >= CONNECTIONS:
                 self._evict(next(iter(self._since)))
@@ -183,7 +230,7 @@ class _Server(http.server.ThreadingHTTPServer):
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """Log a failed request at debug level only, because clients disconnect routinely."""
-        log.debug("HTTP request from %s failed", client_address, exc_info=True)
+        log.debug("HTTP request from %s failed: %.200r", client_address, sys.exception())
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -206,18 +253,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.handle_one_request()
 
     def do_GET(self) -> None:
-        try:
-            code, kind, body = self.server.health.answer(urlsplit(self.path).path)
-        except Exception as error:
-            trace = not isinstance(error, CheckpointdError)  # an expected error needs no traceback
-            log.error(
-                "The HTTP request for %s failed, which affects only monitoring: %s. If this recurs, report it as a "
-                "bug, with the output of `checkpointd diagnose`.",
-                self.path,
-                str(error).rstrip("."),
-                exc_info=trace,
-            )
-            code, kind, body = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the log.")
+        code, kind, body = self.server.health.answer(self.path)
         self.send_response(code)
         self.send_header("Content-Type", kind)
         self.send_header("Content-Length", str(len(body)))
@@ -229,4 +265,4 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     do_HEAD = do_GET  # noqa: N815 - the name that http.server requires
 
     def log_message(self, format: str, *args: Any) -> None:  # noqa: A002 - its name in the base class
-        log.debug(format, *args)
+        log.debug("%.200r", format % args)

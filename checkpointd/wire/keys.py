@@ -4,7 +4,7 @@ The key directory, `keys` in the state directory, mode 0700:
 
     own.key             this host's pair for all roles, mode 0600, created on first use
     trusted/NAME.key    a public key from `checkpointd keys trust`, mode 0600
-    cluster/ID.key      the public key of a host of the cluster, maintained by the agent
+    cluster/NAME.key    the public key of a host of the cluster, which the agent stores by its ID and its IP addresses
 
 A key file is text: a title line, then `public KEY` and, in own.key only, `secret KEY`. Each key has 40 characters of
 Z85 (ZeroMQ RFC 32). Files are created atomically, and are on stable storage before they are used.
@@ -146,8 +146,12 @@ class KeyStore:
             own = []
         return frozenset([*own, *(key for keys in peers for key in keys.values())])
 
+    def names(self) -> list[str]:
+        """Return the names of the peers' keys. Those that are IP addresses can connect during a flood."""
+        return [name for each in (self._trusted, self._cluster) for name in _read_directory(each, lambda _: None)]
+
     def set_cluster_keys(self, keys: Mapping[str, bytes]) -> None:
-        """Make `keys`, by host ID, the keys of the cluster. Writes only differences, and repairs invalid files."""
+        """Make `keys`, by name, the keys of the cluster. Writes only differences, and repairs invalid files."""
         valid = _read_directory(self._cluster, lambda _: None)
         for path in self._cluster.glob("*.key"):
             if path.stem not in valid or valid[path.stem] != keys.get(path.stem):

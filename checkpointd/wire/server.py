@@ -29,19 +29,9 @@ from checkpointd.wire.frames import (
     unpack_frames,
     unpack_message,
 )
+from checkpointd.wire.listener import Listener
 from checkpointd.wire.messages import Ack, FromSecondary, Message, decode_payload, encode
-from checkpointd.wire.sockets import (
-    BULK,
-    CONTROL,
-    PROBE,
-    Context,
-    Socket,
-    bound_port,
-    is_readable,
-    receive_message,
-    router,
-    send_message,
-)
+from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, is_readable, receive_message, send_message
 from checkpointd.wire.zap import Authenticator
 
 if TYPE_CHECKING:
@@ -125,15 +115,18 @@ class ReplicationServer:
         self._wake = Wake()
         self.authenticator = Authenticator(context, keys, on_fatal=self._failed)
         # Bind here, so that the constructor reports a port that is in use. From run() on, its thread owns the sockets.
-        with ExitStack() as undo:
-            undo.callback(self._wake.close)
-            undo.callback(self.authenticator.close)
-            self._control = router(context, addresses, control_port, pair, CONTROL, absent_ok=redundant)
-            undo.callback(self._control.close)
-            self._bulk = router(context, addresses, bulk_port, pair, BULK, absent_ok=redundant)
-            undo.pop_all()
-        self.control_port = bound_port(self._control)
-        self.bulk_port = bound_port(self._bulk)
+        with ExitStack() as stack:
+            stack.callback(self._wake.close)
+            stack.callback(self.authenticator.close)
+            control, bulk = (
+                stack.enter_context(
+                    Listener(context, addresses, port, pair, traffic, self.authenticator, absent_ok=redundant)
+                )
+                for port, traffic in ((control_port, CONTROL), (bulk_port, BULK))
+            )
+            self._stack = stack.pop_all()
+        self._control, self.control_port = control.socket, control.port
+        self._bulk, self.bulk_port = bulk.socket, bulk.port
 
     def run(self) -> None:
         """Serve until stop() is called or a callback raises. Then close the sockets."""
@@ -166,10 +159,7 @@ class ReplicationServer:
 
     def close(self) -> None:
         """Release all resources. Must not be called while run() is running. Idempotent."""
-        self._control.close()
-        self._bulk.close()
-        self.authenticator.close()
-        self._wake.close()
+        self._stack.close()
 
     def send(self, peer: Peer, message: FromSecondary, *, session: int, term: int) -> SendResult:
         """Send a control message to a peer that `on_control` was called with. Raises FrameError if a field is out of
@@ -282,7 +272,7 @@ class ReplicationServer:
         return first
 
     def _failed(self, error: BaseException) -> None:
-        """Make run() raise this error, which has ended the authenticator. Called on the authenticator's thread."""
+        """Make run() raise this error, which has ended the authenticator or a listener. Called on that thread."""
         self._failure = error
         self._wake.set()
 

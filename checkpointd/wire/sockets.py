@@ -5,12 +5,9 @@ Every option is set explicitly, because libzmq's defaults queue without bound, l
 
 from __future__ import annotations
 
-import errno
 import ipaddress
 import itertools
-import os
 import resource
-import socket as net
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -50,14 +47,11 @@ CONNECT_MS: Final = 2000  # by default the kernel retries for two minutes, and d
 RECONNECT_MS: Final = 100  # before the first retry; libzmq doubles it up to the next
 RECONNECT_MAX_MS: Final = 1000
 
-BACKLOG: Final = 256  # connections that the kernel queues while the I/O thread is busy
-
 # I/O threads for the secondary's bulk connections. libzmq assigns each to the thread that has the fewest, so up to this
 # many guests do not wait for the decryption of each other's frames. An idle thread costs two descriptors.
 SERVER_BULK_THREADS: Final = 16
 _ALL_BUT_FIRST: Final = (1 << SERVER_BULK_THREADS) - 1 << 1
 
-_IP_FREEBIND: Final = 15  # from <linux/in.h>; also applies to IPv6 sockets
 _POLLIN: Final = int(zmq.POLLIN)  # arithmetic on the enum takes longer than the call
 _LAST_PART: Final = int(zmq.NOBLOCK)
 _MORE_PARTS: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -109,11 +103,11 @@ class Endpoint:
         return replace(self, host=host, fallbacks=())
 
     def __str__(self) -> str:
-        return f"{_bracketed(self.host)}:{self.control_port}:{self.bulk_port}"
+        return f"{bracketed(self.host)}:{self.control_port}:{self.bulk_port}"
 
     def address(self, traffic: Traffic) -> str:
         """Return HOST:PORT for the control connection or the bulk connection."""
-        return f"{_bracketed(self.host)}:{self.control_port if traffic is CONTROL else self.bulk_port}"
+        return f"{bracketed(self.host)}:{self.control_port if traffic is CONTROL else self.bulk_port}"
 
 
 def is_loopback(host: str) -> bool:
@@ -137,8 +131,8 @@ def new_context(bulk_threads: int = 1) -> Context:
 
 
 def raise_file_limit() -> int:
-    """Raise the descriptor limit to the hard limit, and return it. Each unauthenticated connection holds a descriptor
-    for up to HANDSHAKE_MS.
+    """Raise the descriptor limit to the hard limit, and return it. A flood can open thousands of connections
+    before the kernel drops it.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
@@ -168,7 +162,7 @@ def monitored_dealer(
     with ExitStack() as stack:
         socket = context.socket(zmq.DEALER)
         stack.callback(socket.close)
-        monitor = socket.get_monitor_socket(events, f"inproc://monitor-{next(_monitors)}")
+        monitor = socket.get_monitor_socket(events, monitor_address())
         stack.callback(monitor.close)
         stack.callback(socket.disable_monitor)
         _connect(socket, endpoint, keys, traffic)
@@ -186,82 +180,35 @@ def _connect(socket: Socket, endpoint: Endpoint, keys: KeyPair, traffic: Traffic
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MAX_MS)
         for link in endpoint.links:
-            _select_family(socket, link.host)
+            # Only for IPv6 literals: with this option libzmq resolves `localhost` to ::1, which may have no listener.
+            socket.setsockopt(zmq.IPV6, ":" in link.host)
             socket.connect(f"tcp://{link.address(traffic)}")
     except zmq.ZMQError as error:
         socket.close()
         raise WireError(f"Cannot connect to {endpoint}: {error.strerror}. Check the address in --secondary.") from error
 
 
-def router(
-    context: Context, addresses: Sequence[str], port: int, keys: KeyPair, traffic: Traffic, *, absent_ok: bool = False
-) -> Socket:
-    """Create a socket that listens on the same port of each address. `absent_ok`: an IP address that this host does not
-    have is served as soon as it appears. The authenticator must be running. Raises WireError.
-    """
-    socket, address = context.socket(zmq.ROUTER), addresses[0]
-    try:
-        _common(socket, keys, traffic, HANDSHAKE_MS)
-        socket.setsockopt(zmq.CURVE_SERVER, 1)
-        socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
-        socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # no authenticator, no connection: fail closed
-        socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # fail with EHOSTUNREACH instead of dropping the message
-        socket.setsockopt(zmq.ROUTER_HANDOVER, 0)  # a new connection cannot take over an existing route
-        for address in addresses:
-            _select_family(socket, address)
-            socket.setsockopt(zmq.USE_FD, _listen(address, port, absent_ok=absent_ok))
-            socket.bind(f"tcp://{_bracketed(address)}:{port}")
-            port = port or bound_port(socket)
-    except (zmq.ZMQError, OSError) as error:
-        socket.close()
-        code = errno.EADDRNOTAVAIL if isinstance(error, net.gaierror) else error.errno
-        raise _cannot_listen(address, port, code) from error
+def router(context: Context, keys: KeyPair, traffic: Traffic) -> Socket:
+    """Create the socket of a Listener, which binds it."""
+    socket = context.socket(zmq.ROUTER)
+    _common(socket, keys, traffic, HANDSHAKE_MS)
+    socket.setsockopt(zmq.CURVE_SERVER, 1)
+    socket.setsockopt(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
+    socket.setsockopt(zmq.ZAP_ENFORCE_DOMAIN, 1)  # no authenticator, no connection: fail closed
+    socket.setsockopt(zmq.ROUTER_MANDATORY, 1)  # fail with EHOSTUNREACH instead of dropping the message
+    socket.setsockopt(zmq.ROUTER_HANDOVER, 0)  # a new connection cannot take over an existing route
     return socket
-
-
-def _listen(address: str, port: int, *, absent_ok: bool) -> int:
-    """Return the descriptor of a listening TCP socket, for libzmq to own. Raises OSError.
-
-    A listener created by libzmq would have the TOS byte set. Accepted connections inherit that byte but not the
-    queueing priority, and Linux derives the priority only when the byte changes: the secondary's replies would have
-    none.
-    """
-    family = net.AF_INET6 if ":" in address else net.AF_INET
-    where = net.getaddrinfo(None if address == "*" else address, port, family, net.SOCK_STREAM, flags=net.AI_PASSIVE)
-    with net.socket(family) as listener:
-        listener.setsockopt(net.SOL_SOCKET, net.SO_REUSEADDR, 1)
-        listener.setsockopt(net.IPPROTO_IP, _IP_FREEBIND, absent_ok)
-        if family == net.AF_INET6:
-            listener.setsockopt(net.IPPROTO_IPV6, net.IPV6_V6ONLY, 0)
-        listener.bind(where[0][4])
-        listener.listen(BACKLOG)
-        listener.setblocking(False)
-        return listener.detach()
-
-
-def _cannot_listen(address: str, port: int, code: int | None) -> WireError:
-    match code:
-        case errno.EADDRINUSE:
-            why = "the port is in use. Stop the other daemon, or choose other ports"
-        case errno.EADDRNOTAVAIL:
-            why = "this host has no such address. Run `ip address` to list its addresses"
-        case errno.EACCES:
-            why = "only root may use this port. Choose one above 1023"
-        case _:
-            why = f"{os.strerror(code or 0)}. Check the address and ports that the daemon is configured to listen on"
-    return WireError(f"Cannot listen on {_bracketed(address)}:{port}: {why}.")
 
 
 def close_router(socket: Socket) -> None:
     """Close a router, and wait until its ports are free. libzmq closes the listeners in the background."""
-    with socket.get_monitor_socket(zmq.EVENT_MONITOR_STOPPED, f"inproc://monitor-{next(_monitors)}") as monitor:
+    with socket.get_monitor_socket(zmq.EVENT_MONITOR_STOPPED, monitor_address()) as monitor:
         socket.close()
         monitor.poll(HANDSHAKE_MS)
 
 
-def bound_port(socket: Socket) -> int:
-    """Return the port that a router listens on. If it was created with port 0, the kernel has chosen the port."""
-    return int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2])
+def monitor_address() -> str:
+    return f"inproc://monitor-{next(_monitors)}"
 
 
 def is_readable(socket: Socket) -> bool:
@@ -313,10 +260,5 @@ def _common(socket: Socket, keys: KeyPair, traffic: Traffic, handshake_ms: int) 
     socket.setsockopt(zmq.TCP_MAXRT, (idle + probes) * 1000)
 
 
-def _select_family(socket: Socket, host: str) -> None:
-    # Only for IPv6 literals: with this option libzmq resolves `localhost` to ::1, which may have no listener.
-    socket.setsockopt(zmq.IPV6, ":" in host)
-
-
-def _bracketed(host: str) -> str:
+def bracketed(host: str) -> str:
     return f"[{host}]" if ":" in host else host

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol
 
 import zmq
@@ -12,6 +12,7 @@ from zmq.utils import z85
 
 from checkpointd.util.errors import KeyFileError
 from checkpointd.util.wake import Wake
+from checkpointd.wire.rate_limit import LOOPBACK, source_of
 from checkpointd.wire.sockets import ZAP_DOMAIN, Context, Socket
 
 log = logging.getLogger(__name__)
@@ -19,6 +20,7 @@ log = logging.getLogger(__name__)
 _ADDRESS: Final = "inproc://zeromq.zap.01"  # fixed by RFC 27
 _VERSION: Final = b"1.0"
 _LOGGED_KEYS_MAX: Final = 64  # distinct denied keys that are logged; further ones are only counted
+_SOURCES_MAX: Final = 32  # addresses that are known only from a handshake; the kernel limits a filter's size
 
 
 class KeySource(Protocol):
@@ -27,6 +29,8 @@ class KeySource(Protocol):
     def stamp(self) -> object: ...
 
     def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]: ...
+
+    def names(self) -> Iterable[str]: ...
 
 
 class Authenticator:
@@ -42,10 +46,14 @@ class Authenticator:
 
     def __init__(self, context: Context, keys: KeySource, *, on_fatal: Callable[[BaseException], None]) -> None:
         self._keys = keys
-        self._on_fatal = on_fatal
+        self.on_fatal = on_fatal
         self._stamp: object = None  # KeySource.stamp() of the keys in `_trusted`; None: the keys have to be read
         self._trusted: frozenset[bytes] = frozenset()
         self._logged_keys: set[bytes] = set()
+        self._registered = LOOPBACK  # and the IP addresses among KeySource.names()
+        self._sources: dict[str, bytes] = {}  # the key of the last handshake from other addresses, the oldest first
+        self.addresses = LOOPBACK  # the known addresses: those of both. Any thread may read them
+        self._error = ""  # why the keys cannot be read
         self.accepted = 0  # handshakes since the start
         self.denied = 0
         self._stopping = False
@@ -53,6 +61,10 @@ class Authenticator:
         self._socket = _reply_socket(context)
         self._thread = threading.Thread(target=self._run, name="authenticator", daemon=True)
         self._thread.start()
+
+    def reload(self) -> None:
+        """Have `addresses` updated without a handshake. Thread-safe, and does not wait."""
+        self._wake.set()
 
     def close(self) -> None:
         """Stop the thread. libzmq then denies all peers."""
@@ -69,8 +81,11 @@ class Authenticator:
             while not self._stopping:
                 if self._socket in dict(poller.poll()):
                     self._handle_request()
+                elif not self._stopping:
+                    self._wake.clear()
+                    self._refresh()
         except Exception as error:  # noqa: BLE001 - the thread's boundary, which forwards every error
-            self._on_fatal(error)
+            self.on_fatal(error)
         finally:
             self._socket.unbind(
                 _ADDRESS
@@ -88,12 +103,12 @@ class Authenticator:
             self.denied += 1
             return b"400", b"denied", b""
         key = z85.encode(request[4])
-        try:
-            self._refresh()
-        except KeyFileError as error:
-            log.error("All connections are denied. %s", error)
-            self._trusted, self._stamp = frozenset(), None
+        self._refresh()
         if key in self._trusted:
+            if (source := source_of(request[1].decode("ascii", "replace"))) and source not in self._registered:
+                self._sources.pop(source, None)
+                self._sources[source] = key
+                self._update_addresses()
             self.accepted += 1
             return b"200", b"OK", key  # the router receives the key as the User-Id of each message
         self.denied += 1
@@ -109,10 +124,20 @@ class Authenticator:
         return b"400", b"denied", b""
 
     def _refresh(self) -> None:
-        stamp = self._keys.stamp()
-        if stamp != self._stamp:
-            self._trusted = self._keys.accepted(lambda fault: log.error("A peer cannot connect. %s", fault))
-            self._stamp = stamp
+        try:
+            if (stamp := self._keys.stamp()) != self._stamp:
+                self._trusted = self._keys.accepted(lambda fault: log.error("A peer cannot connect. %s", fault))
+                self._registered = LOOPBACK.union(filter(None, map(source_of, self._keys.names())))
+                self._stamp, self._error = stamp, ""
+                self._update_addresses()
+        except KeyFileError as error:
+            if str(error) != self._error:
+                log.error("All connections are denied. %s", error)
+            self._trusted, self._stamp, self._error = frozenset(), None, str(error)
+
+    def _update_addresses(self) -> None:
+        self._sources = {each: key for each, key in list(self._sources.items())[-_SOURCES_MAX:] if key in self._trusted}
+        self.addresses = self._registered.union(self._sources)
 
 
 def _reply_socket(context: Context) -> Socket:

@@ -12,7 +12,7 @@ from pathlib import Path
 from checkpointd.util.errors import CheckpointdError
 from tests.bench import plots, runner
 
-CLUSTER_NAMES = ("cluster_outages", "role_reversal", "agents")
+CLUSTER_NAMES = ("cluster_outages", "role_reversal", "agents", "floods")
 NAMES = (
     *("pause", "idle_epoch", "protected_pause", "device_model", "full_sync", "compression", "send", "commit"),
     *("latency", "colo", "slowdown", "many_guests", "failover", "nbd_server", "disk_writes", "network", "services"),

@@ -16,6 +16,7 @@ root=${DESTDIR:-}
 config=$root/etc/etcd/checkpointd
 data=$root/var/lib/etcd/checkpointd
 units=$root/etc/systemd/system/etcd.service.d
+allow='systemctl set-property etcd IPAddressAllow'
 
 fail() {
     echo "setup-etcd: $*" >&2
@@ -25,6 +26,11 @@ fail() {
 # Prints a setting of the bundle.
 setting() {
     sed -n "s/^ETCD_$1=//p" "$bundle/etcd.env"
+}
+
+# Prints the IP address of the URL in each line.
+addresses() {
+    sed 's|.*//||; s/:[0-9]*$//' | tr -d '[]'
 }
 
 # Succeeds if etcd.service serves another purpose. Debian's package starts an empty member on localhost.
@@ -55,8 +61,9 @@ client() {
 list_members() {
     others=$(other_peers | sed 's/:2380$/:2379/' | paste -sd, -)
     members=$(client "$others" member list 2>/dev/null) ||
-        fail "No other member replies at $others. Nothing was changed. Check that they run, and that this bundle is" \
-            "from their CA. If most members are lost, restore etcd: see docs/guide/etcd.md."
+        fail "No other member replies at $others. Nothing was changed. Run \`$allow=$address\` on each." \
+            "Check that they run, and that this bundle is from their CA. If most members are lost," \
+            "restore etcd: see docs/guide/etcd.md."
     members=$(echo "$members" | tr -d ' ')
 }
 
@@ -97,7 +104,8 @@ take_place() {
             "Delete the bundle, and create it again with all members except $lost."
     fi
     client "$others" endpoint health >/dev/null 2>&1 ||
-        fail "Not all of the members $others are healthy. Nothing was changed. Start them, and repeat this command."
+        fail "Not all of the members $others are healthy. Nothing was changed. Start them, run" \
+            "\`$allow=$address\` on each, and repeat this command."
     if [ -n "$old" ]; then
         change_members remove "${old%%,*}"
         echo "The etcd member $lost was removed."
@@ -137,8 +145,7 @@ for name in $(env | sed -n 's/^\(ETCDCTL_[A-Z_]*\)=.*/\1/p'); do
 done
 
 peer=$(setting INITIAL_ADVERTISE_PEER_URLS)
-address=${peer#https://}
-address=$(echo "${address%:*}" | tr -d '[]')
+address=$(echo "$peer" | addresses)
 if command -v ip >/dev/null && ! ip route get "$address" 2>/dev/null | grep -q '^local '; then
     fail "This bundle is for $(setting NAME) at $address, and this machine does not have that address. Nothing was" \
         "changed. Run the script of this machine's bundle."
@@ -217,6 +224,10 @@ EnvironmentFile=$config/etcd.env
 Type=exec
 Restart=always
 RestartSec=2
+# etcd keeps any number of unauthenticated connections, and logs each. To allow a further machine, run:
+#   $allow=ADDRESS
+IPAddressDeny=any
+IPAddressAllow=localhost $(setting INITIAL_CLUSTER | tr , '\n' | addresses | paste -sd' ' -)
 END
 
 if [ -e "$bundle/token" ] && ! has_data; then
@@ -238,3 +249,4 @@ done
 configure ETCD_INITIAL_CLUSTER_STATE=existing
 rm -f "$bundle/token"
 echo "The etcd member $(setting NAME) is running at $(setting ADVERTISE_CLIENT_URLS)."
+echo "It accepts only the members' addresses. For each other host, run \`$allow=ADDRESS\`."

@@ -48,6 +48,7 @@ from checkpointd.util.proc import machine_boot
 from checkpointd.util.threads import JobThread, Poller
 from checkpointd.util.wake import Wake
 from checkpointd.wire.keys import KeyStore
+from checkpointd.wire.rate_limit import source_of
 
 if TYPE_CHECKING:
     from checkpointd.cluster.agent.metrics import AgentMetrics
@@ -506,8 +507,9 @@ class Agent(Closing):
         if hosts == self._trusted:
             return
         self._server.set_hosts(hosts.values())
+        names = ((name, host) for id_, host in hosts.items() for name in (id_, *map(source_of, host.addresses)))
         try:
-            self._keys.set_cluster_keys({id_: host.key.encode() for id_, host in hosts.items()})
+            self._keys.set_cluster_keys({name: host.key.encode() for name, host in names if name})
         except KeyFileError as error:
             self._log_once("keys", f"This host cannot be the standby of a host that has joined recently. {error}")
         else:

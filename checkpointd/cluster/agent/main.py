@@ -121,6 +121,7 @@ class _Process:
         from checkpointd.cluster.agent.driver import Agent, removed_message
         from checkpointd.cluster.local.resource_manager import LocalHost
         from checkpointd.cluster.store import ClusterStore
+        from checkpointd.wire.sockets import raise_file_limit
 
         options, stack = self._options, self._stack
         store = stack.enter_context(ClusterStore(membership, timeout=etcd.TIMEOUT * options.timeout_factor))
@@ -132,6 +133,7 @@ class _Process:
             log.warning("%s", removed_message(membership.name))
             systemd.notify(systemd.READY)
             return
+        raise_file_limit()
         clock = Clock()
         local = LocalHost(
             run_dir=options.run_dir,

@@ -5,27 +5,22 @@ A packet socket changes nothing on the interface, so the death of its process le
 
 from __future__ import annotations
 
-import ctypes
 import socket
-import struct
 from contextlib import suppress
 from typing import Final
+
+from checkpointd.util.socket_filter import ACCEPT, DROP, IF_EQUAL, LOAD, attach
 
 HEADER: Final = 10  # bytes before each frame: struct virtio_net_hdr, which is the start of a tap's header
 _RECEIVE_BUFFER: Final = 8 << 20  # bytes; 60 ms at 1 Gb/s, for a reader that waits for a CPU
 
 # <asm-generic/socket.h>, <linux/if_packet.h> and <linux/if_ether.h>
-_SO_ATTACH_FILTER, _SO_RCVBUFFORCE, _SO_TIMESTAMPNS = 26, 33, 35
+_SO_RCVBUFFORCE, _SO_TIMESTAMPNS = 33, 35
 _SOL_PACKET, _PACKET_AUXDATA, _PACKET_VNET_HDR = 263, 8, 15
 _ETH_P_ALL: Final = 3
 
-# A classic BPF program (<linux/filter.h>): code, jump if true, jump if false, operand.
-_OUTGOING_ONLY: Final = (
-    (0x20, 0, 0, 0xFFFFF004),  # load SKF_AD_PKTTYPE
-    (0x15, 0, 1, socket.PACKET_OUTGOING),  # skip the next instruction unless it is equal
-    (0x06, 0, 0, 0xFFFFFFFF),  # accept the whole frame
-    (0x06, 0, 0, 0),  # reject
-)
+_SKF_AD_PKTTYPE: Final = 0xFFFFF004  # <linux/filter.h>
+_OUTGOING_ONLY: Final = ((LOAD, 0, 0, _SKF_AD_PKTTYPE), (IF_EQUAL, 0, 1, socket.PACKET_OUTGOING), ACCEPT, DROP)
 
 
 def open_capture(name: str) -> int:
@@ -34,9 +29,7 @@ def open_capture(name: str) -> int:
     """
     # Protocol 0 receives nothing until bind().
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0) as capture:
-        program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *each) for each in _OUTGOING_ONLY))
-        reference = struct.pack("HP", len(_OUTGOING_ONLY), ctypes.addressof(program))  # struct sock_fprog
-        capture.setsockopt(socket.SOL_SOCKET, _SO_ATTACH_FILTER, reference)
+        attach(capture, _OUTGOING_ONLY)
         capture.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
         with suppress(PermissionError):  # in a user namespace, net.core.rmem_max is the limit
             capture.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)

@@ -123,6 +123,7 @@ def test_call_failures_keep_their_class(rig: Rig) -> None:
         (Echo(cast("int", "text")), UsageError, "Invalid arguments"),
         (Bug(), ClusterError, "internal error"),
         (Huge(), ClusterError, "exceeds 16 MiB"),
+        (requests.Report("x" * rpc.REQUEST_MAX), ClusterError, "no request above 1 MiB"),
     ):
         with pytest.raises(kind, match=text):
             rig.call(request)

@@ -12,13 +12,13 @@ import pytest
 import zmq
 
 from checkpointd.wire import versions
-from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, Header, Kind, pack
+from checkpointd.wire.frames import Header, Kind, pack
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import encode
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context
 from checkpointd.wire.zap import Authenticator
 from tests.support.processes import until
-from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, descriptors, resident_bytes
+from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig
 
 
 class Watch:
@@ -90,34 +90,6 @@ def test_unauthenticated_peers_are_denied(rig: Rig, caplog: pytest.LogCaptureFix
     assert rig.secondary.errors == []
     assert not rig.secondary.bulk
     assert authenticator.accepted == accepted
-
-
-@pytest.mark.slow
-def test_half_open_flood_holds_descriptors_only_until_timeout(rig: Rig) -> None:
-    watch = Watch(rig)
-    files, memory = descriptors(), resident_bytes()
-    opened: list[socket.socket] = []
-    greeting = b"\xff" + bytes(8) + b"\x7f\x03\x01CURVE" + bytes(15 + 32)
-    # Frames that an attacker announces: below the limit (never completed) and above it.
-    below = b"\x06" + (CONTROL_PAYLOAD_MAX - 100).to_bytes(8, "big")
-    above = b"\x06" + (1 << 40).to_bytes(8, "big")
-    try:
-        for number in range(300):
-            for port in (rig.endpoint.control_port, rig.endpoint.bulk_port):
-                end = socket.create_connection(("127.0.0.1", port))
-                opened.append(end)
-                end.sendall((b"", greeting, greeting + below, greeting + above)[number % 4])
-        watch.is_alive()
-        assert resident_bytes() - memory < 64 * MIB
-        # The secondary closes its ends after HANDSHAKE_MS; ours are left.
-        until(lambda: descriptors() <= files + len(opened), "the handshake timeout")
-        watch.is_alive()
-        assert rig.secondary.errors == []
-        assert rig.secondary.server.authenticator.denied == 0
-    finally:
-        for end in opened:
-            end.close()
-    assert resident_bytes() - memory < 64 * MIB
 
 
 def test_server_without_authenticator_denies_all_peers(rig: Rig) -> None:

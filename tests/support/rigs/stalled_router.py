@@ -13,7 +13,8 @@ from pathlib import Path
 import zmq
 
 from checkpointd.wire.keys import KeyStore
-from checkpointd.wire.sockets import Endpoint, Traffic, bound_port, dealer, new_context, router
+from checkpointd.wire.listener import Listener
+from checkpointd.wire.sockets import Endpoint, Traffic, dealer, new_context
 from checkpointd.wire.zap import Authenticator
 
 # Two messages may wait, so a connection's input stalls at the third.
@@ -27,13 +28,13 @@ def serve(keys: Path) -> None:
     store = KeyStore(keys)
     context = new_context()
     authenticator = Authenticator(context, store, on_fatal=print)
-    socket = router(context, ["127.0.0.1"], 0, store.own(), TRAFFIC)
-    report(bound_port(socket))
+    listener = Listener(context, ["127.0.0.1"], 0, store.own(), TRAFFIC, authenticator)
+    report(listener.port)
     callers = set()
     while True:
         time.sleep(STALL)
-        while socket.poll(0):
-            callers.add(socket.recv_multipart()[0])
+        while listener.socket.poll(0):
+            callers.add(listener.socket.recv_multipart()[0])
         report(len(callers))
         assert authenticator.denied == 0
 

@@ -7,7 +7,6 @@ Every wait is for a condition, with a timeout that only a failure reaches.
 from __future__ import annotations
 
 import os
-import resource
 import socket
 import threading
 import time
@@ -39,11 +38,6 @@ MIB = 1 << 20
 
 def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
-
-
-def resident_bytes() -> int:
-    with open("/proc/self/statm", encoding="ascii") as file:
-        return int(file.read().split()[1]) * resource.getpagesize()
 
 
 class Secondary:

@@ -8,6 +8,7 @@ import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 from prometheus_client import CollectorRegistry, Counter, generate_latest
@@ -15,6 +16,8 @@ from prometheus_client import CollectorRegistry, Counter, generate_latest
 from checkpointd.daemon import http
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.util.errors import DaemonError, UsageError
+from checkpointd.wire import rate_limit
+from tests.support.processes import until
 
 LONG = 60.0  # s; a generous timeout
 
@@ -124,11 +127,18 @@ def test_head_has_no_body(server: HealthServer) -> None:
         (b"POST /readyz HTTP/1.1", b"501"),
         (b"GET /readyz HTTP/9.9", b"505"),
         (b"GET", b"400"),
+        (b"GET http://[" + b"\2" * 7000 + b"] HTTP/1.0", b"400"),
+        (b"GET http://[ HTTP/1.0", b"400"),
         (b"\x16\x03\x01\x02\x00", b"400"),
     ],
+    ids=lambda value: repr(value[:24]),
 )
-def test_unsupported_request_gets_an_error_status(server: HealthServer, request_line: bytes, code: bytes) -> None:
-    assert code in answer_to(server, request_line + b"\r\n\r\n")
+def test_invalid_request_gets_an_error_status_and_no_warning(
+    server: HealthServer, request_line: bytes, code: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
+    with caplog.at_level(logging.DEBUG, http.__name__):
+        assert code in answer_to(server, request_line + b"\r\n\r\n")
+    assert all(each.levelno == logging.DEBUG and len(each.getMessage()) <= 200 for each in caplog.records)
     assert get(server, "/livez")[0] == 200
 
 
@@ -136,7 +146,7 @@ def test_expected_error_is_logged_without_traceback(
     server: HealthServer, daemon: Daemon, caplog: pytest.LogCaptureFixture
 ) -> None:
     daemon.error = DaemonError("/run/checkpointd cannot be read")
-    assert get(server, "/readyz")[0] == 500
+    assert [get(server, f"/readyz?{n}")[0] for n in range(3)] == [500] * 3
     (record,) = caplog.records
     assert (
         record.getMessage()
@@ -250,3 +260,26 @@ def test_ipv6(daemon: Daemon) -> None:
     with serving:
         assert serving.url.startswith("http://[::1]:")
         assert get(serving, "/livez")[0] == 200
+
+
+@pytest.mark.parametrize("path", ["/metrics", "/livez", "/readyz"])
+def test_flood_of_requests_computes_a_page_once_per_second(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock, page = Mock(), Mock(return_value="")
+    monkeypatch.setattr(http, "time", clock)
+    with HealthServer("127.0.0.1", 0, metrics=page, live=page, ready=page) as server:
+        for n in range(20 * 64):
+            clock.monotonic.return_value = n / 64
+            assert server.answer(f"{path}?{n}")[0] == 200
+    assert page.call_count == http.BURST + 20
+
+
+def test_flood_of_connections_is_blocked_and_released(server: HealthServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Mock(monotonic=lambda: 0.0)
+    monkeypatch.setattr(rate_limit, "time", clock)
+    monkeypatch.setattr(rate_limit, "UNKNOWN_RATE", 2)
+    for _ in range(3):
+        socket.create_connection(("127.0.0.1", server._server.server_port), LONG, ("127.0.0.2", 0)).close()
+    until(lambda: server._server._filter.is_active, "the block")
+    assert get(server, "/livez")[0] == 200
+    clock.monotonic = lambda: 2 * rate_limit.BLOCK_MAX
+    until(lambda: not server._server._filter.is_active, "the end of the block")

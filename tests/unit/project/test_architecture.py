@@ -38,6 +38,7 @@ MAY_READ_SYSTEM_CLOCK = {
     "primary.overhead_table",  # other processes read its times
     *("primary.main", "secondary.main"),
     *("wire.one_shot_client", "wire.supervisor_client"),
+    *("wire.listener", "wire.rate_limit"),  # a block must end even if a test has stopped the daemon's clock
 }
 STARTS_PYTHON = re.compile(r"""sys\.executable|multiprocessing|ProcessPoolExecutor|(?<!\w)python3?['"]""")
 

@@ -123,6 +123,18 @@ def test_three_members_start_from_bundles_and_accept_later_host(machines: Machin
     assert machines.shell("a", f"etcdctl {anonymous} get /key").returncode
 
 
+def test_member_accepts_only_the_members_addresses(machines: Machines, capsys: pytest.CaptureFixture[str]) -> None:
+    allow = "systemctl set-property etcd IPAddressAllow=ADDRESS"
+    assert machines.certificates("a", "b=2001:db8::2", "c=192.0.2.3", "later") == 0
+    assert allow in capsys.readouterr().out
+    (machines.directory / "bin/systemctl").write_text(
+        '#!/bin/sh\n[ "$1" != start ] || mkdir -p "$DESTDIR/var/lib/etcd/checkpointd/member/wal"\n'
+    )
+    assert allow in machines.setup("a").stdout
+    unit = (machines.directory / "a/etc/systemd/system/etcd.service.d/checkpointd.conf").read_text()
+    assert f"\nIPAddressDeny=any\nIPAddressAllow=localhost {machines.address('a')} 2001:db8::2 192.0.2.3\n" in unit
+
+
 def test_refused_connection_is_not_followed_by_a_tls_probe(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     machines.certificates("a")
     monkeypatch.setattr(etcd.Endpoint, "_handshake_failure", lambda _: pytest.fail("it may take a whole timeout"))

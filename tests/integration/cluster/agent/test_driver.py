@@ -401,6 +401,7 @@ def test_shutdown_drain_ends_after_boot_but_not_after_restart(cluster: Cluster) 
 def test_removed_host_exits_and_loses_trust(cluster: Cluster) -> None:
     alpha, beta, _ = cluster.start()
     assert beta.keys.own().public in alpha.keys.accepted(print)
+    assert beta.host.address in alpha.keys.names(), "for the secondary during a flood"
     store.write(alpha.store.client, alpha.store.membership.cluster_id, (), [etcd.delete(store.host_key(beta.host.id))])
     alpha.call(requests.Wake())
     until(lambda: "beta" not in alpha.agent.status().peers, "the removal")

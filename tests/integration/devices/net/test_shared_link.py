@@ -6,6 +6,7 @@ import os
 import socket
 from collections.abc import Iterator
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -14,7 +15,8 @@ from checkpointd.devices.net.shared_link import check, sharing
 from checkpointd.devices.net.topology import Interface
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyPair
-from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, bound_port, dealer, new_context, router
+from checkpointd.wire.listener import Listener
+from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, dealer, new_context
 from tests.support.processes import TIMEOUT
 from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
 
@@ -43,8 +45,8 @@ def test_connection_at_both_ends_has_priority_only_for_control(traffic: Traffic,
         # An authenticator that never answers keeps the connection open.
         with context.socket(zmq.REP) as zap:
             zap.bind("inproc://zeromq.zap.01")
-            with router(context, ["127.0.0.1"], 0, keys, traffic) as server:
-                port = bound_port(server)
+            with Listener(context, ["127.0.0.1"], 0, keys, traffic, Mock(addresses=frozenset())) as server:
+                port = server.port
                 with dealer(context, Endpoint("127.0.0.1", keys.public, port, port), keys, traffic):
                     assert zap.poll(int(TIMEOUT * 1000))
                     assert marks(port) == [expected, expected]
