@@ -38,7 +38,6 @@ LEFT_OUT = (
 )
 SIZE = 432 << 20  # bytes; a quarter is free for the database's writes
 MODULES = ("xen-blkfront", "xen-netfront", "ext4")
-BUTTON_MODULES = ("button", "evdev")  # for `xl shutdown -F`
 KERNEL_LINE = f"quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init address={ADDRESS}/24"
 UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
@@ -117,18 +116,12 @@ def ssh(place: Place, address: str = ADDRESS) -> list[str]:
     return ["ssh", "-F", "none", "-i", str(place.identity), *(f"-o{option}" for option in options), f"root@{address}"]
 
 
-def _image_of(host: Machine) -> Path:
-    record = host.record
-    assert record, host.name
-    return Path(record.facts["image"])
-
-
 @contextmanager
 def _ramdisk(host: Machine, *modules: str) -> Iterator[Path]:
     """Provide a ramdisk for the host's kernel, in a temporary directory."""
     with tempfile.TemporaryDirectory() as directory:
         tree, initrd = Path(directory) / "tree", Path(directory) / f"{DATABASE.name}.initrd"
-        ramdisk.plant(tree, _image_of(host) / "root", FILES / "init", modules)
+        ramdisk.plant(tree, host.image_directory / "root", FILES / "init", modules)
         initrd.write_bytes(ramdisk.pack(tree))
         yield initrd
 
@@ -142,9 +135,9 @@ def put_ramdisk(host: Machine) -> None:
 def make_bootable(drive: Path, host: Machine) -> None:
     """Extend a copy of the image by the boot partition of VIRTIO_DATABASE, with the kernel of a running host."""
     line = f"xen_nopv tsc=reliable console=ttyS0,115200 {KERNEL_LINE} disk=sda"
-    with _ramdisk(host, *VIRTIO_MODULES, *BUTTON_MODULES, "ext4") as initrd:
+    with _ramdisk(host, *VIRTIO_MODULES, "ext4") as initrd:
         partition = initrd.with_name("partition")
-        bootdisk.make(partition, _image_of(host) / "vmlinuz", initrd, line)
+        bootdisk.make(partition, host.image_directory / "vmlinuz", initrd, line)
         bootdisk.append_partition(drive, partition)
 
 

@@ -11,6 +11,7 @@ DISK = "xvda"
 ADDRESS = f"{GUEST_NET}.2"  # of a guest with a NIC; it echoes UDP on ECHO_PORT
 ECHO_PORT = 7
 SERVICE_PORT = 7777  # TCP
+REBOOT_PORT = 7778  # TCP, of a guest without PV drivers
 MAC = "00:16:3e:00:00:02"
 STORE = "/root/store.img"  # the volume of a guest with a replicated disk, on either host
 STORED_TO = 4  # MiB at its start that the guest writes to (store.c)
@@ -24,7 +25,7 @@ TSC = 'tsc_mode="native"'
 # What docs/guide/guest-types.md recommends.
 VIRTIO_SETTINGS = 'device_model_override="/etc/xen/scripts/qemu-checkpointd"\nxen_platform_pci=0\nvga="none"\nvnc=0'
 VIRTIO_NIC = ",model=virtio-net"
-VIRTIO_MODULES = ("virtio_pci", "virtio_scsi", "sd_mod", "virtio_net")
+VIRTIO_MODULES = ("virtio_pci", "virtio_scsi", "sd_mod", "virtio_net", "button", "evdev")  # with the power button
 
 _TICK = re.compile(
     r"^tick (?P<number>\d+) uptime (?P<uptime>[\d.]+) checked (?P<checked>OK|CORRUPT) ops (?P<ops>\d+)"

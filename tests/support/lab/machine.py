@@ -111,6 +111,13 @@ class Machine:
 
     # -- power -------------------------------------------------------------------------------------------------------
 
+    @property
+    def image_directory(self) -> Path:
+        """The directory of the image from which the running host has booted."""
+        record = self.record
+        assert record, self.name
+        return Path(record.facts["image"])
+
     def power_on(
         self,
         suite: Suite,

@@ -26,7 +26,7 @@ HOOK = ROOT / "deploy/xen/checkpointd.hook"
 
 def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
     """Install on all hosts in parallel. Skips hosts that are up to date."""
-    images = {machine: _image(machine) for machine in machines}
+    images = {machine: machine.image_directory for machine in machines}
     made = {image: (payload.package(image, log), payload.guest(image)) for image in set(images.values())}
     with ThreadPoolExecutor() as pool:
         for done in [pool.submit(_install, machine, *made[image], log) for machine, image in images.items()]:
@@ -35,12 +35,12 @@ def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
 
 def put_ramdisk(machine: Machine) -> None:
     """Copy the ramdisk of a PVH guest to a host that was not provisioned."""
-    machine.put(GUEST_DIR, payload.guest(_image(machine)) / "initrd.gz")
+    machine.put(GUEST_DIR, payload.guest(machine.image_directory) / "initrd.gz")
 
 
 def put_boot_disk(machine: Machine, guest: Guest) -> None:
     """Copy the boot disk of an HVM guest to a host."""
-    image = _image(machine)
+    image = machine.image_directory
     with tempfile.TemporaryDirectory() as temporary:
         disk = Path(temporary) / Path(BOOT).name
         bootdisk.make(disk, image / "vmlinuz", payload.guest(image) / "initrd.gz", guest.kernel_line())
@@ -48,12 +48,6 @@ def put_boot_disk(machine: Machine, guest: Guest) -> None:
             disk.rename(disk.with_name(Path(KERNEL_DISK).name))
             bootdisk.make_chain(disk, 2 if guest.store else 1)  # numbered after the IDE disks
         machine.put(GUEST_DIR, *Path(temporary).iterdir())
-
-
-def _image(machine: Machine) -> Path:
-    record = machine.record
-    assert record, machine.name
-    return Path(record.facts["image"])
 
 
 def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], None]) -> None:

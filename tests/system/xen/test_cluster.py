@@ -25,16 +25,17 @@ import pytest
 from deploy.demos.etcd import EtcdCluster, Member
 from tests.support.lab import database, image, machine, provision, requirements
 from tests.support.lab.clients import Client
-from tests.support.lab.console import CONSOLES
+from tests.support.lab.console import CONSOLES, Console
 from tests.support.lab.daemons import TIMEOUT_FACTOR
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
 from tests.support.lab.disks import wait_disk_io
-from tests.support.lab.guests import ADDRESS, MAC, STORE, STORE_UUID, Guest
+from tests.support.lab.guests import ADDRESS, MAC, REBOOT_PORT, STORE, STORE_UUID, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
 from tests.support.lab.rig import (
     EPOCH_MEMORY,
     FAILOVER_LIMIT,
+    FIRMWARE_LIMIT,
     PEER_TIMEOUT,
     PROTECT_LIMIT,
     RELAXED_TIMEOUTS,
@@ -56,12 +57,17 @@ from tests.support.lab.tellers import (
 
 COMMAND_LIMIT = 2 * PROTECT_LIMIT  # s; one full sync of the busy database has taken 763 s on a slow machine
 SMALL = Guest("web", pages=64, rate=10, store=True, requests=5)
+VIRTIO = replace(SMALL, hvm=True, pv_drivers=False, virtio=True, native_tsc=False, network=True, service=True)
 GROWN = 32 << 20  # bytes of the small guest's disk after `disk resize`
 THIS_MACHINE = "10.0.2.2"  # as the hosts reach its loopback address, through QEMU's user network
 IO_ERROR = re.compile(r".*(?:I/O [Ee]rror|error, dev |EXT4-fs error).*")  # a line of a kernel's log
 CONFIGURATION: dict[str, Mapping[str, object]] = {
     "primary": RELAXED_TIMEOUTS,
-    "secondary": {"peer-timeout": PEER_TIMEOUT, "receive-buffer": EPOCH_MEMORY},
+    "secondary": {
+        "peer-timeout": PEER_TIMEOUT,
+        "receive-buffer": EPOCH_MEMORY,
+        "allow-guest-settings": f"serial=file:{CONSOLES}/*",
+    },
     "agent": {"timeout-factor": TIMEOUT_FACTOR},
 }
 
@@ -163,10 +169,22 @@ def protect_small(rig: Rig, etcd: EtcdCluster, guest: Guest) -> RunningGuest:
     rig.a.ssh(f"truncate -s 16M {STORE}")
     for host in (rig.a, rig.b):
         provision.put_ramdisk(host)
+    if guest.hvm:
+        provision.put_boot_disk(rig.a, guest)
     running = rig.create(guest)
     join(rig, etcd, lambda host: host.address)
-    checkpointd(rig.b, f"protect {guest.name} --interval 1s --timeout {COMMAND_LIMIT:.0f}s")
+    interval = "3s" if guest.hvm else "1s"  # see test_hvm.INTERVAL
+    checkpointd(rig.b, f"protect {guest.name} --interval {interval} --timeout {COMMAND_LIMIT:.0f}s")
     return running
+
+
+def grow_disk(rig: Rig, console: Console) -> None:
+    """Grow the disk of a variant of SMALL, and wait until the guest has the new size, and is protected."""
+    for host in (rig.b, rig.a):
+        host.ssh(f"truncate -s {GROWN} {STORE}")
+    assert f"to {GROWN} bytes" in checkpointd(rig.b, "disk resize web")
+    console.wait_for(f"store resized to {GROWN}", PROTECT_LIMIT)
+    checkpointd(rig.b, f"status --wait protected --timeout {COMMAND_LIMIT:.0f}s")
 
 
 @pytest.mark.loses_host
@@ -259,17 +277,41 @@ def test_routine_changes_of_a_small_guest(hosts: Mapping[str, Machine], etcd: Et
         assert resources() == (192, 1, 1)
         wait_disk_io(console, time.monotonic(), PROTECT_LIMIT)
 
-        for host in (b, a):
-            host.ssh(f"truncate -s {GROWN} {STORE}")
-        assert f"to {GROWN} bytes" in checkpointd(b, "disk resize web")
-        console.wait_for(f"store resized to {GROWN}", PROTECT_LIMIT)
-        run("status --wait protected")
+        grow_disk(rig, console)
         assert replication(b)["disks"]["bytes"] == GROWN
 
         probe = shlex.quote(f"ping -c 1 -w 240 {ADDRESS}")
         assert "has reconnected" in checkpointd(b, f"drill web --buffer 32MiB --probe {probe}")
         console.wait_ticks(2, after=time.monotonic())
         run("stop web --force")
+
+
+@pytest.mark.loses_host
+def test_routine_changes_of_a_virtio_guest(hosts: Mapping[str, Machine], etcd: EtcdCluster, wire: Wire) -> None:
+    """Each of these steps involves QEMU. The guest boots from its own disk, on the host that has received it."""
+    a, b, file, timeout = hosts["a"], hosts["b"], "/etc/xen/web.cfg", f"--timeout {COMMAND_LIMIT:.0f}s"
+    with Rig(a, b) as rig:
+        protect_small(rig, etcd, VIRTIO)
+        with Client(wire) as client:
+            client.wait(3)
+            checkpointd(b, f"switchover web {timeout}")
+            client.wait(3, after=time.monotonic())
+            console = rig.console(b, "web")
+            grow_disk(rig, console)
+            client.wait(3, after=time.monotonic())
+
+        console.clear()
+        wire.connect(ADDRESS, REBOOT_PORT, PROTECT_LIMIT).close()
+        console.wait_for("stored 1 ", FIRMWARE_LIMIT)
+        checkpointd(a, f"status --wait protected {timeout}")
+
+        console.clear()
+        a.ssh(f"printf %s {shlex.quote(replace(VIRTIO, memory=192).config())} >{file}")
+        assert "is protected by a" in checkpointd(a, f"configure web {file} --restart {timeout}")
+        assert json.loads(b.ssh("xl list -l web").out)[0]["config"]["b_info"]["max_memkb"] == 192 << 10
+        console.wait_for("stored 1 ", FIRMWARE_LIMIT)
+        with Client(wire) as client:
+            client.wait(3)
 
 
 @pytest.mark.loses_host
