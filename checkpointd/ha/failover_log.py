@@ -85,7 +85,7 @@ class FailoverLog:
 
     def revert(self, uuid: str) -> None:
         """Undo seal() and finish() for a domain that has never run. An error is logged, not raised."""
-        self.advance(uuid, FailoverPhase.FEEDING, domid=None)
+        self.advance(uuid, FailoverPhase.RESTORING, domid=None)
 
     def clear(self, uuid: str) -> None:
         """Remove the record once the guest runs on either host, or its replica is gone. An error is logged, not

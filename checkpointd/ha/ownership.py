@@ -128,7 +128,7 @@ class FailoverPhase(StrEnum):
     """The steps of a failover, in order. A stored phase has begun, and may not have completed."""
 
     FENCING = "fencing"  # fencing was requested, or a claim is stored; the old guest may still be running
-    FEEDING = "feeding"  # the old guest is stopped; the new domain receives the rest of the last acked epoch
+    RESTORING = "restoring"  # the old guest is stopped; the new domain receives the rest of the last acked epoch
     SEALED = "sealed"  # the new domain has all of that epoch, and the toolstack completes the restore
     FINISHED = "finished"  # the guest may have run on this host
     CANCELLED = "cancelled"  # in place of FINISHED: the guest has not run here, and is never started from the replica
@@ -145,7 +145,7 @@ class FailoverRecord:
     epoch: int  # the last acked epoch, from which the guest continues
     phase: FailoverPhase
     boot_id: str  # the secondary's boot_id() at that time: after a reboot the new domain is gone
-    proof: str = ""  # from FEEDING on: the evidence that the old guest has stopped, or that it was not fenced
+    proof: str = ""  # from RESTORING on: the evidence that the old guest has stopped, or that it was not fenced
     domid: int | None = None  # from SEALED on: the new domain's
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for a relinquish
     handover: bool = False  # the old guest is paused, and may get the term back while this one never_ran
@@ -496,7 +496,7 @@ class Ownership:
             self._peer_address,
             term + 1,
             epoch,
-            FailoverPhase.FEEDING if proof else FailoverPhase.FENCING,
+            FailoverPhase.RESTORING if proof else FailoverPhase.FENCING,
             boot_id,
             proof,
             handover=handover,
@@ -608,7 +608,7 @@ class Ownership:
         failover = replace(
             claim,
             term=record.term,
-            phase=FailoverPhase.FEEDING,
+            phase=FailoverPhase.RESTORING,
             proof=claim.proof or "its claim has won",
             generations=self.generations,
         )

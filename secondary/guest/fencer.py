@@ -142,7 +142,7 @@ class Fencer:
         result = self._fence.fence(self._fence_timeout)
         failpoints.point("secondary.after-fence")
         if result.fenced:
-            self._failover_log.advance(self._uuid, FailoverPhase.FEEDING, proof=result.detail[:PROOF_KEPT])
+            self._failover_log.advance(self._uuid, FailoverPhase.RESTORING, proof=result.detail[:PROOF_KEPT])
             failpoints.point("secondary.fence-recorded")
         elif returned():
             result = reachable

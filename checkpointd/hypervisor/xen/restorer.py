@@ -45,7 +45,7 @@ class XenRestorer:
 
     The failover record on stable storage tracks the progress. SEALED: the domain has the memory of the last
     acknowledged epoch; written before it gets registers. FINISHED: it is complete; written before it is unpaused.
-    FEEDING: written again before a domain in a later phase is destroyed.
+    RESTORING: written again before a domain in a later phase is destroyed.
     """
 
     def __init__(

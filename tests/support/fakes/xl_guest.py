@@ -133,7 +133,7 @@ def failover_log_in(folder: Path) -> FailoverLog:
     return FailoverLog(OwnershipStore(folder))
 
 
-def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.FEEDING) -> FailoverRecord:
+def fenced(epoch: int, *, phase: FailoverPhase = FailoverPhase.RESTORING) -> FailoverRecord:
     """Return the record of a failover to `epoch` in term 2, after the old guest was stopped."""
     return FailoverRecord(UUID, "guest", "192.0.2.1", 2, epoch, phase, boot_id())
 

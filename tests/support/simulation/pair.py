@@ -283,5 +283,5 @@ class PairSecondary(secondary.Secondary):
             return
         result = yield from host.other.switch.fence(host, lambda: self._fence_cancelled)
         if result.fenced:
-            self.failover_log.advance(UUID, FailoverPhase.FEEDING, proof=result.detail)
+            self.failover_log.advance(UUID, FailoverPhase.RESTORING, proof=result.detail)
         self.post(ev.FenceDone(attempt, result, self.loop.now))

@@ -209,7 +209,7 @@ def test_incoming_domain_passes_only_in_uncancelled_failover() -> None:
 def test_cancelled_failover_cannot_be_finished(tmp_path: Path) -> None:
     records = OwnershipStore(tmp_path)
     records.update(UUID, lambda _: promoted(hosts()[1]).promotion_cancelled())
-    FailoverLog(records).advance(UUID, FailoverPhase.FEEDING)
+    FailoverLog(records).advance(UUID, FailoverPhase.RESTORING)
     with pytest.raises(OwnershipError, match="cancelled"):
         FailoverLog(records).advance(UUID, FailoverPhase.FINISHED)
     assert records.load(UUID).never_ran

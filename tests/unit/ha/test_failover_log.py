@@ -88,7 +88,7 @@ def test_record_is_stored_before_fencing_and_kept_on_failure(failovers: Failover
     assert seen.boot_id == boot_id()
     found = failovers.load(UUID)
     assert found is not None
-    assert found.phase is (FailoverPhase.FEEDING if fenced else FailoverPhase.FENCING)
+    assert found.phase is (FailoverPhase.RESTORING if fenced else FailoverPhase.FENCING)
     assert found.proof == ("so" if fenced else "")
 
 

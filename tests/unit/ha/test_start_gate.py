@@ -101,7 +101,7 @@ def test_admit_boot_after_an_interrupted_failover_prevents_its_resumption(host: 
     host.stand_by()
     with host.replica() as store:  # synced for the failover, and not handed over yet
         Baselines(host.state_dir, WEB).start_change_logs(store, {"xvda": host.image})
-    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.FEEDING, "boot")
+    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 8, FailoverPhase.RESTORING, "boot")
     host.change(lambda old: replace(failed_over(old, 2), failover=failover))
     host.boot()
     assert host.record.failover == replace(failover, phase=FailoverPhase.FINISHED, booted=True)

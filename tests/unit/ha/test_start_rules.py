@@ -44,7 +44,7 @@ ENDED = replace(PROTECTED, replicated=False)
 PRIMARY = PROTECTED.lineage
 STANDBY = NEW.in_term(1).standing_by("alpha", PRIMARY, [COPY])
 PROMOTED = replace(
-    failed_over(STANDBY, 2), failover=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.FEEDING, "boot")
+    failed_over(STANDBY, 2), failover=FailoverRecord(WEB, "web", "alpha", 2, 8, FailoverPhase.RESTORING, "boot")
 )
 FORCED = STANDBY.without_replica().standalone(3, inherit=False)
 BOOT = StartAttempt("next domain", [DISK])

@@ -279,7 +279,7 @@ class FailoverResumer:
         if builder and same_boot and record.phase is not FailoverPhase.FINISHED:
             # xl may be ahead of the record, so wait for it to exit. No new domain can appear after that.
             self._end(builder)
-        if record.phase is FailoverPhase.FEEDING:
+        if record.phase is FailoverPhase.RESTORING:
             self._destroy_unfinished(record.uuid)
         # A running domain is the guest, regardless of what started it.
         found = min(

@@ -296,6 +296,8 @@ if __name__ == "__main__":
     secondary = Recorded(Path(sys.argv[1]), Path(sys.argv[2]))
     secondary.next()
     secondary.activations.begin(
-        FailoverRecord(secondary.info.uuid, NAME, "", 2, secondary.replica.epoch or 0, FailoverPhase.FEEDING, boot_id())
+        FailoverRecord(
+            secondary.info.uuid, NAME, "", 2, secondary.replica.epoch or 0, FailoverPhase.RESTORING, boot_id()
+        )
     )
     secondary.restorer.start(secondary.info, secondary.replica)

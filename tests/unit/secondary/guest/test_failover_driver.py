@@ -22,7 +22,7 @@ from tests.support.rigs.secondary_machine import UUID
 def test_retry_keeps_the_record_of_a_boot(tmp_path: Path, handover: int | None, override: bool) -> None:
     """The guest has no disks, so no open volume prevents the boot."""
     records = OwnershipStore(tmp_path)
-    failover = None if handover else FailoverRecord(UUID, "g", "192.0.2.1", 2, 5, FailoverPhase.FEEDING, "boot")
+    failover = None if handover else FailoverRecord(UUID, "g", "192.0.2.1", 2, 5, FailoverPhase.RESTORING, "boot")
     records.update(UUID, lambda old: replace(old, term=1, copy=Copy.STALE, has_replica=True, failover=failover))
     claim = ev.StoreClaim(1, 5, 6, handover=handover is not None, proof="it has stopped")
     store(records, tmp_path, Ownership(UUID), claim, Clock())

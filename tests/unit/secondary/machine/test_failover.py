@@ -409,7 +409,7 @@ def perform(step: ev.Instruction, failover_log: FailoverLog) -> ev.SecondaryEven
         case ev.ProbePeer(attempt):
             return ev.ProbeDone(attempt, DEAD, 0)
         case ev.FencePeer(attempt):
-            failover_log.begin(FailoverRecord(UUID, "g", "192.0.2.1", 2, 2, FailoverPhase.FEEDING, "boot"))
+            failover_log.begin(FailoverRecord(UUID, "g", "192.0.2.1", 2, 2, FailoverPhase.RESTORING, "boot"))
             return ev.FenceDone(attempt, FENCED, 0)
         case ev.StartGuest():
             return ev.GuestStarted(7)

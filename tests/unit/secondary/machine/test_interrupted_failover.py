@@ -97,7 +97,7 @@ def test_later_term_supersedes_failed_resume_but_not_running_one() -> None:
     ("phase", "expected"),
     [
         (FailoverPhase.FENCING, "which may or may not be stopped. Epoch 8"),
-        (FailoverPhase.FEEDING, "The old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
+        (FailoverPhase.RESTORING, "The old guest at 192.0.2.1 counts as stopped (). Epoch 8"),
     ],
 )
 def test_failover_without_stored_term_alarms_and_never_starts(phase: FailoverPhase, expected: str) -> None:
@@ -114,7 +114,7 @@ def test_failover_without_stored_term_alarms_and_never_starts(phase: FailoverPha
 
 
 def test_failover_interrupted_returning_primary_resyncs() -> None:
-    secondary = process(BEFORE, failover_record(FailoverPhase.FEEDING))
+    secondary = process(BEFORE, failover_record(FailoverPhase.RESTORING))
     out = secondary.handle(hello(1))
     assert out == [ev.BeginSession(5), ev.SendHelloAck(5, 0, None)]
     assert state(secondary) is SecondaryState.SYNCING

@@ -373,7 +373,7 @@ class Model(RuleBasedStateMachine):
                 self.feed(ev.ProbeDone(attempt, HostProbe(*view, "seen", another_engine=another), self.now))
             case ev.FencePeer(attempt):
                 self.stored = replace(
-                    self.stored, failover=self.failover_record(FailoverPhase.FEEDING) if good else None
+                    self.stored, failover=self.failover_record(FailoverPhase.RESTORING) if good else None
                 )
                 process.fencing = False
                 if not good:

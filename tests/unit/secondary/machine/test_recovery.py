@@ -20,7 +20,7 @@ from tests.support.rigs.secondary_machine import POLICY, UUID, committed, feed, 
 CAUSE = Problem("internal-error", "A bug.")
 PAIR = Ownership(UUID).in_term(1)
 FENCING = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FENCING, "boot"))
-FENCED = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.FEEDING, "boot", "it is off"))
+FENCED = replace(PAIR, failover=FailoverRecord(UUID, "g", "a", 2, 1, FailoverPhase.RESTORING, "boot", "it is off"))
 PAIRED = TermRecord(1, host_id("key"), "b", Cause.STANDBY)
 STANDBY = Ownership(UUID).adopted_in_cluster("b", PAIRED, None)
 CLAIMED = STANDBY.claimed(1, 1)

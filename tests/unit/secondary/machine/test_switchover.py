@@ -160,7 +160,7 @@ def test_guest_that_may_have_run_is_started_again_and_never_declined() -> None:
 
 
 def test_restarted_secondary_with_a_stored_term_is_pending_until_it_has_relinquished() -> None:
-    failover = FailoverRecord(UUID, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "", handover=True)
+    failover = FailoverRecord(UUID, "web", "192.0.2.1", 2, 1, FailoverPhase.RESTORING, "", handover=True)
     secondary = SecondaryMachine(POLICY, Ownership(UUID, 2, promoted=True, failover=failover))
     repeated = replace(HANDOVER, in_session=False)
     assert feed(secondary, ev.Tick(0, 0), repeated) == []

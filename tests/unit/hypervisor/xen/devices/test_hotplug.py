@@ -274,7 +274,7 @@ def test_add_for_incoming_domain_requires_failover(dom0: Dom0) -> None:
     with pytest.raises(OwnershipError, match="protect it to this host"):
         dom0.add()
     dom0.stand_by()
-    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.FEEDING, "boot")
+    failover = FailoverRecord(WEB, "web", "192.0.2.1", 2, 1, FailoverPhase.RESTORING, "boot")
     dom0.records.update(WEB, lambda old: replace(old, failover=failover))
     with pytest.raises(OwnershipError):
         dom0.add()  # the term is not stored yet

@@ -173,10 +173,10 @@ def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
     xen: FakeDomains, make: Callable[..., XenRestorer]
 ) -> None:
     die(xen, "xl.finished")
-    failover_log_in(xen.folder).advance(UUID, FailoverPhase.FEEDING, domid=None)  # SEALED could not be stored
+    failover_log_in(xen.folder).advance(UUID, FailoverPhase.RESTORING, domid=None)  # SEALED could not be stored
     number = xen.the(UUID)["domid"]
     restorer = make()
-    assert stored(xen).phase is FailoverPhase.FEEDING
+    assert stored(xen).phase is FailoverPhase.RESTORING
     for _ in range(2):
         with pytest.raises(
             HypervisorError,
@@ -269,7 +269,7 @@ def test_resume_does_not_unpause_domain_unknown_to_record(
     assert xen.the(UUID)["pauses"] == 1
 
 
-def test_failed_start_resets_record_to_feeding(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
+def test_failed_start_resets_record_to_restoring(xen: FakeDomains, guest: Guest, restorer: XenRestorer) -> None:
     """The domain is lost after the seal. The record must not claim that a complete domain exists."""
     xen.inject("bad-device")
     failover_log = failover_log_in(xen.folder)

@@ -68,7 +68,7 @@ def test_vm_that_is_not_sealed_is_never_taken_for_the_guest(
 ) -> None:
     xen.put(UUID, pauses=pauses)
     with pytest.raises(NoCompleteCheckpointError):
-        restorer.resume(begin(host.failover_log, FailoverPhase.FEEDING, None))
+        restorer.resume(begin(host.failover_log, FailoverPhase.RESTORING, None))
     assert xen.get(UUID) is None
 
 
@@ -96,7 +96,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
     vm = XenSecondaryVm(host, info, b"", None, (), lambda _: None)
     vm._domid, vm._domain, vm._reservation.made = DOMID, mock.Mock(ended=lambda: ended), True
     xen.put(UUID, pauses=1)
-    begin(host.failover_log, FailoverPhase.FEEDING, None)
+    begin(host.failover_log, FailoverPhase.RESTORING, None)
     with mock.patch.object(ShellHost, "convert", side_effect=VolumeError("in use")), pytest.raises(VolumeError):
         vm.promote(info)
     vm.close()
