@@ -35,7 +35,7 @@ from checkpointd.primary.slot_table import SlotTable
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import EndReason
-from checkpointd.util.errors import CheckpointdError, DaemonError, OwnershipError, VolumeError, WireError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, DaemonError, OwnershipError, VolumeError, WireError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
@@ -98,7 +98,7 @@ class LearnerSender:
             except (OSError, ValueError) as error:
                 self._on_error(f"A volume or its change log is unusable on the owner: {error}.", temporary=True)
             except Exception as error:  # a bug must not affect the guest's protection
-                log.exception("Report this internal error as a bug, with the output of `checkpointd diagnose`.")
+                log.exception("Unexpected error in the sync to the next standby. %s", BUG_HINT)
                 self._on_error(f"Internal error: {error!r}.", temporary=False)
         wake_agent(self._run_dir)
 

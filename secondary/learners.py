@@ -27,7 +27,7 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.record_writer import store_conflict
 from checkpointd.secondary.guests import GuestTable
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, SplitBrainError, StateError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, SplitBrainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
 from checkpointd.wire.frames import LEARNER_WINDOW, BytesLike, FrameError, Header, check_digest
@@ -187,7 +187,7 @@ class _Session:
                 store_conflict(self._host.records, self._uuid, self._hello.info.name, problem)
             self._refuse(problem)
         except Exception as error:  # a bug must not affect other guests
-            log.exception("Report this internal error as a bug, with the output of `checkpointd diagnose`.")
+            log.exception("Unexpected error in the sync of a learner. %s", BUG_HINT)
             self._refuse(Problem("disks", f"Internal error: {error!r}."))
         finally:
             self.closed.set_result(True)

@@ -15,7 +15,7 @@ from typing import Self
 from checkpointd import __version__
 from checkpointd.daemon.history import utc
 from checkpointd.util import codec
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError
 
 log = logging.getLogger(__name__)
 
@@ -74,11 +74,7 @@ class CrashReport:
                 file.flush()
                 faulthandler.dump_traceback(file)  # the stacks of all threads
         except Exception:
-            log.exception(
-                "Cannot write the crash report %s. Report the crash as a bug, with this log and the output of "
-                "`checkpointd diagnose`.",
-                self._path,
-            )
+            log.exception("Cannot write the crash report %s. %s", self._path, BUG_HINT)
         else:
             log.critical(
                 "Exiting after an internal error. Please attach %s to a bug report. Run `checkpointd status` on both "

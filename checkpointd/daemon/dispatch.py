@@ -19,7 +19,7 @@ from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar, get_args
 
 from checkpointd import __version__
 from checkpointd.util import codec, errors
-from checkpointd.util.errors import CheckpointdError, UsageError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, UsageError
 
 log = logging.getLogger(__name__)
 
@@ -104,9 +104,9 @@ class Dispatcher:
             return encode_error(error)
         except Exception:
             log.exception(
-                "The request %s failed with an internal error. The daemon keeps running. Report this as a bug, with "
-                "the output of `checkpointd diagnose`.",
+                "The request %s failed with an internal error. The daemon keeps running. %s",
                 type(request).__name__,
+                BUG_HINT,
             )
             return encode_error(
                 self._internal_error("The request failed with an internal error. See the daemon's log.")

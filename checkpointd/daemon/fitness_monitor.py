@@ -7,6 +7,7 @@ import threading
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.fitness import UNKNOWN, Condition, Evidence, Fitness, Resource
 from checkpointd.util.problem import Problem
 from checkpointd.util.threads import Poller
@@ -87,11 +88,7 @@ class Probe:
         try:
             return self._test()
         except Exception as error:  # a bug in a test, or a shortage of descriptors, must not move a guest
-            problem = Problem(
-                "probe-failed",
-                f"The probe {self._name} could not run: {error!r}.",
-                "If this persists, report it as a bug, with the output of `checkpointd diagnose`.",
-            )
+            problem = Problem("probe-failed", f"The probe {self._name} could not run: {error!r}.", BUG_HINT)
             if problem != self._result.problem:
                 log.exception("%s", problem)
             return Evidence(Condition.UNKNOWN, problem)

@@ -26,7 +26,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 
 from checkpointd import __version__
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError, DaemonError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, DaemonError
 from checkpointd.util.wake import Wake
 from checkpointd.wire.rate_limit import PortFilter, source_of
 
@@ -133,10 +133,10 @@ class _Page:
             failure = _text(HTTPStatus.INTERNAL_SERVER_ERROR, "Internal error. See the log.")
             if self._last != failure:
                 log.error(
-                    "The HTTP request for %s failed, which affects only monitoring: %s. If this recurs, report it as a "
-                    "bug, with the output of `checkpointd diagnose`.",
+                    "The HTTP request for %s failed, which affects only monitoring: %s. %s",
                     path,
                     str(error).rstrip("."),
+                    BUG_HINT,
                     exc_info=not isinstance(error, CheckpointdError),  # an expected error needs no traceback
                 )
             return failure

@@ -29,7 +29,7 @@ from checkpointd.util import codec, state_file
 from checkpointd.util.atomic import REAL, FileSystem, fsync_directory, make_directory, put
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import BUG_HINT, StateError
 from checkpointd.util.fs import lock_failed
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.threads import JobThread
@@ -145,8 +145,7 @@ class OwnershipStore:
                 if not (first_term <= new.term <= MAX_U64 and old.next_epoch <= new.next_epoch <= MAX_U64):
                     raise StateError(
                         f"Cannot change {path} from term {old.term}, epoch {old.next_epoch} to term {new.term}, epoch "
-                        f"{new.next_epoch}: terms and epoch numbers must never be reused. Report this as a bug, with "
-                        "the output of `checkpointd diagnose`."
+                        f"{new.next_epoch}: terms and epoch numbers must never be reused. {BUG_HINT}"
                     )
                 if new != old or always:
                     self._put(path, new)

@@ -7,7 +7,7 @@ import mmap
 from typing import TYPE_CHECKING
 
 from checkpointd.native.library import MAX_PFNS, ffi, lib, reserve
-from checkpointd.util.errors import NativeError
+from checkpointd.util.errors import BUG_HINT, NativeError
 
 if TYPE_CHECKING:
     from checkpointd._native import CData
@@ -122,6 +122,5 @@ class Arena:
         except BufferError as error:
             self._open()
             raise NativeError(
-                "Internal error: an arena was closed while views of it are in use. Report this as a bug, with the "
-                "archive from `checkpointd diagnose`."
+                f"Internal error: an arena was closed while views of it are in use. {BUG_HINT}"
             ) from error

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from checkpointd.native.bitmap import handle_of
 from checkpointd.native.digest import DIGEST_SIZE
 from checkpointd.native.library import ffi, lib
-from checkpointd.util.errors import HypervisorError, NativeError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, NativeError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -316,8 +316,7 @@ def _request(
 def _result(result: CData) -> CaptureResult:
     if result.step == lib.CK_STEP_ARENA:
         raise NativeError(
-            "Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). Report this as "
-            "a bug, with the archive from `checkpointd diagnose`."
+            f"Internal error: the arena still holds an unacknowledged epoch (`carried` is not empty). {BUG_HINT}"
         )
     closed = tuple(result.closed[0 : result.nr_closed])
     values: list[Any] = [result.status, _STEPS[result.step], *_numbers(result), closed]

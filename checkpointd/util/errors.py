@@ -16,6 +16,7 @@ from checkpointd.util.problem import Problem, ProblemCode
 
 # The remedy for a native library that is missing or of another release.
 REINSTALL_HINT: Final = "Reinstall checkpointd (docs/guide/install.md). In a development checkout, run deploy/setup."
+BUG_HINT: Final = "Report this as a bug, with the archive from `checkpointd diagnose`."
 
 
 class Terminated(SystemExit):

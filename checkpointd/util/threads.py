@@ -14,6 +14,8 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final, TypeVar
 
+from checkpointd.util.errors import BUG_HINT
+
 log = logging.getLogger(__name__)
 
 Result = TypeVar("Result")
@@ -152,8 +154,8 @@ def _guarded(call: Callable[[], Result], on_error: Callable[[BaseException], Non
             on_error(error)
         else:
             log.exception(
-                "The background task %s failed with an internal error. The daemon keeps running. Report this as a "
-                "bug, with the output of `checkpointd diagnose`.",
+                "The background task %s failed with an internal error. The daemon keeps running. %s",
                 threading.current_thread().name,
+                BUG_HINT,
             )
         return None

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import zmq
 
 from checkpointd.util.clock import MONOTONIC
-from checkpointd.util.errors import WireError
+from checkpointd.util.errors import BUG_HINT, WireError
 from checkpointd.util.fitness import NO_EVIDENCE, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
@@ -110,10 +110,7 @@ class ControlLink:
         False and drops the message if the queue is full. Raises FrameError if a field is out of bounds.
         """
         if self._hello is None:
-            raise WireError(
-                f"Internal error: {type(message).__name__} before any session. Report this as a bug, with the output "
-                "of `checkpointd diagnose`."
-            )
+            raise WireError(f"Internal error: {type(message).__name__} before any session. {BUG_HINT}")
         encode(message, session=self._hello.session, term=self._hello.term)
         if len(self._queue) >= CONTROL.waiting:
             return False

@@ -20,7 +20,7 @@ from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, Reco
 from checkpointd.primary.colo.pending_output import Releases, WaitingFrame, WaitingFrames
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.errors import CheckpointdError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError
 from checkpointd.util.wake import Wake
 from checkpointd.wire.mirror_client import BATCH, MirrorLink
 
@@ -92,7 +92,7 @@ class MirrorThread:
         except (CheckpointdError, OSError, zmq.ZMQError) as error:
             self.error = str(error)
         except Exception as error:  # a bug in this thread must not end protection
-            log.exception("Unexpected error in the packet mirror. Report this as a bug, with `checkpointd diagnose`.")
+            log.exception("Unexpected error in the packet mirror. %s", BUG_HINT)
             self.error = repr(error)
 
     def _serve(self, link: MirrorLink) -> None:

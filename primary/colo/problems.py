@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from checkpointd.daemon.units import format_duration
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.problem import Problem
 
 NOT_PROTECTED = Problem("colo-not-protected", "COLO starts when the guest is protected.")
@@ -28,11 +29,7 @@ def vm_failed(cause: Problem | None) -> Problem:
 
 
 def mirror_failed(error: str) -> Problem:
-    return Problem(
-        "colo-mirror-failed",
-        f"The packet mirror has failed: {error.removesuffix('.')}.",
-        "If this recurs, report it as a bug, with the output of `checkpointd diagnose`.",
-    )
+    return Problem("colo-mirror-failed", f"The packet mirror has failed: {error.removesuffix('.')}.", BUG_HINT)
 
 
 def too_many_checkpoints(mean_ns: int, interval_ns: int, *, diverged: bool) -> Problem:

@@ -12,6 +12,7 @@ from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.units import format_duration
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine.states import INTERRUPTED
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.fitness import Fault
 from checkpointd.util.problem import Problem, ProblemCode
 
@@ -65,7 +66,7 @@ def peer_internal_error(text: str) -> Problem:
     return Problem(
         "peer-internal-error",
         f"{text} The guest is unprotected, and the primary keeps retrying.",
-        "Report this as a bug, with the output of `checkpointd diagnose` from the secondary's host.",
+        f"{BUG_HINT} Run it on the secondary's host.",
     )
 
 
@@ -144,9 +145,7 @@ def disks_diverged(name: str, disk: str, regions: list[int]) -> Problem:
 
 def invariant_violated(fact: str, value: bool, state: PrimaryState) -> Problem:
     return Problem(
-        "internal-error",
-        f"Internal error: '{fact}' is {value} in state {state}. A full sync follows.",
-        "Report this bug with the output of `checkpointd diagnose`.",
+        "internal-error", f"Internal error: '{fact}' is {value} in state {state}. A full sync follows.", BUG_HINT
     )
 
 

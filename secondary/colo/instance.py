@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.hypervisor.base import DomainInfo, ReplicaView, SecondaryVm
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, HypervisorError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, HypervisorError
 
 log = logging.getLogger(__name__)
 
@@ -21,11 +21,7 @@ class VmEndedError(HypervisorError):
 
 def log_bug(uuid: str) -> None:
     """Log the exception that is being handled."""
-    log.exception(
-        "%s: Unexpected error in COLO mode. Replication continues. Report this as a bug, with the output of "
-        "`checkpointd diagnose`.",
-        uuid,
-    )
+    log.exception("%s: Unexpected error in COLO mode. Replication continues. %s", uuid, BUG_HINT)
 
 
 class VmInstance:

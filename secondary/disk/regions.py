@@ -10,6 +10,7 @@ from checkpointd.devices.block.regions import RegionBitmap, RegionSet, split, wi
 from checkpointd.devices.block.tracking.baseline import Baseline, mark, region_count, resized
 from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk.errors import DiskError
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.wire.frames import DIGESTS_KEPT
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE
 from checkpointd.wire.resync_state import ResumePoint
@@ -62,8 +63,8 @@ class ResyncTracker:
         newest, first = point.spans[0], self._missing.first
         if self._point and newest != self._point.spans[0] and newest.end > first:
             raise DiskError(
-                f"The primary counts MiB {first} of the disks as resynced, but the secondary has not "
-                "received it. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
+                f"The primary counts MiB {first} of the disks as resynced, but the secondary has not received it. "
+                f"{BUG_HINT}"
             )
         self._point = point
 
@@ -112,7 +113,4 @@ class ResyncTracker:
 
 
 def _omitted(disk: int, region: int) -> DiskError:
-    return DiskError(
-        f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs. If this recurs, report it "
-        "as a bug, with the output of `checkpointd diagnose`."
-    )
+    return DiskError(f"The primary omitted MiB {region} of disk {disk}, but the secondary's copy differs. {BUG_HINT}")

@@ -57,7 +57,7 @@ from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, EndReason
-from checkpointd.util.errors import StateError, VolumeSizeError
+from checkpointd.util.errors import BUG_HINT, StateError, VolumeSizeError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike, Digester
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, SyncedDisks
@@ -616,7 +616,7 @@ class GuestDisks:
         if final and self._regions.missing_bytes:
             raise DiskError(
                 f"The resync of the guest's disks ended after {self._resync_progress} of {sum(self._disks.values())} "
-                "bytes. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
+                f"bytes. {BUG_HINT}"
             )
 
     def _writes(self, frames: Sequence[BytesLike]) -> WriteSet:
@@ -631,7 +631,7 @@ class GuestDisks:
                 if epochs[0] <= self._closed:
                     raise DiskError(
                         f"A write to {disk} arrived after the epoch that it belongs to. The secondary's disks may be "
-                        "corrupt. Report this as a bug, with the output of `checkpointd diagnose`."
+                        f"corrupt. {BUG_HINT}"
                     )
                 self._seen = max(self._seen, epochs[1])
         return writes

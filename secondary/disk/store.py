@@ -64,7 +64,7 @@ from checkpointd.secondary.disk.stored_state import (
 )
 from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
 from checkpointd.util import failpoints
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import BUG_HINT, StateError
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
 from checkpointd.wire.resync_state import ResumePoint
@@ -913,7 +913,7 @@ class DiskStore:
                 )
             raise DiskError(
                 f"The disks are {self.state}, but this operation requires them to be {state}. Check `checkpointd "
-                "status`. If this recurs, report it as a bug, with the output of `checkpointd diagnose`."
+                f"status`. {BUG_HINT}"
             )
 
     def _require_valid(self, writes: WriteSet) -> None:
@@ -921,10 +921,7 @@ class DiskStore:
         for disk, (start, end, _) in writes.last_extents().items():
             volume = self._volumes.get(disk)
             if volume is None or end > self.sizes[disk]:
-                raise DiskError(
-                    f"Bytes {start} to {end} are outside {disk}. The write is rejected. Report this as a bug, with "
-                    "the output of `checkpointd diagnose`."
-                )
+                raise DiskError(f"Bytes {start} to {end} are outside {disk}. The write is rejected. {BUG_HINT}")
             if not writes.is_aligned(disk, volume.sector):
                 raise DiskError(
                     f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones. Use "

@@ -12,6 +12,7 @@ from checkpointd.secondary.guest.host import Host
 from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import problems
 from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.problem import Problem, sentence
 from checkpointd.util.threads import JobThread
 
@@ -160,10 +161,9 @@ class FailoverMonitor:
         try:
             fence, host = self._fencer.test_fence(), self._readiness.problem(info)
         except Exception as error:  # a bug in the check must not end the protection of any guest
-            advice = "Report this as a bug, with the output of `checkpointd diagnose`."
-            log.exception("The failover readiness check failed unexpectedly. Replication continues. %s", advice)
+            log.exception("The failover readiness check failed unexpectedly. Replication continues. %s", BUG_HINT)
             text = f"The failover readiness check failed unexpectedly: {error!r}."
-            return HostChecked(Problem("readiness-check-failed", text, advice))
+            return HostChecked(Problem("readiness-check-failed", text, BUG_HINT))
         return HostChecked(Problem(fence.code, f"{fence} {host}") if fence and host else fence or host)
 
     def _check_switchover(self, info: DomainInfo) -> SwitchoverChecked:

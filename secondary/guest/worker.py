@@ -44,6 +44,7 @@ from checkpointd.secondary.replica.retention import Retention
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import (
+    BUG_HINT,
     CheckpointdError,
     SplitBrainError,
     StateError,
@@ -428,9 +429,9 @@ class ReplicaWorker:
         except Exception as error:
             # A bug must not end the daemon, which has the only copy of the guest.
             log.exception(
-                "%s: Unexpected error while starting the guest. The start is retried; do not stop the secondary. "
-                "Report this as a bug, with the output of `checkpointd diagnose`.",
+                "%s: Unexpected error while starting the guest. The start is retried; do not stop the secondary. %s",
                 self._uuid,
+                BUG_HINT,
             )
             return StartFailed(repr(error), self._clock())
         self._close_vm()
@@ -495,9 +496,9 @@ class ReplicaWorker:
             return StartFailed(str(error), self._clock())
         except Exception as error:  # a bug must not end the protection of the other guests
             log.exception(
-                "%s: Unexpected error while resuming the failover. It is retried; do not stop the secondary. Report "
-                "this as a bug, with the output of `checkpointd diagnose`.",
+                "%s: Unexpected error while resuming the failover. It is retried; do not stop the secondary. %s",
                 self._uuid,
+                BUG_HINT,
             )
             return StartFailed(repr(error), self._clock())
         return GuestStarted(domid)

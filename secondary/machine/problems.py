@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from checkpointd.ha.standby.problems import FORCE, FORCE_IF_LOST
+from checkpointd.util.errors import BUG_HINT
 from checkpointd.util.problem import Problem, sentence
 
 _ERROR_SHOWN = 200  # characters of an exception in a message, which must fit into REFUSED; the log has all
-_REPORT = "Report this as a bug, with the output of `checkpointd diagnose` from both hosts."
+_REPORT = f"{BUG_HINT} Run it on both hosts."
 _DISCARD = "To drop this copy, run `checkpointd discard GUEST`."
 
 

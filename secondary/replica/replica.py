@@ -23,7 +23,7 @@ from checkpointd.secondary.receive.content import (
 from checkpointd.secondary.replica.image import Image, patched_words
 from checkpointd.secondary.replica.precopy import PrecopyBuffer, PrecopySpace, SpillError
 from checkpointd.util import failpoints
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import BUG_HINT, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.stream.bodies import words_of
 
@@ -153,8 +153,8 @@ class Replica(Image):
         """
         if part.epoch != self._current_epoch:
             raise StateError(
-                f"Internal error: epoch {part.epoch} would be mixed with parts of epoch {self._current_epoch}. Report "
-                "this as a bug, with the output of `checkpointd diagnose`."
+                f"Internal error: epoch {part.epoch} would be mixed with parts of epoch {self._current_epoch}. "
+                f"{BUG_HINT}"
             )
         with self.lock:
             self.state = ImageState.TORN

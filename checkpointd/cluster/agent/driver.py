@@ -42,7 +42,15 @@ from checkpointd.ha.term import HostId, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError, ClusterError, KeyFileError, StateError, WireError, problem_of
+from checkpointd.util.errors import (
+    BUG_HINT,
+    CheckpointdError,
+    ClusterError,
+    KeyFileError,
+    StateError,
+    WireError,
+    problem_of,
+)
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import machine_boot
 from checkpointd.util.threads import JobThread, Poller
@@ -680,8 +688,7 @@ class Agent(Closing):
             problem = getattr(error, "problem", None) or problem_of(error)
         except Exception as error:  # a bug, which must not affect the other guests
             log.exception("An action failed with an internal error.")
-            hint = "Report this as a bug, with the output of `checkpointd diagnose`."
-            problem = Problem("internal-error", f"An internal error has occurred: {error!r}.", hint)
+            problem = Problem("internal-error", f"An internal error has occurred: {error!r}.", BUG_HINT)
         self._post(self._on_completed, action, problem)
 
     def _execute(self, action: a.Action) -> Problem | None:

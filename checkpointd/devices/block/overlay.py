@@ -21,7 +21,7 @@ from typing import Final, Protocol
 from checkpointd.devices.block import nbd_transmission
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.write_set import RUN, Extent, WriteSet, apply_extents
-from checkpointd.util.errors import StateError
+from checkpointd.util.errors import BUG_HINT, StateError
 
 log = logging.getLogger(__name__)
 
@@ -85,10 +85,10 @@ class DiskOverlay:
                 nbd_transmission.serve(connection, export, margin)
         except OSError as error:
             log.error(
-                "Cannot serve the disk %s of a secondary VM: %s. Its I/O fails. Report this as a bug, with the output "
-                "of `checkpointd diagnose`.",
+                "Cannot serve the disk %s of a secondary VM: %s. Its I/O fails. %s",
                 export.disk,
                 error.strerror,
+                BUG_HINT,
             )
         finally:
             with self._changed:

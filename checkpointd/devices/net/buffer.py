@@ -36,7 +36,7 @@ from checkpointd.devices.net.packet_socket import open_capture
 from checkpointd.devices.net.state import OutputState, PluggedInterface
 from checkpointd.native.netbuf import NetBuffer
 from checkpointd.util import failpoints
-from checkpointd.util.errors import HypervisorError
+from checkpointd.util.errors import BUG_HINT, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, is_this_boot
 
@@ -182,10 +182,7 @@ class NetworkOutput:
 
     def _require_open(self) -> NetBuffer:
         if self._netbuf is None:
-            raise HypervisorError(
-                "The output buffer is closed. Using it afterwards is an internal error. Report this as a bug, with "
-                "the archive from `checkpointd diagnose`."
-            )
+            raise HypervisorError(f"The output buffer is closed. Using it afterwards is an internal error. {BUG_HINT}")
         return self._netbuf
 
     # ---- interfaces ----

@@ -40,7 +40,7 @@ from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.util import codec, failpoints
-from checkpointd.util.errors import HypervisorError
+from checkpointd.util.errors import BUG_HINT, HypervisorError
 from checkpointd.util.problem import Problem
 
 ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little
@@ -213,8 +213,7 @@ class EmbeddedOutput:
     def _attached(self) -> Any:
         if self._client is None:
             raise HypervisorError(
-                "The output buffer is detached: its domain is closed. This is an internal error. Report this as a "
-                "bug, with the archive from `checkpointd diagnose`."
+                f"The output buffer is detached: its domain is closed. This is an internal error. {BUG_HINT}"
             )
         return self._client
 
@@ -295,10 +294,7 @@ class EmbeddedDomain:
     @property
     def table(self) -> int:
         if self._client is None:
-            raise HypervisorError(
-                "The domain is closed. Using it afterwards is an internal error. Report this as a bug, with the "
-                "archive from `checkpointd diagnose`."
-            )
+            raise HypervisorError(f"The domain is closed. Using it afterwards is an internal error. {BUG_HINT}")
         return int(ffi.cast("uintptr_t", lib.client_table(self._client)))
 
     @property

@@ -29,7 +29,7 @@ from checkpointd.hypervisor.embedded.lib import HOST_POINTS, arm, check, ffi, li
 from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.volume import BLOCK, NAME, EmbeddedVolume
 from checkpointd.util import codec, failpoints
-from checkpointd.util.errors import ENGINE_ATTACHED_HINT, DomainBusyError, HypervisorError
+from checkpointd.util.errors import BUG_HINT, ENGINE_ATTACHED_HINT, DomainBusyError, HypervisorError
 
 # The default size of the output buffer in bytes. At 1000 replies per second it lasts for minutes without an ack.
 OUTPUT_LIMIT = 16 << 20
@@ -355,8 +355,7 @@ class GuestHost:
     def _disk(self) -> Any:
         if self._volume is None:
             raise HypervisorError(
-                "This guest has no disk. The engine's request for a disk is an internal error. Report this as a bug, "
-                "with the archive from `checkpointd diagnose`."
+                f"This guest has no disk. The engine's request for a disk is an internal error. {BUG_HINT}"
             )
         return ffi.addressof(self._pointer.disk)
 
@@ -411,8 +410,7 @@ class GuestHost:
     def _require_engine(self, connection: socket.socket) -> None:
         if connection is not self._engine:
             raise HypervisorError(
-                "Only the attached engine may send this request. The request was ignored. Report this as a bug, with "
-                "the archive from `checkpointd diagnose`."
+                f"Only the attached engine may send this request. The request was ignored. {BUG_HINT}"
             )
 
     def _next_balloon(self) -> None:

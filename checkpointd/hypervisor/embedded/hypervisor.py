@@ -50,7 +50,7 @@ from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, ok
 from checkpointd.util.definition import Definition, Edit
 from checkpointd.util.domain_info import CRASHES
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, StateError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, NoSuchDomainError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import is_alive, kill_and_wait
 from checkpointd.wire.sockets import is_loopback
@@ -147,8 +147,7 @@ class EmbeddedRestorer:
     def start(self, info: DomainInfo, replica: ReplicaView) -> DomainInfo:
         if not replica.is_complete:
             raise StateError(
-                "Cannot start the guest: the replica is not a complete epoch. This is an internal error. Report this "
-                "as a bug, with the archive from `checkpointd diagnose`."
+                f"Cannot start the guest: the replica is not a complete epoch. This is an internal error. {BUG_HINT}"
             )
         waiting = self._waiting_process()
         with incoming.finishing(self._failover_log, info.uuid):

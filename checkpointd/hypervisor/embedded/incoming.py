@@ -30,7 +30,7 @@ from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostCo
 from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util import codec, failpoints
-from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, is_alive, is_this_boot
 from checkpointd.util.spawn import module_command
@@ -130,7 +130,7 @@ class EmbeddedIncoming:
         if size < info.nr_pfns * PAGE_SIZE:
             raise HypervisorError(
                 f"The image of {info.name} has {size} bytes, too short for {info.nr_pfns} pages. The guest cannot be "
-                "started from it. Report this as a bug, with the archive from `checkpointd diagnose`."
+                f"started from it. {BUG_HINT}"
             )
         self._nr_pfns = info.nr_pfns
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -169,7 +169,7 @@ class EmbeddedIncoming:
             if len(populated) != (self._nr_pfns + 63) // 64 * 8:
                 raise HypervisorError(
                     f"A populated bitmap of {len(populated)} bytes does not fit the guest. The guest was not started. "
-                    "Report this as a bug, with the archive from `checkpointd diagnose`."
+                    f"{BUG_HINT}"
                 )
             self._socket.settimeout(START_TIMEOUT)
             request = {"op": "start", "term": term}
@@ -195,20 +195,19 @@ def check_memory(info: DomainInfo, context: GuestContext, memory_fd: int, popula
     """Raise HypervisorError unless the context and the RAM belong to this guest and to the same step."""
     if (context.uuid, context.nr_pfns, context.program) != (info.uuid, info.nr_pfns, info.config["program"]):
         raise HypervisorError(
-            f"The context belongs to another guest ({context}), not to {info.uuid}. The guest was not started. Report "
-            "this as a bug, with the archive from `checkpointd diagnose`."
+            f"The context belongs to another guest ({context}), not to {info.uuid}. The guest was not started. "
+            f"{BUG_HINT}"
         )
     if not populated[0] & 1:
         raise HypervisorError(
-            "The replica has no first page, so it holds no embedded guest. The guest was not started. Report this as "
-            "a bug, with the archive from `checkpointd diagnose`."
+            f"The replica has no first page, so it holds no embedded guest. The guest was not started. {BUG_HINT}"
         )
     with mmap.mmap(memory_fd, PAGE_SIZE, access=mmap.ACCESS_READ) as page:
         magic, step = page[:8], int.from_bytes(page[8:16], "little")
     if magic != b"CKGUEST1" or step != context.step:
         raise HypervisorError(
-            f"The replica is torn: its context is of step {context.step}, its memory of step {step}. The guest was "
-            "not started. Report this as a bug, with the archive from `checkpointd diagnose`."
+            f"The replica is torn: its context is of step {context.step}, its memory of step {step}. The guest was not "
+            f"started. {BUG_HINT}"
         )
 
 

@@ -25,7 +25,7 @@ from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES, FRAME_MAX, discard_frames
 from checkpointd.native import Bitmap
 from checkpointd.util import codec, failpoints
-from checkpointd.util.errors import HypervisorError, StateError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, StateError
 from checkpointd.util.spawn import module_command
 from checkpointd.util.threads import JobThread
 
@@ -153,8 +153,8 @@ class EmbeddedSecondaryVm:
         words = ffi.from_buffer("uint64_t[]", populated)
         if (pfn := _checked(lib.rollback_compare(self._image, self._memory, words, first, end))) != end:
             raise HypervisorError(
-                f"Page {pfn} of the secondary VM differs from epoch {replica.epoch} after its rollback. The VM was "
-                "not started. Report this as a bug, with the archive from `checkpointd diagnose`."
+                f"Page {pfn} of the secondary VM differs from epoch {replica.epoch} after its rollback. The VM was not "
+                f"started. {BUG_HINT}"
             )
         self._audit_from = end % replica.nr_pfns
 

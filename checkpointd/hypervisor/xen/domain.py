@@ -33,7 +33,7 @@ from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHand
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M
 from checkpointd.util import failpoints
-from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, start_time
 
@@ -390,10 +390,7 @@ class XenDomain:
 
     def _attached(self) -> Any:
         if self._domain is None:
-            raise HypervisorError(
-                "The domain is closed. Using it afterwards is an internal error. Report this as a bug, with the "
-                "archive from `checkpointd diagnose`."
-            )
+            raise HypervisorError(f"The domain is closed. Using it afterwards is an internal error. {BUG_HINT}")
         return self._domain
 
     @staticmethod

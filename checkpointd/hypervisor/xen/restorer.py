@@ -27,7 +27,7 @@ from checkpointd.hypervisor.xen.toolstack.adjust_config import with_name
 from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.hypervisor.xen.toolstack.shell import can_have_shell
 from checkpointd.util import failpoints
-from checkpointd.util.errors import CheckpointdError, HypervisorError, StateError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ class XenRestorer:
         if not replica.is_complete:
             raise StateError(
                 "Cannot start the guest: the replica does not hold a complete epoch. This is an internal error. "
-                "Report this as a bug, with the archive from `checkpointd diagnose`."
+                f"{BUG_HINT}"
             )
         if self.domid is not None:
             try:

@@ -15,7 +15,7 @@ from prometheus_client import CollectorRegistry, Counter, generate_latest
 
 from checkpointd.daemon import http
 from checkpointd.daemon.http import HealthServer, ListenError
-from checkpointd.util.errors import DaemonError, UsageError
+from checkpointd.util.errors import BUG_HINT, DaemonError, UsageError
 from checkpointd.wire import rate_limit
 from tests.support.processes import until
 
@@ -150,8 +150,8 @@ def test_expected_error_is_logged_without_traceback(
     (record,) = caplog.records
     assert (
         record.getMessage()
-        == "The HTTP request for /readyz failed, which affects only monitoring: /run/checkpointd cannot be read. If "
-        "this recurs, report it as a bug, with the output of `checkpointd diagnose`."
+        == "The HTTP request for /readyz failed, which affects only monitoring: /run/checkpointd cannot be read. "
+        f"{BUG_HINT}"
     )
     assert not record.exc_info
 

@@ -21,7 +21,7 @@ from checkpointd.hypervisor.xen.core.context import CheckpointContext
 from checkpointd.hypervisor.xen.core.lib import Xenstore, check, end_reason, ffi, lib
 from checkpointd.hypervisor.xen.shell.loader import STORE_PFN, ContextLoader
 from checkpointd.native import Bitmap
-from checkpointd.util.errors import HypervisorError, StateError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, StateError
 
 TIMEOUT = 30.0  # s for each wait; the longest is for disk requests in flight, and this is Linux's timeout for those
 # s that a guest may run on, in turn, if it was paused within a xenstore request. It needs only microseconds of CPU.
@@ -168,8 +168,7 @@ class DomainRollback:
             if differing:
                 raise HypervisorError(
                     f"After its rollback, page {differing[0]:#x} of domain {self._domid} differs from the checkpoint. "
-                    "The domain stays paused. Unless another program has used its dirty log, report this as a bug, "
-                    "with the archive from `checkpointd diagnose`."
+                    f"The domain stays paused. Check that no other program has used its dirty log. {BUG_HINT}"
                 )
             found.append((epoch, context))
             return True

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from checkpointd.util.errors import HypervisorError, StreamError
+from checkpointd.util.errors import BUG_HINT, HypervisorError, StreamError
 from checkpointd.wire.stream.bodies import HvmParams, TscInfo
 from checkpointd.wire.stream.records import HEADERS_SIZE, RecordType, split_records
 
@@ -85,7 +85,4 @@ def entries(context: bytes) -> Iterator[tuple[int, int, bytes]]:
 
 
 def _malformed(why: str) -> HypervisorError:
-    return HypervisorError(
-        f"The checkpoint cannot be loaded into a domain: {why}. Report this as a bug, with the archive from "
-        "`checkpointd diagnose`."
-    )
+    return HypervisorError(f"The checkpoint cannot be loaded into a domain: {why}. {BUG_HINT}")

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.core import temporary, versions
 from checkpointd.native import check_up_to_date
-from checkpointd.util.errors import REINSTALL_HINT, HypervisorError, NativeError
+from checkpointd.util.errors import BUG_HINT, REINSTALL_HINT, HypervisorError, NativeError
 
 try:
     from checkpointd._xen import ffi, lib
@@ -138,8 +138,7 @@ class Xenstore:
         """The `struct xen_store *`, for functions of `lib`; valid until close()."""
         if self._handle is None:
             raise HypervisorError(
-                "The connection to xenstored is closed. Using it afterwards is an internal error. Report this as a "
-                "bug, with the archive from `checkpointd diagnose`."
+                f"The connection to xenstored is closed. Using it afterwards is an internal error. {BUG_HINT}"
             )
         return self._handle
 

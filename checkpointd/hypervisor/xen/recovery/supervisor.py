@@ -47,7 +47,7 @@ from checkpointd.hypervisor.xen.recovery import machine as m
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.domain_info import ArbiterKind
-from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
+from checkpointd.util.errors import BUG_HINT, CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, all_threads_exited, boot_id, cpu_time, is_exiting, open_pidfd
 from checkpointd.util.spawn import lock_memory
 from checkpointd.wire import messages
@@ -456,9 +456,9 @@ def _supervise(args: argparse.Namespace, ops: DomainOps | None, devices: NbdDevi
             monitor.run()
         except Exception:
             log.exception(
-                "The supervisor of domain %d failed. If the guest hangs, run `checkpointd recover GUEST`. Report "
-                "this as a bug, with the archive from `checkpointd diagnose`.",
+                "The supervisor of domain %d failed. If the guest hangs, run `checkpointd recover GUEST`. %s",
                 args.domid,
+                BUG_HINT,
             )
             # Exit even with disks: while this process exists, the engine and `recover` rely on it to resume the guest.
             # The NBD server keeps running, and the next supervisor adopts it.
