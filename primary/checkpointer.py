@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import Domain, EndReason, SuspendState
 from checkpointd.native import TOO_MANY, CaptureResult
+from checkpointd.native.mappings import DirtyLogLostError
 from checkpointd.native.write_log import WriteLogOverflowError
 from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.primary.machine import events as e
@@ -24,7 +25,6 @@ from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.errors import (
     CheckpointdError,
-    DirtyLogLostError,
     HypervisorError,
     NativeError,
     OwnershipError,

@@ -54,7 +54,7 @@ from checkpointd.primary.sync_driver import SyncDriver
 from checkpointd.primary.watchdog import Watchdog
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
-from checkpointd.util.errors import CheckpointdError, FenceError, NativeError, OwnershipError, StateError
+from checkpointd.util.errors import CheckpointdError, NativeError, OwnershipError, StateError
 from checkpointd.util.event_queue import EventQueue
 from checkpointd.util.fitness import OK, Condition
 from checkpointd.util.jobs import JobQueue
@@ -307,17 +307,17 @@ class PrimaryService:
         protects the guest in a later term.
 
         `guest` is the guest's UUID. Returns the ns since the secondary's last message; 0: there was none. Raises
-        FenceError while the secondary is reachable, or if `guest` is another guest.
+        CheckpointdError while the secondary is reachable, or if `guest` is another guest.
         """
         if guest != self._domain.info.uuid:
-            raise FenceError(
+            raise CheckpointdError(
                 f"This primary protects {self._domain.info.name}, not {guest}. Nothing was changed. Check `checkpointd "
                 "status`."
             )
         last_contact_ns = self._control.last_received_ns or 0
         age_ns = self._clock() - last_contact_ns
         if self._control.connected or age_ns <= self._machine.policy.peer_timeout_ns:
-            raise FenceError(
+            raise CheckpointdError(
                 f"The secondary at {self._options.secondary} is reachable, so its host is running. Nothing was "
                 "changed. Run `checkpointd status` on both hosts. To end the protection, stop the primary."
             )

@@ -8,7 +8,6 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from checkpointd.util.errors import EngineStalledError
 from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
@@ -65,4 +64,4 @@ class Watchdog:
                 )
                 JobThread("crash-report").start(self._write_report)
                 self._stopped.wait(EXIT_GRACE)
-                self._end(EngineStalledError.exit_code)
+                self._end(1)  # an exit code after which systemd restarts the primary

@@ -32,7 +32,6 @@ from checkpointd.util.errors import (
     CheckpointdError,
     DaemonError,
     DrillAbortedError,
-    FenceError,
     OwnershipError,
     StateError,
     VolumeError,
@@ -112,7 +111,7 @@ class CommandHandler:
 
     def failover(self, guest: str) -> None:
         """Promote `guest`, a UUID, without a fence, because an operator confirms that the primary is down. Raises
-        FenceError or VolumeError.
+        CheckpointdError.
         """
         self._run(requests.Failover(guest))
 
@@ -228,7 +227,7 @@ class CommandHandler:
         guest, quarantine = request.guest, self._guests.quarantined.get(request.guest)
         match request:
             case requests.Failover():
-                _override(self._driver(guest, FenceError))
+                _override(self._driver(guest, CheckpointdError))
             case requests.Evict():
                 return quarantine.evict(replica=request.replica) if quarantine else self._evict(request)
             case requests.Claim():
@@ -296,7 +295,7 @@ class CommandHandler:
 
 def _override(driver: GuestDriver) -> None:
     if not driver.machine.can_force:
-        raise FenceError(f"No failover of {driver.label} is waiting for a fence. Run `checkpointd status`.")
+        raise CheckpointdError(f"No failover of {driver.label} is waiting for a fence. Run `checkpointd status`.")
     if problem := driver.worker.disks.volume_problem or driver.worker.disks.stall:
         raise VolumeError(
             f"Cannot start the guest: {sentence(problem)} Restore access to the original volume and "

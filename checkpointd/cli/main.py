@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import errno
 import importlib
-import inspect
 import signal
 import sys
 import threading
@@ -78,13 +77,9 @@ STORAGE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EROFS, errno.EI
 
 
 def exit_codes() -> dict[int, str]:
-    """Return the meaning of each exit code: the first paragraph of its error class's docstring."""
-    codes = {0: "Success.", 1: "Degraded. See the message."}
-    for error in vars(errors).values():
-        if inspect.isclass(error) and issubclass(error, errors.CheckpointdError):
-            text = inspect.getdoc(error) or ""
-            codes.setdefault(error.exit_code, " ".join(text.split("\n\n")[0].split()))
-    return dict(sorted(codes.items()))
+    """Return the meaning of each exit code: the docstring of the error class that defines it."""
+    codes = {kind.exit_code: str(kind.__doc__) for kind in errors.BY_CODE.values() if "exit_code" in vars(kind)}
+    return {0: "Success.", **dict(sorted(codes.items()))}
 
 
 def build_parser(loaded: Container[str | None]) -> Parser:

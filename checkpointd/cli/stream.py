@@ -55,7 +55,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     check = actions.add_parser(
         "verify",
         help="check whether Xen would restore a stream",
-        description="Check whether Xen would restore a stream. If not, print the errors and exit with code 10.",
+        description="Check whether Xen would restore a stream. If not, print the errors and exit with code 1.",
     )
     check.add_argument("file", metavar="FILE", help=FILE)
     check.add_argument("--json", action="store_true", help="print the report as one JSON object")

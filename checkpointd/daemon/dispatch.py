@@ -4,7 +4,7 @@ A request is a dataclass. Its fields are the arguments, and its type parameter i
 control socket (control.py) and the agent's port (cluster/rpc.py), carry the same JSON:
 
   {"request": "Claim", "arguments": {"guest": UUID, "term": 4}}
-  {"result": ...}  or  {"error": MESSAGE, "exit_code": NUMBER}
+  {"result": ...}  or  {"error": MESSAGE, "code": PROBLEM_CODE}
 
 Adjacent releases call each other, so unknown members are ignored. A new argument needs a default, or a new request if
 it must not be ignored. A request that has timed out may still be executed.
@@ -38,20 +38,13 @@ class Request(Generic[Reply]):
 # A handler gets the arguments as keywords, and returns the reply. Its CheckpointdError is passed to the caller.
 Handlers: TypeAlias = Mapping[type[Request[Any]], Callable[..., Any]]
 
-# An error keeps its class; the exit code identifies the class.
-_ERROR_CLASSES: Final = {
-    kind.exit_code: kind
-    for kind in vars(errors).values()
-    if isinstance(kind, type) and issubclass(kind, CheckpointdError)
-}
-
 
 def encode(request: Request[Any]) -> bytes:
     return codec.dumps({"request": type(request).__name__, "arguments": request})
 
 
 def encode_error(error: CheckpointdError) -> bytes:
-    return codec.dumps({"error": str(error), "exit_code": error.exit_code})
+    return codec.dumps({"error": str(error), "code": error.problem_code})
 
 
 def decode_reply(request: Request[Reply], message: bytes) -> Reply:
@@ -60,7 +53,7 @@ def decode_reply(request: Request[Reply], message: bytes) -> Reply:
     try:
         reply = json.loads(message)
         if "error" in reply:
-            raise _ERROR_CLASSES.get(reply.get("exit_code"), CheckpointdError)(str(reply["error"]))
+            raise errors.BY_CODE.get(reply.get("code"), CheckpointdError)(str(reply["error"]))
         result: Reply = codec.decode(get_args(base)[0], reply["result"], lenient=True)
     except (TypeError, KeyError, AttributeError, RecursionError) as error:
         raise ValueError("neither a result nor an error") from error

@@ -64,7 +64,7 @@ class StateChange:
     reason: str  # why the state changed
     time: float = field(default_factory=time.time)  # Unix time of the change
     recorded: bool = True  # False for a repetition, such as fencing that fails every second
-    code: str | None = None  # the stable code of the reason
+    code: str | None = None  # the problem code of the reason
     duration_ns: int | None = None  # how long the failover or switchover took that this event completes
     command: Command | None = None  # if the role is `command`
 

@@ -19,7 +19,7 @@ from checkpointd.util.problem import Problem
 
 
 class RefusalCode:
-    """The Problem codes of refusals. They are stable: the peer receives them, and `status --json` shows them."""
+    """The Problem codes of refusals. The peer receives them, so they are part of the protocol."""
 
     NOT_OWNER: Final = "not-owner"  # the peer has the current disks
     RESTORED: Final = "restored"  # the record may be out of date

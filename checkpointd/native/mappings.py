@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.native.library import MAX_PFNS, PAGE_SIZE, ffi, lib
-from checkpointd.util.errors import REINSTALL_HINT, DirtyLogLostError, HostLostError, HypervisorError
+from checkpointd.util.errors import REINSTALL_HINT, HostLostError, HypervisorError
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -16,6 +16,10 @@ if TYPE_CHECKING:
     from checkpointd._native import CData
 
 EXTENT_BYTES = 512 * PAGE_SIZE  # CK_EXTENT_PAGES
+
+
+class DirtyLogLostError(HypervisorError):
+    """Dirty page logging for the guest has stopped. A restarted primary enables it again."""
 
 
 @dataclass(frozen=True, slots=True)

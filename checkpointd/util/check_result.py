@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
-from checkpointd.util.errors import CheckpointdError, HypervisorError, problem_of
+from checkpointd.util.errors import CheckpointdError, problem_of
 from checkpointd.util.problem import Problem, ProblemCode
 
 MIB: Final = 1 << 20
@@ -45,7 +45,7 @@ def unknown(name: str, code: ProblemCode, message: str, hint: str) -> CheckResul
 
 
 def refused(
-    name: str, code: ProblemCode, message: str, hint: str, error: type[CheckpointdError] = HypervisorError
+    name: str, code: ProblemCode, message: str, hint: str, error: type[CheckpointdError] = CheckpointdError
 ) -> CheckResult:
     """Return a refusal. `error` is what `checkpointd primary` would raise, and determines the exit code."""
     return CheckResult(name, Verdict.REFUSED, code, message, hint, error.exit_code)

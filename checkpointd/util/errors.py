@@ -1,8 +1,8 @@
-"""The errors that are shown to the operator, each with its exit code.
+"""The errors that are shown to the operator. A message gives what happened, the consequence and the command to run.
 
-The first line of each docstring appears in the reference. A message gives what happened, the consequence and the
-command to run. Exit codes: 0 success, 1 degraded exit (see the message), 2 usage error, 3-99 as below, 128+n killed by
-signal n. A test keeps them unique.
+An error has an exit code other than 1 only if a systemd unit or a script acts on it (docs/guide/scripting.md). Its
+docstring then appears in the reference. Each class of this module has its own problem code, which identifies it in a
+daemon's reply.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Terminated(SystemExit):
 
 
 class CheckpointdError(Exception):
-    """The command failed or ended degraded; see the message."""
+    """The result is degraded, or the failure has no exit code of its own; see the message."""
 
     exit_code: ClassVar[int] = 1
     problem_code: ClassVar[ProblemCode] = "command-failed"  # see problem_of()
@@ -42,7 +42,6 @@ class UsageError(CheckpointdError):
 class HypervisorError(CheckpointdError):
     """The hypervisor is missing or unsupported, or a call to it failed."""
 
-    exit_code = 3
     problem_code: ClassVar[ProblemCode] = "hypervisor-error"
 
 
@@ -61,28 +60,24 @@ ENGINE_ATTACHED_HINT = (
 class DomainBusyError(HypervisorError):
     """Another engine protects this domain."""
 
-    exit_code = 5
     problem_code = "engine-attached"
 
 
 class HostLostError(HypervisorError):
     """The process or machine that runs the guest is gone."""
 
-    exit_code = 6
     problem_code = "host-lost"
 
 
 class KeyFileError(CheckpointdError):
     """A key is missing, malformed, or accessible to other users."""
 
-    exit_code = 7
     problem_code = "key-file-error"
 
 
 class WireError(CheckpointdError):
     """The peer is unreachable, or violated the protocol."""
 
-    exit_code = 8
     problem_code = "wire-error"
 
 
@@ -96,7 +91,7 @@ class RefusedError(CheckpointdError):
 class StreamError(CheckpointdError):
     """A migration stream is malformed; the message gives the position."""
 
-    exit_code = 10
+    problem_code = "stream-error"
 
 
 class NativeError(CheckpointdError):
@@ -104,28 +99,20 @@ class NativeError(CheckpointdError):
     implementation.
     """
 
-    exit_code = 11
     problem_code = "native-error"
 
 
 class StateError(CheckpointdError):
     """State on stable storage cannot be read or written."""
 
-    exit_code = 12
     problem_code = "state-error"
-
-
-class FenceError(CheckpointdError):
-    """The peer could not be fenced, so there was no failover."""
-
-    exit_code = 13
-    problem_code = "fence-failed"
 
 
 class ProtectionLostError(CheckpointdError):
     """Protection was aborted. The guest continues unprotected, possibly with its output blocked; see the message."""
 
     exit_code = 14
+    problem_code = "not-protected"
 
 
 class UnsupportedGuestError(HypervisorError):
@@ -133,12 +120,6 @@ class UnsupportedGuestError(HypervisorError):
 
     exit_code = 15
     problem_code = "unsupported-settings"
-
-
-class DirtyLogLostError(HypervisorError):
-    """Dirty page logging for the guest has stopped. A restarted primary enables it again."""
-
-    exit_code = 16
 
 
 class DaemonError(CheckpointdError):
@@ -151,14 +132,12 @@ class DaemonError(CheckpointdError):
 class VolumeError(CheckpointdError):
     """A volume cannot be used: it is missing, in use, or belongs to another guest."""
 
-    exit_code = 18
     problem_code = "volume-error"
 
 
 class VolumeSizeError(HypervisorError):
     """A volume of the secondary is smaller than the guest's disk. The primary retries until it has been grown."""
 
-    exit_code = 21
     problem_code = "disks-unusable"
 
     @classmethod
@@ -195,7 +174,7 @@ class WrongHostError(CheckpointdError):
     """The command must be run on another host; the message names the host and the command."""
 
     exit_code = 30
-    problem_code = "usage-error"
+    problem_code = "wrong-host"
 
     @classmethod
     def of(cls, guest: str, role: str, host: str, words: Sequence[str]) -> WrongHostError:
@@ -220,10 +199,11 @@ class DrillAbortedError(CheckpointdError):
     problem_code = "drill-aborted"
 
 
-class EngineStalledError(CheckpointdError):
-    """The primary stalled and exited so that the guest can resume. The guest's output remains blocked."""
-
-    exit_code = 70  # EX_SOFTWARE of sysexits(3): the engine itself is at fault
+BY_CODE: Final[dict[str, type[CheckpointdError]]] = {
+    kind.problem_code: kind
+    for kind in list(globals().values())
+    if isinstance(kind, type) and issubclass(kind, CheckpointdError)
+}
 
 
 def cluster_install_hint(package: str) -> str:

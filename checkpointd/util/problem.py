@@ -19,7 +19,7 @@ _PLACEHOLDER = re.compile(r"(`checkpointd [a-z ]+ )GUEST\b")
 class Problem:
     """A reason or a fault. Code compares `code` and never the texts. "No problem" is None."""
 
-    code: ProblemCode  # stable, in kebab case, such as "peer-unreachable"
+    code: ProblemCode  # such as "split-brain"; only those in docs/reference/compatibility.md are stable
     message: str  # complete sentences: what happened, and its consequence
     hint: str = ""  # complete sentences: what to do, with the command; "": no action is needed
 

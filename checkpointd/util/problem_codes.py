@@ -2,6 +2,7 @@
 
 mypy rejects a code that is not listed here, both in a Problem and in a comparison. A test finds those that are not
 used. `deploy/docs` copies the codes to the runbook. A code with several causes is listed in each of their sections.
+Only the codes in docs/reference/compatibility.md are stable.
 """
 
 from __future__ import annotations
@@ -190,6 +191,7 @@ ProblemCode: TypeAlias = (
     ], "No action is needed"]
     | Annotated[Literal[
         "command-failed", "usage-error", "key-file-error", "native-error", "state-error", "local-io-error",
+        "stream-error", "wrong-host",
     ], "Command does not start"]
 )
 # fmt: on

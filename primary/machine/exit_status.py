@@ -41,8 +41,9 @@ class ExitStatus:
             return NextAction.LEAVE
         if isinstance(self.decision, LaterTerm):
             return NextAction.NEW_TERM
-        # Exit code 1 only means that INVALIDATE got no reply.
-        if self.resize and self.guest is None and self.exit_code <= 1 and not stop_requested:
+        guest_exists = self.guest is None and self.reason.code != "host-lost"
+        # With a guest, exit code 1 only means that INVALIDATE got no reply.
+        if self.resize and guest_exists and self.exit_code <= 1 and not stop_requested:
             return NextAction.RESIZE
         return NextAction.AWAIT_REBOOT if self.guest is EndReason.REBOOT else NextAction.EXIT
 

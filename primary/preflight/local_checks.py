@@ -17,7 +17,7 @@ from checkpointd.native import DIGEST_SIZE
 from checkpointd.primary.machine.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight.peer_checks import check_secondary
 from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
-from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, DomainBusyError, UnsupportedGuestError
+from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, UnsupportedGuestError
 
 if TYPE_CHECKING:
     from checkpointd.primary.preflight.facts import Facts, PrimaryConfig
@@ -125,11 +125,9 @@ def _engine(domain: DomainFacts) -> CheckResult:
         return ok("engine", f"{who} protects the guest, with the secondary at {engine.secondary}.")
     if engine.alive and engine.secondary is not None:
         message = f"{who} is attached, but the guest is not protected: {engine.problem}"
-        return refused("engine", "engine-not-ready", message, "See `checkpointd status`.", DomainBusyError)
+        return refused("engine", "engine-not-ready", message, "See `checkpointd status`.")
     if engine.alive:
-        return refused(
-            "engine", "engine-attached", f"{who} is attached to the guest.", ENGINE_ATTACHED_HINT, DomainBusyError
-        )
+        return refused("engine", "engine-attached", f"{who} is attached to the guest.", ENGINE_ATTACHED_HINT)
     return warning(
         "engine",
         "engine-died",

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.units import format_duration
 from checkpointd.util.check_result import CheckResult, ok, refused, unknown, warning
-from checkpointd.util.errors import FenceError, RefusedError, SplitBrainError, WireError
+from checkpointd.util.errors import RefusedError, SplitBrainError
 from checkpointd.wire.messages import CheckReply, FenceStatus
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ MAX_CLOCK_SKEW_NS: Final = 1_000_000_000
 def check_secondary(peer: PeerFacts, facts: Facts) -> Iterator[CheckResult]:
     reply = peer.reply
     if problem := peer.bulk_problem:
-        yield refused("ports", problem.code, problem.message, problem.hint, WireError)
+        yield refused("ports", problem.code, problem.message, problem.hint)
     else:
         yield ok("ports", f"{facts.config.secondary} responds on both ports.")
     for each in peer.link_problems:
@@ -93,7 +93,7 @@ def _fence(reply: CheckReply) -> CheckResult:
             return unknown("fence", "fence-untested", detail, "Set --fence-check on the secondary.")
         case FenceStatus.FAILING:
             hint = "Fix this on the other host. Until then, the secondary cannot fail over."
-            return refused("fence", "fence-check-failed", detail, hint, FenceError)
+            return refused("fence", "fence-check-failed", detail, hint)
         case FenceStatus.UNAVAILABLE:
             return refused(
                 "fence",
@@ -101,7 +101,6 @@ def _fence(reply: CheckReply) -> CheckResult:
                 f"The secondary cannot fence this host, so it would never fail over. {detail}".strip(),
                 "Add a [[fence]] table for this host on the secondary, or set its --fence-command. To accept the risk "
                 "of a split brain instead, use --unsafe-no-fencing.",
-                FenceError,
             )
 
 

@@ -15,7 +15,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util import failpoints
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import HostIdentity
-from checkpointd.util.errors import CheckpointdError, FenceError, StateError
+from checkpointd.util.errors import CheckpointdError, StateError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_this_boot
 
@@ -46,7 +46,7 @@ def fence_scope(options: SecondaryOptions, hypervisor: Hypervisor, host: HostIde
 
 
 def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: DomainInfo, address: str) -> Fence:
-    """Create the fence for a guest whose primary is at `address`. Raises FenceError."""
+    """Create the fence for a guest whose primary is at `address`. Raises CheckpointdError."""
     match fence_method(options, hypervisor, info.host.boot_id):
         case FenceMethod.DISABLED:
             return NoFence()
@@ -54,12 +54,14 @@ def create_fence(options: SecondaryOptions, hypervisor: Hypervisor, info: Domain
             assert hypervisor.process_fence is not None
             return hypervisor.process_fence(info.host)
         case FenceMethod.UNAVAILABLE if hypervisor.process_fence is not None and is_this_boot(info.host.boot_id):
-            raise FenceError(
+            raise CheckpointdError(
                 f"{info.name} is a process in another container of this machine. Run the secondary in that container."
             )
     fence = host_fence(options, FenceTarget(info.uuid, info.name, info.domid, address, info.host.boot_id))
     if fence is None:
-        raise FenceError(f"{no_fence(address)} To accept the risk of a split brain instead, use --unsafe-no-fencing.")
+        raise CheckpointdError(
+            f"{no_fence(address)} To accept the risk of a split brain instead, use --unsafe-no-fencing."
+        )
     return fence
 
 

@@ -31,7 +31,8 @@ def protect_in_pair(alpha: ClusterHost, beta: ClusterHost) -> None:
     secondary = f"127.0.0.1:{hosts['beta'].control_port}:{hosts['beta'].bulk_port}"
     primary = alpha.rig.start("pair", "primary", "web", "--namespace=alpha", "--no-metrics", "--secondary", secondary)
     until(lambda: "Primary:        protected" in alpha.call("status", "web").stdout, "protection in a pair")
-    assert alpha.call("protect", "web").returncode == 5
+    done = alpha.call("protect", "web")
+    assert (done.returncode, "outside the cluster" in done.stdout) == (1, True)
     primary.process.terminate()
     assert primary.process.wait() == 0
 

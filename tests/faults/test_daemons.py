@@ -25,8 +25,8 @@ from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util.errors import (
+    CheckpointdError,
     DomainBusyError,
-    FenceError,
     HostLostError,
     OwnershipError,
     SplitBrainError,
@@ -41,6 +41,7 @@ from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
 from tests.support.processes import state_of, stop_process, until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of, expire, heartbeat_ages, reported
+from tests.support.rigs.installation import check_exit
 
 DOMID = 4
 TIMEOUT = 60.0  # s; expires only if the test fails
@@ -259,7 +260,7 @@ def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None
     site.guest.kill()
     primary.process.send_signal(signal.SIGTERM)
     primary.process.send_signal(signal.SIGCONT)
-    assert primary.wait() == HostLostError.exit_code
+    assert check_exit(primary, HostLostError) == []
     expire(secondary, "active")
     assert site.client("user").get("key").value == "kept"
 
@@ -269,7 +270,7 @@ def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
     primary, secondary = site.protect()
     site.client("user").set("key", "before")
     (entry,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
-    with pytest.raises(FenceError, match="is reachable, so its host is running"):
+    with pytest.raises(CheckpointdError, match="is reachable, so its host is running"):
         send_command(entry, requests.Standalone(guest=site.info.uuid))
     secondary.kill()
     expire(primary, "disconnected")
@@ -282,7 +283,9 @@ def test_standalone_after_secondary_loss_releases_output(site: Site) -> None:
 def _accepts_standalone(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
     try:
         return bool(send_command(entry, requests.Standalone(guest=guest.uuid)))
-    except FenceError:
+    except CheckpointdError as error:
+        if "is reachable" not in str(error):
+            raise
         return False
 
 
@@ -446,7 +449,7 @@ def test_frozen_primary_is_fenced(site: Site) -> None:
     expire(secondary, "active")
     site.guest.wait()  # killed by the fence
     os.kill(primary.pid, signal.SIGCONT)
-    assert primary.wait() == HostLostError.exit_code
+    assert check_exit(primary, HostLostError) == []
     after = site.client("reader").get("key")
     assert (after.version, after.value) == (answer.version, answer.value)
     assert prove_guest(site.rig.run_dir, DOMID).equal

@@ -17,7 +17,6 @@ from checkpointd.daemon.control import send_command
 from checkpointd.devices.block.capture import resize
 from checkpointd.ha import requests
 from checkpointd.util import codec
-from checkpointd.util.errors import StateError, VolumeSizeError
 from deploy.demos.rig import Rig
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig
@@ -57,7 +56,9 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield Site(rig)
 
 
-def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp_path: Path) -> None:
+def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(
+    site: Site, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     volume, snapshot = site.volume("secondary"), tmp_path / "snapshot"
     assert (
         site.disk(
@@ -73,17 +74,19 @@ def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(site: Site, tmp
     )
     assert site.disk("quiesce", "--timeout", "300s", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
     outlasts = f"cp {volume} {snapshot}; while cmp -s {volume} {snapshot}; do sleep 0.05; done"
-    assert site.disk("quiesce", "--timeout", "100ms", "--", "sh", "-c", outlasts) == StateError.exit_code
+    assert site.disk("quiesce", "--timeout", "100ms", "--json", "--", "sh", "-c", outlasts) == 1
+    assert '"code": "state-error"' in capsys.readouterr().out
 
 
 @pytest.mark.expiring("cli.disk_online.CAPACITY_TIMEOUT", after=0)
 def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_session(
-    site: Site, monkeypatch: pytest.MonkeyPatch
+    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The kernel's part is in tests/system/uml/inside/test_storage.py."""
     monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.DiskSize(2 * MIB, 4 * MIB)})
     since = site.status()["since"]
-    assert site.disk("resize") == VolumeSizeError.exit_code
+    assert site.disk("resize") == 1
+    assert "volume is too small" in capsys.readouterr().err
     assert site.status()["since"] == since
     (primary,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
     send_command(primary, requests.Resize())

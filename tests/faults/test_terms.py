@@ -75,7 +75,7 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
     secondary.state("failed")  # the old guest holds the address, so two guests never reply
     assert [place for place, _ in on.hosts()] == ["primary"]
 
-    assert check_exit(on.start_primary(), RefusedError.exit_code) == []
+    assert check_exit(on.start_primary(), RefusedError) == []
     view = on.guest_view()
     assert view.paused, "the returning engine stops its guest"
     assert view.buffering

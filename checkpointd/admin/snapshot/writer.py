@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from checkpointd import native
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.native import TOO_MANY, CaptureResult, DigestKey
+from checkpointd.native.mappings import DirtyLogLostError
 from checkpointd.primary.memory.capture import MemoryCapture
-from checkpointd.util.errors import DirtyLogLostError, HypervisorError, NativeError, ProtectionLostError
+from checkpointd.util.errors import HypervisorError, NativeError, ProtectionLostError
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.messages import SEED_BYTES
 from checkpointd.wire.stream.bodies import words_of

@@ -191,7 +191,7 @@ def test_server_malformed_request_gets_usage_error(rig: Rig) -> None:
     with sockets.new_context() as context, sockets.dealer(context, endpoint, rig.alpha_keys) as dealer:
         for message in (b"", b"\xff", b"[]", b"7", b"{}", b'{"request":"Echo","arguments":3}', b"[" * 10000):
             dealer.send(message)
-            assert codec.parse(dealer.recv())["exit_code"] == UsageError.exit_code
+            assert codec.parse(dealer.recv())["code"] == "usage-error"
 
 
 def test_call_with_several_addresses_runs_once_over_a_working_link(rig: Rig) -> None:

@@ -16,7 +16,7 @@ from checkpointd.secondary.disk import DirectFile, DiskStore
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.replica import Replica
 from checkpointd.util.domain_info import EndReason
-from checkpointd.util.errors import FenceError, OwnershipError
+from checkpointd.util.errors import CheckpointdError, OwnershipError
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Kind
 from tests.support.fakes.disk_writes import written, zeroed
@@ -221,7 +221,7 @@ def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, cop
             return False
         return True
 
-    with pytest.raises(FenceError):
+    with pytest.raises(CheckpointdError, match="No failover of"):
         service.commands.failover(GUEST.uuid)
     if copying:
         assert not released(), "its primary is connected"

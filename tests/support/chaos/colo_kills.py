@@ -301,7 +301,7 @@ class _PromotionScenario(_ColoScenario, FailoverScenario):
         until(lambda: len(on.clients.seen) > 60 and on.vm_is_copy(), "output acks, also for saved values")
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
-            self.report.violations += check_exit(on.process_of(PRIMARY), HostLostError.exit_code)
+            self.report.violations += check_exit(on.process_of(PRIMARY), HostLostError)
         clock_of(secondary).expire(lambda: self.stopped_pid() or reported(secondary, "active"), "the failpoint")
         # On a busy machine a late checkpoint may have replaced the VM, or have emptied its overlay.
         if not (pid := self.stopped_pid()) or not on.vm_pid():

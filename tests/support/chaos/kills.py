@@ -295,9 +295,7 @@ class EpochScenario(Scenario):
             case "primary":
                 expire(self.on.process_of(SECONDARY), "active", since=self._secondary_since)
                 resume(target.pid)
-                code = target.wait()
-                left = (HostLostError.exit_code, RefusedError.exit_code)
-                self.check(code in left, f"the resumed engine exited with {code}, not {left}")
+                self.report.violations += check_exit(target, HostLostError, RefusedError)
                 self.expect_failover()
             case "secondary":
                 expire(self.on.process_of(PRIMARY), "disconnected", since=self._since)
@@ -316,7 +314,7 @@ class EpochScenario(Scenario):
                 self.expect_running("primary")
 
     def _host_lost(self) -> None:
-        self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError.exit_code)
+        self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError)
 
     def _engine_restarted(self) -> None:
         """Check that the guest keeps running, with its output blocked, until a new engine attaches."""
@@ -344,7 +342,7 @@ class FailoverScenario(Scenario):
         self.check(self.on.clients.all_served(TIMEOUT), "no replies under protection")
         self.kill(plan.trigger)
         if PRIMARY not in plan.trigger:
-            self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError.exit_code)
+            self.report.violations += check_exit(self.on.process_of(PRIMARY), HostLostError)
         clock_of(target).expire(lambda: self.stopped_pid() or target.ended(0), "the failpoint")
         stopped = self.stopped_pid()
         assert stopped, f"the secondary exited before the failpoint\n{target.tail()}"
@@ -382,9 +380,7 @@ class FailoverScenario(Scenario):
         if reported(primary, "protected"):
             self.expect_protected(0, ("promoting", "active"))  # fencing that has not started is cancelled
             return
-        code = primary.wait()
-        left = (HostLostError.exit_code, RefusedError.exit_code)
-        self.check(code in left, f"the late engine exited with {code}, not {left}")
+        self.report.violations += check_exit(primary, HostLostError, RefusedError)
         self.expect_failover()
 
     def _after_restart(self) -> None:
@@ -404,7 +400,7 @@ class FailoverScenario(Scenario):
             self._old_engine_refused()
         else:
             self.on.start_primary()
-            self.report.violations += check_exit(self.on.process_of(PRIMARY), NoSuchDomainError.exit_code)
+            self.report.violations += check_exit(self.on.process_of(PRIMARY), NoSuchDomainError)
         self.expect_lost()
 
     def _old_engine_refused(self) -> None:
@@ -427,7 +423,7 @@ def stale_engine_refused(on: Installation, *, domid: int = DOMID + 1) -> list[st
         return ["the start gate has admitted a stale guest"]
     stale = on.rig.guest_is_up(on.rig.guest(domid, *argv, "--state-dir", str(on.rig.directory / "no-state")))
     error = SplitBrainError if on.hypervisor("secondary").domains() else RefusedError
-    violations = check_exit(on.start_primary(domid=domid), error.exit_code)
+    violations = check_exit(on.start_primary(domid=domid), error)
     stale.kill()
     return violations
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -15,7 +16,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
-from checkpointd.util.errors import OwnershipError
+from checkpointd.util.errors import CheckpointdError, HostLostError, OwnershipError
 from checkpointd.util.proc import with_environment
 from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
@@ -245,10 +246,12 @@ def _violations(what: str, verdict: ProofResult) -> list[str]:
     return [] if verdict.equal else [f"{what} at step {verdict.step}: {verdict.difference}"]
 
 
-def check_exit(daemon: Daemon, code: int) -> list[str]:
-    """Wait until the daemon exits by itself. Return a violation if its exit code is not `code`."""
-    found = daemon.wait(TIMEOUT)
-    return [] if found == code else [f"{daemon.name} exited with {found}, not {code}\n{daemon.tail()}"]
+def check_exit(daemon: Daemon, *errors: type[CheckpointdError]) -> list[str]:
+    """Wait until the daemon exits by itself. Return a violation unless one of `errors` is the cause."""
+    code, log = daemon.wait(TIMEOUT), daemon.log.read_text()
+    host_lost = HostLostError in errors and re.search("guest's host is (lost|gone)", log)
+    expected = host_lost if code == 1 else code in (error.exit_code for error in errors)  # 1 has many causes
+    return [] if expected else [f"{daemon.name} exited with {code}, not with {errors}\n{daemon.tail()}"]
 
 
 def resume(pid: int) -> None:

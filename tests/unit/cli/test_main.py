@@ -16,7 +16,7 @@ from checkpointd.cli import main as cli
 from checkpointd.cli import status
 from checkpointd.cli.parser import Parser
 from checkpointd.cli.progress import Progress
-from checkpointd.util.errors import FenceError, UsageError
+from checkpointd.util.errors import OwnershipError, UsageError
 
 
 def run(*argv: str) -> int:
@@ -37,7 +37,7 @@ def test_help_lists_each_command_once_in_its_group(capsys: pytest.CaptureFixture
     assert re.findall(r"^(\w+):$", text, re.MULTILINE)[1:] == ["guests", "hosts", "recovery", "daemons", "tools"]
     assert re.findall(r"^  ([a-z]+) ", text, re.MULTILINE) == list(cli.COMMANDS)
     assert text.index("recovery:") < text.index("  failover ") < text.index("daemons:")
-    assert cli.exit_codes()[FenceError.exit_code] not in text
+    assert cli.exit_codes()[OwnershipError.exit_code] not in text
 
 
 @pytest.mark.parametrize(
@@ -121,16 +121,16 @@ def test_invalid_usage_exits_with_code_2(argv: list[str], expected: str, capsys:
     ("failure", "code", "expected"),
     [
         (UsageError("no\n  and no"), 2, "checkpointd: no\n  and no\n"),
-        (FenceError("not fenced: ask the operator"), 13, "checkpointd: not fenced: ask the oper"),
+        (OwnershipError("not fenced: ask the operator"), 19, "checkpointd: not fenced: ask the oper"),
         (KeyboardInterrupt(), 130, ""),
         (
             PermissionError(errno.EACCES, "Permission denied", "/run/checkpointd/daemons"),
-            12,
+            1,
             "checkpointd: Cannot access /run/checkpointd/daemons: Permission denied. Run this command as its owner",
         ),
         (
             OSError(errno.ENOSPC, "No space left on device"),
-            12,
+            1,
             "checkpointd: Cannot access a file in the state directory, in the run directory, or on the command line",
         ),
     ],

@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.cli.main import COMMANDS
 from checkpointd.daemon.history import HistoryWriter, StateChange
-from checkpointd.util.errors import KeyFileError, StateError
+from checkpointd.util.errors import StateError
 from checkpointd.util.spawn import module_command
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.ports import free_port
@@ -58,8 +58,8 @@ def test_unencodable_character_is_escaped(tmp_path: Path) -> None:
 
 def test_unusable_standard_error_keeps_the_exit_code(tmp_path: Path) -> None:
     for streams in ("2>&-", "2>/dev/full"):
-        done = started(tmp_path, streams, *module_command("checkpointd.cli.main", "keys", "trust", "B", "no key"))
-        assert (done.stdout, done.stderr, done.returncode) == ("", "", 7)
+        done = started(tmp_path, streams, *module_command("checkpointd.cli.main", "runbook", "xyzzy"))
+        assert (done.stdout, done.stderr, done.returncode) == ("", "", 2)
 
 
 @pytest.mark.parametrize("streams", ["<&-", ">&-", "2>&-", "<&- >&- 2>&-"])
@@ -89,6 +89,6 @@ def test_full_state_or_run_directory_is_reported(tmp_path: Path, command: str, u
     }
     ours = module_command("checkpointd.cli.main", command, *more[command])
     done = started(tmp_path, "", sys.executable, "-c", FULL, *ours)
-    assert done.returncode in (KeyFileError.exit_code, StateError.exit_code)
+    assert done.returncode == 1
     assert done.stderr.startswith("checkpointd: ")
     assert ": File too large" in done.stderr.splitlines()[-1]

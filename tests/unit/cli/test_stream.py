@@ -130,7 +130,7 @@ def test_verify_puts_all_findings_on_stderr(folder: Path, capsys: pytest.Capture
     path = folder / "cut"
     broken = [*SAMPLES["hvm remus"], ("x", record(0x13)), *fuzz.hvm_epoch(4)]
     path.write_bytes(fuzz.join(broken))
-    assert stream("verify", path) == 10
+    assert stream("verify", path) == 1
     out, err = capsys.readouterr()
     assert not out
     unknown, cut = err.splitlines()
@@ -142,7 +142,7 @@ def test_verify_puts_all_findings_on_stderr(folder: Path, capsys: pytest.Capture
 def test_verify_as_json(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = folder / "broken"
     path.write_bytes(fuzz.join(SAMPLES["hvm"][:-1]))
-    assert stream("verify", "--json", path) == 10
+    assert stream("verify", "--json", path) == 1
     report = json.loads(capsys.readouterr().out)
     assert (report["ok"], report["errors"]) == (False, 1)
     (finding,) = report["findings"]
@@ -153,7 +153,7 @@ def test_verify_as_json(folder: Path, capsys: pytest.CaptureFixture[str]) -> Non
 def test_verify_counts_omitted_findings(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = folder / "broken"
     path.write_bytes(fuzz.join(fuzz.hvm_start()) + record(0x13) * 1500)
-    assert stream("verify", path) == 10
+    assert stream("verify", path) == 1
     assert capsys.readouterr().err.splitlines()[-1] == f"{path}: and 501 more findings"
 
 
@@ -226,7 +226,7 @@ def test_copy_of_invalid_input_keeps_the_target(
     source.write_bytes(data[:-9] if fault == "cut" else data + b"x")
     if existing is not None:
         target.write_bytes(existing)
-    assert stream("copy", source, target) == 10
+    assert stream("copy", source, target) == 1
     assert (target.read_bytes() if target.exists() else None) == existing
     assert "was not changed" in capsys.readouterr().err
 
@@ -305,7 +305,7 @@ def test_consecutive_zstd_frames_are_one_stream(folder: Path) -> None:
 def test_damaged_zstd_is_rejected(spoil: Any, complaint: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     packed = folder / "spoilt.zst"
     packed.write_bytes(spoil(zstandard.compress(fuzz.join(SAMPLES["hvm remus"]))))
-    assert stream("verify", packed) == 10
+    assert stream("verify", packed) == 1
     assert complaint in capsys.readouterr().err
 
 

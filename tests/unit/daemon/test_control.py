@@ -21,7 +21,7 @@ from checkpointd.daemon.control import ControlServer, send_command
 from checkpointd.daemon.dispatch import Handlers, Request
 from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.ha import requests
-from checkpointd.util.errors import CheckpointdError, DaemonError, FenceError, UsageError
+from checkpointd.util.errors import CheckpointdError, DaemonError, UsageError, VolumeError
 from checkpointd.util.fs import short_socket_path
 from tests.support.processes import TIMEOUT
 from tests.support.timeouts import expiring
@@ -39,7 +39,7 @@ class Wait(Request[bool]):
 
 
 def refuse() -> None:
-    raise FenceError("the host is reachable")
+    raise VolumeError("the host is reachable")
 
 
 def greet(name: str, *, loud: bool = False) -> dict[str, Any]:
@@ -84,7 +84,7 @@ def test_unknown_argument_is_ignored_and_missing_one_takes_its_default(server: C
 
 
 def test_handler_error_keeps_its_class_and_message(server: ControlServer) -> None:
-    with pytest.raises(FenceError, match=r"^the host is reachable$"):
+    with pytest.raises(VolumeError, match=r"^the host is reachable$"):
         send_command(entry(server), requests.Switchover())
 
 
@@ -118,7 +118,7 @@ def test_invalid_command_is_explained(
     ],
 )
 def test_malformed_request_gets_a_usage_error(server: ControlServer, request_: bytes) -> None:
-    assert raw(server, request_)["exit_code"] == UsageError.exit_code
+    assert raw(server, request_)["code"] == "usage-error"
 
 
 def test_oversized_request_is_disconnected(server: ControlServer) -> None:

@@ -16,7 +16,7 @@ from checkpointd.cli import main
 from checkpointd.daemon import history
 from checkpointd.daemon.crash_report import EVENTS_KEPT, CrashReport, EventTrace
 from checkpointd.daemon.history import HistoryWriter, StateChange
-from checkpointd.util.errors import HypervisorError, StateError
+from checkpointd.util.errors import HypervisorError
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 EVENT = StateChange("secondary", "shop", UUID, "promoting", "active", "its host is lost", 1_700_000_000.5)
@@ -113,7 +113,8 @@ def test_history_command_prints_and_filters_events(tmp_path: Path, capsys: pytes
     assert "other, secondary: promoting -> active\n" in capsys.readouterr().out
     (tmp_path / "history.jsonl").unlink()
     (tmp_path / "history.jsonl").mkdir()
-    assert main.main(arguments) == StateError.exit_code
+    assert main.main(arguments) == 1
+    assert "Cannot read the history" in capsys.readouterr().err
 
 
 def test_crash_report_contains_recent_events(tmp_path: Path) -> None:

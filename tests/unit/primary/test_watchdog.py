@@ -8,7 +8,6 @@ import threading
 import pytest
 
 from checkpointd.primary.watchdog import Watchdog
-from checkpointd.util.errors import EngineStalledError
 
 TIMEOUT = 30.0  # s
 
@@ -18,7 +17,7 @@ def test_watchdog_exits_without_progress() -> None:
     reported = threading.Event()
     watchdog = Watchdog(lambda: 0.01, lambda: 1, ended.put, poll_interval=0.001, write_report=reported.set)
     watchdog.start()
-    assert ended.get(timeout=TIMEOUT) == EngineStalledError.exit_code
+    assert ended.get(timeout=TIMEOUT) == 1
     assert reported.wait(TIMEOUT)
     watchdog.stop()
 
@@ -35,7 +34,7 @@ def test_watchdog_exits_even_if_report_thread_cannot_start(monkeypatch: pytest.M
 
     monkeypatch.setattr(threading.Thread, "start", only_the_watchdog)
     watchdog.start()
-    assert ended.get(timeout=TIMEOUT) == EngineStalledError.exit_code
+    assert ended.get(timeout=TIMEOUT) == 1
     watchdog.stop()
 
 

@@ -69,8 +69,13 @@ def test_every_code_in_catalogue_is_a_symptom_of_its_section() -> None:
         assert set(codes) <= set(runbook.names(SECTIONS[title])), "run deploy/docs"
 
 
+def test_every_stable_code_exists() -> None:
+    section = (ROOT / "docs/reference/compatibility.md").read_text().split("## Problem codes")[1].split("\n## ")[0]
+    assert {"split-brain"} <= set(re.findall(r"^\| `(.*?)`", section, re.MULTILINE)) <= CODES
+
+
 def test_every_symptom_exists() -> None:
-    assert {name for name in covered() if not name.isdigit()} - {*STATES, *ALERTS, *CODES} == set()
+    assert covered() - {*STATES, *ALERTS, *CODES, *map(str, main.exit_codes())} == set()
 
 
 def test_unlisted_code_fails_the_type_check_and_is_accepted_from_a_peer() -> None:

@@ -1,35 +1,34 @@
 from __future__ import annotations
 
 import inspect
+import re
+
+import pytest
 
 from checkpointd.cli.main import exit_codes
+from checkpointd.daemon import dispatch
+from checkpointd.ha import requests
 from checkpointd.util import errors
+from tests.support import ROOT
+
+CLASSES = [
+    kind for kind in vars(errors).values() if inspect.isclass(kind) and issubclass(kind, errors.CheckpointdError)
+]
 
 
-def classes() -> list[type[errors.CheckpointdError]]:
-    found = [value for value in vars(errors).values() if inspect.isclass(value)]
-    return [error for error in found if issubclass(error, errors.CheckpointdError)]
+def test_exit_codes_are_unique_and_are_those_of_the_scripting_guide() -> None:
+    cells = re.findall(r"^\| ([\d, ]+) \|", (ROOT / "docs/guide/scripting.md").read_text(), re.MULTILINE)
+    documented = sorted(map(int, ",".join(cells).split(",")))
+    defined = sorted(kind.exit_code for kind in CLASSES if "exit_code" in vars(kind))
+    assert documented == [0, *defined] == list(exit_codes())
 
 
-def test_exit_codes_are_unique() -> None:
-    codes = [error.exit_code for error in classes()]
-    assert len(codes) > 10
-    assert len(set(codes)) == len(codes)
+def test_meaning_of_each_exit_code_is_one_line() -> None:
+    assert [text for text in exit_codes().values() if not re.fullmatch(r".+\.", text)] == []
 
 
-def test_exit_codes_are_in_range() -> None:
-    """1 degraded, 2 usage, 3 to 99 one each; 128 and above are signals."""
-    for error in classes():
-        assert 1 <= error.exit_code <= 99, error
-        assert (error.exit_code == 1) == (error is errors.CheckpointdError), error
-        assert (error.exit_code == 2) == (error is errors.UsageError), error
-
-
-def test_every_error_has_docstring() -> None:
-    for error in classes():
-        assert "__doc__" in vars(error), error
-        assert (inspect.getdoc(error) or "").endswith("."), error
-
-
-def test_help_lists_every_exit_code() -> None:
-    assert set(exit_codes()) == {0, *(error.exit_code for error in classes())}
+@pytest.mark.parametrize("kind", CLASSES)
+def test_error_in_a_reply_keeps_its_class(kind: type[errors.CheckpointdError]) -> None:
+    with pytest.raises(kind, match="Text") as raised:
+        dispatch.decode_reply(requests.Resize(), dispatch.encode_error(kind("Text.")))
+    assert raised.type is kind

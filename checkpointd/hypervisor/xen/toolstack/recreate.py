@@ -3,7 +3,7 @@
     python -m checkpointd.hypervisor.xen.toolstack.recreate [--replace DOMID | --shell KERNEL] < CONFIG
 
 CONFIG is the "config" object of `xl list -l`. The new domid is printed to stdout, and libxl's errors to stderr. Exit
-code 3: the domain could not be created. `--replace` first destroys the guest's previous domain. `--shell` creates the
+code 1: the domain could not be created. `--replace` first destroys the guest's previous domain. `--shell` creates the
 guest's paused shell (toolstack/shell.py) with this stub kernel. libxl's stored configuration is CONFIG even
 then, so that the guest boots its own kernel after a promotion.
 

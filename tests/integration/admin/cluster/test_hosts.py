@@ -133,7 +133,8 @@ def test_join_repairs_a_corrupt_membership(site: Site, content: bytes) -> None:
 def test_join_that_cannot_store_membership_withdraws_entry(site: Site) -> None:
     (site.directory / "gamma").mkdir(mode=0o700)
     (site.directory / "gamma/cluster").touch()
-    assert site.join("gamma")[0] == 12
+    code, text = site.join("gamma")
+    assert (code, "gamma/cluster" in text) == (1, True)
     assert site.hosts().keys() == {"alpha", "beta"}
 
 

@@ -15,7 +15,6 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import EngineState, GuestReport
 from checkpointd.cluster.store import read_copy
 from checkpointd.daemon import registry
-from checkpointd.util.errors import StateError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.cluster_rig import ClusterHost, wait_ready
 from deploy.demos.kv import KvLoad, UdpTransport
@@ -62,7 +61,8 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         port = free_port()
         agent = alpha.rig.start("agent", "agent", f"--metrics=127.0.0.1:{port}").ready()
         assert "checkpointd_cluster_frozen{" not in scrape(port)
-        assert alpha.rig.start("second", "agent", "--no-metrics").wait() == StateError.exit_code
+        second = alpha.rig.start("second", "agent", "--no-metrics")
+        assert (second.wait(), "is in use by another checkpointd" in second.tail()) == (1, True)
         for host in (alpha, beta):
             host.join(",".join(etcd.urls))
         beta.power_on()

@@ -23,7 +23,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UsageError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UsageError
 from checkpointd.util.problem import Problem
 from deploy.demos.kv import UdpTransport
 from deploy.demos.replay import replay
@@ -221,7 +221,7 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
     def guest(order: str, *arguments: str, code: int = 0) -> str:
         capsys.readouterr()
         assert main(["guest", order, "--run-dir", str(run_dir), *arguments]) == code
-        return capsys.readouterr().out
+        return capsys.readouterr().err if code else capsys.readouterr().out
 
     domain = primary.hypervisor.attach(info.domid)
     with closing(domain):
@@ -239,7 +239,7 @@ def test_guest_command_lists_resumes_and_destroys_promoted_guest(
         "  otherwise: checkpointd guest resume web --namespace secondary",
     ]
     copy = primary.guest(domid=6, uuid=info.uuid)
-    guest("resume", "--domid", "4", code=DomainBusyError.exit_code)  # only one copy of a guest may run
+    assert "The same guest is running" in guest("resume", "--domid", "4", code=1)
     toolstack.pause(copy)
     guest("resume", "--domid", "4")
     toolstack.destroy(copy)

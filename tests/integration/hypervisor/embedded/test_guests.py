@@ -177,7 +177,7 @@ def test_unknown_failpoint_or_action_is_refused(primary: Side) -> None:
 
 def test_domid_is_exclusive_until_host_dies(primary: Side, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     info = primary.guest(domid=9)
-    assert main(["guest", "--domid", "9", "--run-dir", str(tmp_path)]) == 5
+    assert main(["guest", "--domid", "9", "--run-dir", str(tmp_path)]) == 1
     assert "Domain 9 is already running" in capsys.readouterr().err
     wait_exit(info.host.pid, signal.SIGKILL)
     first = primary.log(info).read_bytes()

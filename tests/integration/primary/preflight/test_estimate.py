@@ -91,7 +91,8 @@ def test_estimate_never_attaches_to_a_guest_that_has_or_awaits_an_engine(
         results.append(check(pair.directory, secondary.ports))
     hypervisor.records(state_dir).update(guest.info.uuid, lambda old: replace(old, term=1, replicated=True))
     results.append(check(pair.directory, secondary.ports))
-    assert [(each["exit_code"], each["cost"]) for each in results] == [(DomainBusyError.exit_code, None)] * 3
+    assert [(each["exit_code"], each["cost"]) for each in results] == [(1, None)] * 3
+    assert all("engine-attached" in str(each) for each in results)
 
 
 @pytest.mark.slow

@@ -214,7 +214,7 @@ def test_secondary_replies_again_after_a_failed_check(
         broken.setattr("checkpointd.secondary.preflight.answer", answer)
         broken.setattr(RequestConnection, "request", request_until_failure)
         failed = check(pair, secondary.ports)
-    assert exit_code(failed) == WireError.exit_code
+    assert set(refused(failed)) == {"ports"}
     assert exit_code(check(pair, secondary.ports)) == 0
 
 

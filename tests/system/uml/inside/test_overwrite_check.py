@@ -68,10 +68,11 @@ def test_unassigned_volume_is_refused(secondary: SecondaryHost) -> None:
     secondary.check(LV)
 
 
-def test_volume_of_another_guest_is_refused(secondary: SecondaryHost) -> None:
+def test_volume_of_another_guest_is_refused(secondary: SecondaryHost, capsys: pytest.CaptureFixture[str]) -> None:
     assert secondary.run("disk", "assign", OTHER, str(LV)) == 0
     for name in (LV, Path("/dev/mapper/vg-web")):
-        assert secondary.run("disk", "assign", UUID, str(name)) == VolumeError.exit_code
+        assert secondary.run("disk", "assign", UUID, str(name)) == 1
+        assert "belongs to the guest" in capsys.readouterr().err
         with pytest.raises(VolumeError, match="not assigned"):
             secondary.check(name)
 
@@ -94,11 +95,11 @@ def test_assigned_volume_in_use_is_refused(secondary: SecondaryHost) -> None:
     secondary.check(LV)
 
 
-def test_mounted_volume_is_not_assigned(secondary: SecondaryHost) -> None:
+def test_mounted_volume_is_not_assigned(secondary: SecondaryHost, capsys: pytest.CaptureFixture[str]) -> None:
     sh(f"mkfs.ext2 -q {LV} && mount {LV} /mnt")
     code = secondary.run("disk", "assign", UUID, str(LV))
     sh("umount /mnt")
-    assert code == VolumeError.exit_code
+    assert (code, "is in use by" in capsys.readouterr().err) == (1, True)
 
 
 def test_identity_survives_resize_and_rename_but_not_recreation(secondary: SecondaryHost) -> None:

@@ -15,7 +15,8 @@ import pytest
 from cffi import FFI
 
 from checkpointd.native import TOO_MANY
-from checkpointd.util.errors import DirtyLogLostError, HypervisorError
+from checkpointd.native.mappings import DirtyLogLostError
+from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.hypervisor import PAGE, XTAB
 from tests.support.fakes.library import TABLE
 from tests.support.fakes.libxen import MAP, TYPES

@@ -10,7 +10,7 @@ from checkpointd.ha.owner.arbiter import FailedOver, LaterTerm
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
-from checkpointd.primary.machine.problems import LATER_TERM, STOPPED
+from checkpointd.primary.machine.problems import HOST_LOST, LATER_TERM, STOPPED
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import protected
 
@@ -25,6 +25,7 @@ from tests.support.rigs.primary_machine import protected
         ({"decision": LaterTerm(3), "resize": True}, False, NextAction.NEW_TERM),
         ({"resize": True}, False, NextAction.RESIZE),
         ({"resize": True, "exit_code": 1}, False, NextAction.RESIZE),
+        ({"resize": True, "exit_code": 1, "reason": HOST_LOST}, False, NextAction.EXIT),
         ({"resize": True, "exit_code": 2}, False, NextAction.EXIT),
         ({"resize": True}, True, NextAction.EXIT),
         ({"resize": True, "guest": EndReason.REBOOT}, False, NextAction.AWAIT_REBOOT),

@@ -15,7 +15,7 @@ from checkpointd.primary.machine import problems
 from checkpointd.primary.machine.machine import FULL_SYNC_TIMEOUT_FACTOR
 from checkpointd.primary.machine.scheduler import Fixed, OutputDriven, Trigger
 from checkpointd.primary.machine.states import FACTS
-from checkpointd.util.errors import HostLostError, ProtectionLostError, RefusedError
+from checkpointd.util.errors import ProtectionLostError, RefusedError
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import (
     ARENA_PAGES,
@@ -520,7 +520,7 @@ def test_guest_end_is_sent_to_secondary(reason: EndReason) -> None:
 def test_host_loss_exits_without_message() -> None:
     (finish,) = protected().handle(e.GuestEnded(EndReason.HOST_LOST), 0)
     assert isinstance(finish, e.Exit)
-    assert finish.status.exit_code == HostLostError.exit_code
+    assert (finish.status.exit_code, finish.status.reason.code) == (1, "host-lost")
 
 
 def test_refusal_from_later_term_pauses_guest() -> None:

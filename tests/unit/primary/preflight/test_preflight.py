@@ -31,12 +31,10 @@ from checkpointd.primary.preflight.local_checks import exit_code, run_checks
 from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.secondary import preflight
 from checkpointd.secondary.guest.fencer import create_fence
-from checkpointd.util.check_result import CheckResult, Verdict, ok, refused
+from checkpointd.util.check_result import CheckResult, Verdict, failed, ok, refused
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import (
     CheckpointdError,
-    DomainBusyError,
-    FenceError,
     HypervisorError,
     KeyFileError,
     NativeError,
@@ -176,7 +174,7 @@ def test_suspended_guest_needs_force_unless_a_primary_left_it() -> None:
 
 
 def test_attached_engine_is_refused() -> None:
-    result = is_refused(with_guest(engine=EngineFacts(4711, alive=True)), "engine", DomainBusyError)
+    result = is_refused(with_guest(engine=EngineFacts(4711, alive=True)), "engine")
     assert "4711" in result.message
 
 
@@ -399,7 +397,7 @@ def test_guest_that_exists_on_the_peer_is_refused() -> None:
 
 
 def test_missing_fence_is_refused() -> None:
-    result = is_refused(with_peer(fence=FenceStatus.UNAVAILABLE), "fence", FenceError)
+    result = is_refused(with_peer(fence=FenceStatus.UNAVAILABLE), "fence")
     assert "--fence-command" in result.hint
     assert "--unsafe-no-fencing" in result.hint
 
@@ -439,7 +437,7 @@ def test_slow_reply_is_not_clock_skew(clock: int, ahead: int) -> None:
 
 def test_unreachable_bulk_port_is_refused() -> None:
     facts = replace(GOOD, peer=replace(PEER, bulk_problem=Problem("bulk-port-unreachable", "No connection.")))
-    is_refused(facts, "ports", WireError)
+    is_refused(facts, "ports")
 
 
 def test_error_is_reported_with_its_class_as_code(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -469,8 +467,8 @@ def test_missing_keys_make_the_secondary_unknown() -> None:
 
 
 def test_exit_code_is_that_of_the_first_refusal() -> None:
-    facts = replace(with_guest(engine=EngineFacts(1, alive=True)), peer=WireError("no answer"))
-    assert exit_code(run_checks(facts)) == DomainBusyError.exit_code
+    refusals = [failed("guest", NoSuchDomainError()), failed("ports", WireError()), failed("peer", RefusedError())]
+    assert exit_code([ok("privilege", ""), *refusals]) == NoSuchDomainError.exit_code
 
 
 def test_unspecified_secondary_is_unknown() -> None:
@@ -526,7 +524,7 @@ def test_fence_command_that_is_not_executable_is_refused(tmp_path: Path) -> None
     power = tmp_path / "power"
     power.write_text("#!/bin/sh\n")  # not executable
     fields = fence_fields(reply_of(tmp_path, asks="another", fence_command=(str(power), "off")))
-    result = is_refused(with_peer(**fields), "fence", FenceError)
+    result = is_refused(with_peer(**fields), "fence")
     assert "not executable" in result.message
     power.chmod(0o700)
     fields = fence_fields(reply_of(tmp_path, asks="another", fence_command=(str(power), "off")))
@@ -540,7 +538,7 @@ def test_fence_check_result_is_reported_without_fencing(tmp_path: Path) -> None:
     def fields() -> dict[str, object]:
         return fence_fields(reply_of(tmp_path, asks="another", fence_command=(fence,), fence_check=(check,)))
 
-    result = is_refused(with_peer(**fields()), "fence", FenceError)
+    result = is_refused(with_peer(**fields()), "fence")
     assert "192.0.2.7 is on" in result.message
     (tmp_path / "ipmi").touch()
     assert result_of(with_peer(**fields()), "fence").verdict is Verdict.OK
@@ -573,7 +571,7 @@ def test_engine_without_protection_is_refused_with_its_reason() -> None:
     engine = EngineFacts(
         4711, alive=True, secondary=CONFIG.secondary, problem=Problem("peer-unreachable", "no heartbeat")
     )
-    assert "no heartbeat" in is_refused(with_guest(engine=engine), "engine", DomainBusyError).message
+    assert "no heartbeat" in is_refused(with_guest(engine=engine), "engine").message
 
 
 def test_page_at_high_frame_is_refused() -> None:

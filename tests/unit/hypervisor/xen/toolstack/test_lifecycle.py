@@ -301,7 +301,7 @@ def test_recreate_destroys_and_creates_through_libxl(libraries: Path) -> None:
 )
 def test_recreate_reports_libxl_error(libraries: Path, name: str, step: str) -> None:
     done = recreated(libraries, json.dumps({"c_info": {"name": name}}))
-    assert (done.returncode, done.stdout) == (3, "")
+    assert (done.returncode, done.stdout) == (1, "")
     assert done.stderr.endswith(f"libxl failed to {step}. See the logs in /var/log/xen.\n")
     assert "unpause" not in done.stderr
 
@@ -309,7 +309,7 @@ def test_recreate_reports_libxl_error(libraries: Path, name: str, step: str) -> 
 def test_recreate_with_malformed_configuration_destroys_nothing(libraries: Path) -> None:
     for text in ("", "[]", "{}"):
         done = recreated(libraries, text, "--replace", "4")
-        assert done.returncode == 3
+        assert (done.returncode, "Traceback" in done.stderr) == (1, False)
         assert "destroy" not in done.stderr
 
 
