@@ -77,7 +77,11 @@ def run(args: argparse.Namespace) -> int:
         args.result.changed |= status.changed
         args.result.line(f"{name}: Options in effect: {status.flags}.")
         if problem := status.restart_problem:
+            earlier = args.result.error
             args.result.fail(replace(problem, message=f"{name}: {problem.message}"))
+            args.result.error = (
+                earlier or args.result.error
+            )  # a failure can have exit code 1 too, and must stay visible
             exit_code = max(exit_code, 1)
     return exit_code
 

@@ -185,6 +185,12 @@ class WrongHostError(CheckpointdError):
         )
 
 
+class RestartPendingError(CheckpointdError):
+    """An option was stored, and takes effect only after a restart."""
+
+    problem_code = "restart-pending"
+
+
 class DrillFailedError(CheckpointdError):
     """The drill has failed: a failover of the guest may not work."""
 

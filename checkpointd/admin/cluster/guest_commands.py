@@ -33,6 +33,7 @@ from checkpointd.util.errors import (
     OwnershipError,
     ProtectionLostError,
     RefusedError,
+    RestartPendingError,
     UnsupportedGuestError,
     UsageError,
 )
@@ -194,7 +195,7 @@ class Operations(Procedure):
             guest, spec = survey.guest(uuid), survey.state.guests[uuid].spec
             if guest.primary and guest.primary.options.overrides == spec.options:
                 if pending := guest.primary.options.restart_problem:
-                    raise CheckpointdError(f"{guest.name}: {pending}")
+                    raise RestartPendingError(f"{guest.name}: {pending}")
                 return
             problem = survey.report(survey.state.guests[uuid].record.owner, uuid).problem
             if self._has_lasted("options", problem is not None) or self.is_stuck(survey, uuid):
