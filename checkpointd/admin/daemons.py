@@ -8,20 +8,19 @@ from __future__ import annotations
 import shlex
 from collections.abc import Container, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Final, TypeVar
 
 from checkpointd.daemon import registry
-from checkpointd.daemon.config import timeout_factor
+from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.ha import requests
 from checkpointd.hypervisor.factory import blocked_outputs
 from checkpointd.util import codec, selector
 from checkpointd.util.codec import serializable
-from checkpointd.util.errors import CheckpointdError, DaemonError, UsageError
+from checkpointd.util.errors import CheckpointdError, DaemonError
 from checkpointd.util.problem import Problem
 
 PARALLEL_QUERIES: Final = 8  # so that a daemon that hangs does not delay the others
@@ -71,13 +70,6 @@ def query_all(run_dir: Path) -> tuple[DaemonStatus, ...]:
         return tuple(pool.map(query, registry.running(run_dir)))
 
 
-def tolerant_timeout_factor() -> int:
-    """Return this host's timeout-factor, or 1 if the configuration file is invalid: `status` must work even then."""
-    with suppress(UsageError):
-        return timeout_factor()
-    return 1
-
-
 def query(entry: registry.DaemonEntry) -> DaemonStatus:
     """Query one daemon. A failure is returned in `error`."""
     daemon = DaemonStatus(**asdict(entry))
@@ -121,16 +113,12 @@ def only(uuids: Container[str], daemons: Iterable[DaemonStatus]) -> tuple[Daemon
     return tuple(daemon for daemon in limited if daemon.domains or daemon.error)
 
 
-def _with_primary(daemons: Iterable[DaemonStatus]) -> set[str]:
-    return {guest.uuid for guest in guests_of(daemons) if isinstance(guest, PrimaryStatus)}
-
-
 # -------------------------------------------------------------------- guests without a daemon
 
 
 def blocked_guests(run_dir: Path, daemons: Iterable[DaemonStatus] = ()) -> list[BlockedGuest]:
     """Return the guests whose primary has exited and left their output blocked, and that have none in `daemons`."""
-    blocked = blocked_outputs(run_dir, _with_primary(daemons))
+    blocked = blocked_outputs(run_dir, {each.uuid for each in guests_of(daemons) if isinstance(each, PrimaryStatus)})
     return [output_blocked(guest.uuid, guest.name, guest.domid, guest.options) for guest in blocked]
 
 

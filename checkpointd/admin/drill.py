@@ -17,6 +17,7 @@ from typing import Final
 
 from checkpointd.admin import daemons
 from checkpointd.daemon import paths
+from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Reply, Request
 from checkpointd.daemon.drill import DrillPhase, DrillProgress, DrillResult, DrillSettings
@@ -76,7 +77,7 @@ def drill(
     """Run a drill, with the shell `command` as its probe if `settings` has one. The copy is removed on return, or else
     after this process has exited. Raises DrillAbortedError if the drill is refused or the secondary fails.
     """
-    client, factor = identify(), daemons.tolerant_timeout_factor()
+    client, factor = identify(), tolerant_timeout_factor()
 
     def send(request: Request[Reply]) -> Reply:
         try:

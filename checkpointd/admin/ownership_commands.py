@@ -15,6 +15,7 @@ from typing import Final
 from checkpointd.admin import daemons, ownership_overrides
 from checkpointd.admin.cluster import overrides as cluster_overrides
 from checkpointd.admin.cluster.client import ClusterClient
+from checkpointd.admin.ownership_overrides import OverrideReport, StoredGuest
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import COMMAND_PATIENCE
 from checkpointd.daemon.control import send_command
@@ -36,9 +37,7 @@ _UNPUBLISHED: Final = (
 )
 
 
-def force(
-    run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, use_replica: bool
-) -> ownership_overrides.OverrideReport:
+def force(run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, use_replica: bool) -> OverrideReport:
     """Make this host the guest's owner without its arbiter's proof: `failover --force` if `use_replica`, otherwise
     `standalone --force`. A cluster is consulted before, and gets the new term afterwards. Raises a CheckpointdError.
     """
@@ -49,7 +48,7 @@ def force(
             client = stack.enter_context(ClusterClient(membership, patience=COMMAND_PATIENCE))
             checked = cluster_overrides.check(client, guest.records, guest.record)
             if checked is None:
-                return _unchanged(f"This host already owns {guest.quoted}, and needs no override")
+                return OverrideReport(f"This host already owns {guest.quoted}, and needs no override", changed=False)
             name, namespace = guest.record.uuid, guest.records.namespace
             use_replica &= guest.is_replica  # the best remaining copy may be a former owner's
         if use_replica:
@@ -63,13 +62,7 @@ def force(
     return report
 
 
-def _unchanged(result: str) -> ownership_overrides.OverrideReport:
-    return ownership_overrides.OverrideReport(result, changed=False)
-
-
-def _cluster_guest(
-    membership: Membership, run_dir: Path, name: str, namespace: str | None
-) -> ownership_overrides.StoredGuest | None:
+def _cluster_guest(membership: Membership, run_dir: Path, name: str, namespace: str | None) -> StoredGuest | None:
     """Return this host's record of a guest of the cluster, which is created if it was lost. None: it is in a pair."""
     cluster_overrides.ensure_record(membership, run_dir, name)
     guest = ownership_overrides.find(
@@ -78,7 +71,7 @@ def _cluster_guest(
     return guest if cluster_overrides.is_in_cluster(membership, guest.record) else None
 
 
-def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> ownership_overrides.OverrideReport:
+def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -> OverrideReport:
     """Resume a guest from its memory replica without fencing, or else promote its replica disks."""
     secondary, replica = daemons.find(run_dir, ReplicaStatus, name) or (None, None)
     if secondary and replica and replica.can_force:
@@ -90,7 +83,7 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
     if not guest.is_replica and record.is_owner and record.copy is Copy.CURRENT:
         runs = record.promoted and record.failover is None and guest.running(run_dir) is not None
         if runs or (record.cause is Cause.FORCED and not record.promoted):
-            return _unchanged(f"This host has already taken {guest.quoted} over")
+            return OverrideReport(f"This host has already taken {guest.quoted} over", changed=False)
     if replica and not guest.is_replica and guest.record.promoted and not replica.inactive:
         raise OwnershipError(
             f"{guest.quoted} has already failed over to this host (state {replica.state}). Nothing was changed. If "
@@ -108,7 +101,7 @@ def failover(run_dir: Path, state_dir: Path, name: str, namespace: str | None) -
     return ownership_overrides.promote_disks(guest, run_dir)
 
 
-def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership_overrides.OverrideReport:
+def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> OverrideReport:
     now = time.time()
     send_command(secondary, requests.Failover(guest=replica.uuid))
     acked = None if replica.epoch_age_ns is None else now - replica.epoch_age_ns / SECOND
@@ -122,7 +115,7 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership
             ". The secondary VM has ended, so all later changes are LOST, including those that the guest has confirmed "
             "to its clients"
         )
-    report = ownership_overrides.OverrideReport(
+    report = OverrideReport(
         f"{replica.name} is starting on this host. `checkpointd status` shows when it is running",
         data,
         [f"no heartbeat has arrived from {replica.peer} for {(replica.last_heartbeat_age_ns or 0) // SECOND} s"],
@@ -135,13 +128,13 @@ def _resume_replica(secondary: DaemonEntry, replica: ReplicaStatus) -> ownership
 
 def standalone(
     run_dir: Path, state_dir: Path, name: str, namespace: str | None, *, new_term: bool = False
-) -> ownership_overrides.OverrideReport:
+) -> OverrideReport:
     """Let a running guest continue without its secondary, or else let a stopped one boot on this host. `new_term`: as
     for ownership_overrides.standalone().
     """
     if found := daemons.find(run_dir, PrimaryStatus, name):
         if not new_term and _continues_alone(*found):
-            return _unchanged(f"{found[1].name} already continues without its secondary")
+            return OverrideReport(f"{found[1].name} already continues without its secondary", changed=False)
         return _continue_primary(*found)
     guest = ownership_overrides.find(state_dir, name, namespace, lambda guest: not guest.is_replica)
     secondary = daemons.find(run_dir, ReplicaStatus, guest.record.uuid)
@@ -162,7 +155,7 @@ def _continues_alone(primary: DaemonEntry, status: PrimaryStatus) -> bool:
     )
 
 
-def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_overrides.OverrideReport:
+def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> OverrideReport:
     if not status.can_force:
         raise OwnershipError(
             f"The primary of {status.name} is not waiting for a lost secondary (state {status.state}). Nothing was "
@@ -170,7 +163,7 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_
         )
     idle_ns = send_command(primary, requests.Standalone(guest=status.uuid))
     period = f"for {idle_ns // SECOND} s" if idle_ns else "since this primary was started"
-    report = ownership_overrides.OverrideReport(
+    report = OverrideReport(
         f"{status.name} continues here, unprotected until a secondary is reachable again",
         "that of the running guest",
         [f"no message has arrived from the secondary at {status.peer} {period}"],
@@ -185,7 +178,7 @@ def _continue_primary(primary: DaemonEntry, status: PrimaryStatus) -> ownership_
 class DiscardPlan:
     """What `discard` would do, for the operator to confirm."""
 
-    guest: ownership_overrides.StoredGuest
+    guest: StoredGuest
     losses: list[str]
     secondary: DaemonEntry | None  # the daemon that must evict the guest first
     shown: list[VolumeRecord]  # the data that `losses` describes, except a replica that the secondary still writes

@@ -12,6 +12,7 @@ from typing import Final
 from checkpointd.admin import daemons
 from checkpointd.admin.daemons import DaemonStatus
 from checkpointd.daemon import registry
+from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.status import OptionsStatus, PrimaryStatus
 from checkpointd.ha import requests
@@ -48,10 +49,10 @@ def reload(run_dir: Path, primary: DaemonStatus, changes: Mapping[str, str]) -> 
         )
     request = requests.Reload(changes=changes)
     try:
-        accepted = send_command(primary, request, daemons.tolerant_timeout_factor())
+        accepted = send_command(primary, request, tolerant_timeout_factor())
     except (UsageError, UnsupportedGuestError) as error:
         raise type(error)(f"Nothing was changed. {error}") from error
-    deadline = time.monotonic() + APPLY_TIMEOUT * daemons.tolerant_timeout_factor()
+    deadline = time.monotonic() + APPLY_TIMEOUT * tolerant_timeout_factor()
     with continuing("The reload continues."):
         while has_primary(Path(primary.state_dir), status.uuid):
             if time.monotonic() >= deadline:
@@ -73,7 +74,7 @@ def secondaries(run_dir: Path) -> list[registry.DaemonEntry]:
 
 def reload_sync_rate(secondary: registry.DaemonEntry) -> tuple[int | None, int | None]:
     """Return a secondary's old and new --sync-rate in bytes/s; None: unlimited. Raises CheckpointdError."""
-    return send_command(secondary, requests.ReloadSyncRate(), daemons.tolerant_timeout_factor())
+    return send_command(secondary, requests.ReloadSyncRate(), tolerant_timeout_factor())
 
 
 def _status(primary: DaemonStatus) -> PrimaryStatus | None:

@@ -7,12 +7,11 @@ the files first.
 from __future__ import annotations
 
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from checkpointd.daemon.config import timeout_factor
-from checkpointd.util.errors import StateError, UsageError
+from checkpointd.daemon.config import tolerant_timeout_factor
+from checkpointd.util.errors import StateError
 from checkpointd.util.threads import JobThread
 
 READ_TIMEOUT: Final = 5.0  # s; the files are small, and normally cached
@@ -22,9 +21,7 @@ _READER: Final = ("grep", "--recursive", "--count", "--devices=read", "--include
 
 def require_responsive(state_dir: Path) -> None:
     """Raise StateError if reading the state directory hangs. Errors are left to the caller's own reads."""
-    timeout = READ_TIMEOUT
-    with suppress(UsageError):  # `status` must work with an invalid configuration file
-        timeout *= timeout_factor()
+    timeout = READ_TIMEOUT * tolerant_timeout_factor()
     null = subprocess.DEVNULL  # an abandoned child must not keep the command's pipes open
     try:
         child = subprocess.Popen([*_READER, state_dir], stdin=null, stdout=null, stderr=null)

@@ -106,9 +106,7 @@ def run(args: argparse.Namespace) -> int:
     elif args.action in ("assign", "unassign"):
         _assign(args)
     else:
-        from checkpointd.hypervisor.xen.devices import (
-            hotplug,  # imported late, because the other actions work without Xen
-        )
+        from checkpointd.hypervisor.xen.devices import hotplug  # late, because the other actions work without Xen
 
         if args.action == "vif":
             hotplug.admit_vif(args.backend, args.state_dir, args.run_dir)

@@ -13,6 +13,7 @@ from typing import Final, TextIO
 from checkpointd.admin import daemons
 from checkpointd.cli.result import Result
 from checkpointd.daemon import registry
+from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
@@ -119,7 +120,7 @@ def resize(run_dir: Path, guest: str, result: Result) -> int:
         disks.grow(run_dir, uuid)
         result.changed = True
     else:
-        factor = daemons.tolerant_timeout_factor()
+        factor = tolerant_timeout_factor()
         _require_capacity(primary[0], wanted, factor)
         send_command(primary[0], requests.Resize(), factor)
         result.changed = True

@@ -6,9 +6,10 @@ import argparse
 import ipaddress
 from typing import Final
 
-from checkpointd.admin import daemons, drill
+from checkpointd.admin import drill
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, Role, declare
+from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.drill import DrillOutcome, DrillSettings
 from checkpointd.daemon.units import MINUTE, parse_duration, parse_size
 from checkpointd.util import codec
@@ -68,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
     secondary, guest = drill.find_replica(args.run_dir, args.guest)
     probe = args.probe or drill.installed_probe(guest.name)
     settings = DrillSettings(
-        timeout_ns=args.timeout or TIMEOUT * daemons.tolerant_timeout_factor(),
+        timeout_ns=args.timeout or TIMEOUT * tolerant_timeout_factor(),
         buffer=args.buffer,
         probe=bool(probe),
         probe_source=str(args.probe_source or ""),

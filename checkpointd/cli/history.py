@@ -61,9 +61,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _show_cluster(args: argparse.Namespace, membership: Membership, local: Sequence[tuple[str, StateChange]]) -> None:
-    from checkpointd.admin.cluster.client import (
-        ClusterClient,  # imported late, because only a member needs the etcd client
-    )
+    from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
 
     result: Result = args.result
     with ClusterClient(membership) as client:

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 from functools import partial
 
 from checkpointd.cli.declaration import Kind, declare
-from checkpointd.cli.progress import Progress
+from checkpointd.cli.progress import progress_bar
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.primary.reload import Reloader
@@ -38,7 +37,5 @@ def run(args: argparse.Namespace) -> int:
     reloader = Reloader(partial(options.load, PrimaryOptions, args, os.environ), options.initial_overrides())
     from checkpointd.primary import main  # imported late, so that invalid options are reported quickly
 
-    if not sys.stderr.isatty():
-        return main.run_primary(reloader)
-    with Progress("initial sync") as progress:
-        return main.run_primary(reloader, progress.update)
+    with progress_bar("initial sync") as update:
+        return main.run_primary(reloader, update)

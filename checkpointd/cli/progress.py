@@ -7,7 +7,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from types import TracebackType
 from typing import Self
 
 DRAW_EVERY = 0.2  # s
@@ -44,14 +43,11 @@ class Progress:
     def _draw(self) -> None:
         """Draw until completion, or until the terminal is closed."""
         with suppress(OSError):
-            self._draw_all()
-
-    def _draw_all(self) -> None:
-        while not self._ended.wait(DRAW_EVERY):
-            self._show()
-        if self._share:  # otherwise no bar was ever drawn
-            self._show()
-            os.write(self._descriptor, b"\n")
+            while not self._ended.wait(DRAW_EVERY):
+                self._show()
+            if self._share:  # otherwise no bar was ever drawn
+                self._show()
+                os.write(self._descriptor, b"\n")
 
     def _show(self) -> None:
         if self._share:
@@ -62,8 +58,6 @@ class Progress:
         self._thread.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exception: object) -> None:
         self._ended.set()
         self._thread.join(CLOSE_TIMEOUT)

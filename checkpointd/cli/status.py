@@ -8,7 +8,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -96,26 +96,18 @@ def reader(run_dir: Path, state_dir: Path, selection: Sequence[str] = ()) -> Ite
     `selection` is as for status_of(). Both raise CheckpointdError if this host's own files are unusable, or hang.
     """
     require_responsive(state_dir)
-    with _unchecked_reader(run_dir, state_dir, selection) as read:
+    with ExitStack() as stack:
+        client = None
+        if membership := Membership.load(state_dir):
+            from checkpointd.admin.cluster.client import ClusterClient  # late: only a member needs the etcd client
 
-        def checked() -> Status:
-            require_responsive(state_dir)  # --wait and --watch call this repeatedly
-            return read()
-
-        yield checked
-
-
-@contextmanager
-def _unchecked_reader(run_dir: Path, state_dir: Path, selection: Sequence[str]) -> Iterator[Callable[[], Status]]:
-    membership = Membership.load(state_dir)
-    if membership is None:
-        yield lambda: status_of(LocalFacts.read(socket.gethostname(), run_dir, state_dir), None, selection)
-        return
-    from checkpointd.admin.cluster.client import ClusterClient  # late, because only a member needs the etcd client
-
-    with ClusterClient(membership, saves_copy=False) as client:  # a frozen file system blocks only writes
+            # A frozen file system blocks only writes.
+            client = stack.enter_context(ClusterClient(membership, saves_copy=False))
 
         def read() -> Status:
+            require_responsive(state_dir)  # --wait and --watch call this repeatedly
+            if client is None:
+                return status_of(LocalFacts.read(socket.gethostname(), run_dir, state_dir), None, selection)
             survey = client.survey(members=True)
             require_responsive(state_dir)  # again, because the survey may have taken seconds
             local = LocalFacts.read(host_name(survey.state, client.host), run_dir, state_dir)

@@ -37,6 +37,7 @@ from checkpointd.daemon.options import (
     unicast_address,
     uuid_value,
 )
+from checkpointd.util.errors import UsageError
 from checkpointd.util.fence_device import FenceDevice
 
 CONTROL_PORT = 10946
@@ -466,3 +467,11 @@ RELOADABLE = ("fence_devices", *(name for name, row in rows(PrimaryOptions).item
 def timeout_factor() -> int:
     """Return this host's timeout-factor, for a command that waits for agents or etcd. Raises UsageError."""
     return load(AgentOptions, argparse.Namespace()).timeout_factor
+
+
+def tolerant_timeout_factor() -> int:
+    """Return timeout_factor(), or 1 if the configuration file is invalid: `status` must work even then."""
+    try:
+        return timeout_factor()
+    except UsageError:
+        return 1

@@ -19,7 +19,7 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, GuestReport, HostReport
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, GuestSummary, host_name, owner_replaced, summarize
-from checkpointd.daemon.config import timeout_factor
+from checkpointd.daemon.config import tolerant_timeout_factor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import GuestStatus, PrimaryStatus, SecondaryStatus
 from checkpointd.ha import requests
@@ -137,9 +137,7 @@ class ClusterClient(Closing):
             raise ClusterError(str(problem))
         self.host = membership.host
         self._members = len(membership.endpoints)
-        self.factor = 1  # multiplies every timeout
-        with suppress(UsageError):  # `status` must work with an invalid configuration file
-            self.factor = timeout_factor()
+        self.factor = tolerant_timeout_factor()  # multiplies every timeout
         self._timeout = TIMEOUT * self.factor
         keys = KeyStore(membership.state_dir / "keys").own()
         self.store = ClusterStore(
