@@ -483,8 +483,9 @@ def test_protect_fails_until_the_options_are_in_effect(protected: FakeCluster) -
     protected.problem = None
     assert protected.run("protect web --interval 50ms")[0] == 0
     protected.options = replace(protected.options, pending_restart=("output-buffer",))
-    code, output = protected.run("protect web --output-buffer 1GiB")
+    code, output = protected.run("protect web --output-buffer 1GiB --json")
     assert (code, "--output-buffer applies only from" in output) == (1, True)
+    assert '"code": "restart-pending"' in output
 
 
 def test_protect_when_agents_fail_prints_their_reason(cluster: FakeCluster) -> None:
