@@ -26,7 +26,7 @@ class Terminated(SystemExit):
 
 
 class CheckpointdError(Exception):
-    """The result is degraded, or the failure has no exit code of its own; see the message."""
+    """The result is degraded, or the failure has no dedicated exit code; see the message."""
 
     exit_code: ClassVar[int] = 1
     problem_code: ClassVar[ProblemCode] = "command-failed"  # see problem_of()
