@@ -6,6 +6,7 @@ The content is only advice: at worst a guest gets an equal part of the budget, o
 from __future__ import annotations
 
 import struct
+import time
 from pathlib import Path
 from typing import Final
 
@@ -23,10 +24,11 @@ class OverheadTable(SlotTable):
     def __init__(self, run_dir: Path) -> None:
         super().__init__(run_dir / NAME, SLOT, EXPIRY_NS, "--max-overhead")
         self.neighbours: tuple[float, ...] = ()  # the result of the last poll(); any thread may read it
-        self._previous: tuple[int, int] | None = None  # its arguments
+        self._previous: tuple[int, int] | None = None  # its `spent_ns` and its time
 
-    def poll(self, spent_ns: int, now: int) -> float:
+    def poll(self, spent_ns: int) -> float:
         """Exchange the share since the last call, for a Poller. `spent_ns`: the guest's total cost."""
+        now = time.monotonic_ns()
         if self._previous:
             spent_then, then = self._previous
             self.neighbours = self.exchange((spent_ns - spent_then) / (now - then), now)

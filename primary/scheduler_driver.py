@@ -49,9 +49,7 @@ class SchedulerDriver:
             self._triggers[self._domain.output.fileno()] = Trigger.OUTPUT_WAITS
             self._engine_cpu_ns, self._vcpus_ns = time.process_time_ns(), self._domain.vcpu_times_ns()
             self._overhead = table = OverheadTable(self._run_dir)
-            self._poller = Poller(
-                "overhead", lambda: table.poll(self._scheduler.spent_ns, time.monotonic_ns()), finish=table.close
-            )
+            self._poller = Poller("overhead", lambda: table.poll(self._scheduler.spent_ns), finish=table.close)
             self._poller.start()
         for fd in self._triggers:
             self._events.watch(fd, partial(self._on_trigger, fd))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.primary import overhead_table
 from checkpointd.primary.machine.budget import fair_share
 from checkpointd.primary.overhead_table import EXPIRY_NS, NAME, SLOT, OverheadTable
 
@@ -42,13 +44,16 @@ def test_deleted_or_overwritten_file_is_repaired(tmp_path: Path, size: int | Non
         assert first.exchange(0.1, 0) == (0.2,)
 
 
-def test_unusable_file_is_logged_once_and_retried(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unusable_file_is_logged_once_and_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(overhead_table, "time", Mock(monotonic_ns=Mock(side_effect=[100, 200, 300, 400])))
     (tmp_path / NAME).mkdir()
     with OverheadTable(tmp_path) as table, OverheadTable(tmp_path) as other:
-        for now in (100, 200, 300):
-            table.poll(1000, now)
+        for _ in range(3):
+            table.poll(1000)
         (tmp_path / NAME).rmdir()
         other.exchange(0.5, 400)
-        table.poll(1025, 400)
+        table.poll(1025)
         assert (table.neighbours, other.exchange(0.5, 400)) == ((0.5,), (0.25,))
     assert caplog.text.count("does not share --max-overhead") == 1
