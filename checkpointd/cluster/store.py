@@ -191,10 +191,7 @@ def write(
 
 def read_copy(membership: Membership) -> ClusterState | None:
     """Return the last state that this host has read from etcd, or None if there is no valid copy."""
-    try:
-        return codec.loads(ClusterState, (membership.directory / _COPY).read_bytes(), lenient=True)
-    except (OSError, codec.CodecError):
-        return None
+    return codec.load_if_valid(ClusterState, membership.directory / _COPY, lenient=True)
 
 
 # -------------------------------------------------------------------- the store

@@ -35,10 +35,7 @@ def store_exit(run_dir: Path, uuid: str, problem: Problem) -> None:
 
 def last_exit(run_dir: Path, uuid: str) -> Failure | None:
     """Return what store_exit() has last recorded. None: nothing, or it is being written."""
-    try:
-        return codec.loads(Failure, _file(run_dir, uuid).read_bytes())
-    except (OSError, codec.CodecError):
-        return None
+    return codec.load_if_valid(Failure, _file(run_dir, uuid))
 
 
 def _file(run_dir: Path, uuid: str) -> Path:

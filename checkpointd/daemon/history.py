@@ -24,7 +24,7 @@ from typing import NoReturn
 
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
-from checkpointd.util.fs import make_private_directory
+from checkpointd.util.fs import make_private_directory, open_fd
 
 log = logging.getLogger(__name__)
 
@@ -206,8 +206,7 @@ def _append(path: Path, change: StateChange) -> None:
     """
     event = codec.encode(replace(change, guest=change.guest[:TEXT_LIMIT], reason=change.reason[:TEXT_LIMIT]))
     del event["recorded"]  # always true here
-    file = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
+    with open_fd(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT) as file:
         os.write(file, b"\n" + codec.dumps(event) + b"\n")
         os.fdatasync(file)  # the record of a failover must survive a power failure
         if os.fstat(file).st_size > FILE_LIMIT:
@@ -215,8 +214,6 @@ def _append(path: Path, change: StateChange) -> None:
             with suppress(FileNotFoundError):  # another daemon has just rotated the file
                 if path.stat().st_ino == os.fstat(file).st_ino:  # otherwise it has been rotated already
                     path.rename(_old(path))
-    finally:
-        os.close(file)
 
 
 def _parse(line: bytes) -> StateChange | None:

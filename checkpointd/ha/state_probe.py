@@ -18,6 +18,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import reserve
 from checkpointd.util.atomic import make_directory
 from checkpointd.util.fitness import OK, Condition, Evidence
+from checkpointd.util.fs import open_fd
 from checkpointd.util.problem import Problem
 
 INTERVAL: Final = 2.0  # s; each test costs one flush of the disk
@@ -63,11 +64,8 @@ class StateDirectoryTest:
     def _is_replaced(self) -> bool:
         if self._identity is None:
             make_directory(self._root)
-        fd = os.open(self._root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with open_fd(self._root, os.O_RDONLY | os.O_DIRECTORY) as fd:
             identity = os.fstat(fd).st_dev, file_id(fd)
-        finally:
-            os.close(fd)
         self._identity = self._identity or identity
         return identity != self._identity
 

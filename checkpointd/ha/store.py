@@ -30,7 +30,7 @@ from checkpointd.util.atomic import REAL, FileSystem, fsync_directory, make_dire
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import BUG_HINT, StateError
-from checkpointd.util.fs import lock_failed
+from checkpointd.util.fs import lock_failed, open_fd
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.threads import JobThread
 
@@ -203,12 +203,9 @@ class OwnershipStore:
     def _locked(self, record: Path) -> Iterator[None]:
         # One lock for each guest: a stopped process that holds it must not delay the failover of another.
         make_directory(self.directory)
-        lock = os.open(record.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with open_fd(record.with_suffix(".lock"), os.O_RDWR | os.O_CREAT) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             yield
-        finally:
-            os.close(lock)
 
 
 class EpochAllocator:

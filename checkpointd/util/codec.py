@@ -183,6 +183,14 @@ def loads(cls: Any, text: bytes | str, *, lenient: bool = False) -> Any:
     return decode(cls, parse(text), lenient=lenient)
 
 
+def load_if_valid(cls: type[T], path: Path, *, lenient: bool = False) -> T | None:
+    """Return loads() of a file. None: it is missing, unreadable or damaged."""
+    try:
+        return loads(cls, path.read_bytes(), lenient=lenient)
+    except (OSError, CodecError):
+        return None
+
+
 def parse(text: bytes | str, *, max_objects: float = math.inf, floats: bool = True) -> Any:
     """Parse UTF-8 JSON that has no duplicate member, no NaN and at most `max_objects` objects. Without `floats`, all
     numbers must be integers. Raises CodecError.

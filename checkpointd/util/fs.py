@@ -1,7 +1,8 @@
-"""File system helpers: private directories and Unix socket paths."""
+"""File system helpers: private directories, descriptors, locks and Unix socket paths."""
 
 from __future__ import annotations
 
+import fcntl
 import os
 import socket
 from collections.abc import Iterator
@@ -20,14 +21,29 @@ def make_private_directory(directory: Path) -> None:
         each.mkdir(mode=0o700, exist_ok=True)
 
 
+def text_or_empty(path: Path) -> str:
+    """Return the stripped text of an optional file, such as a sysfs attribute; "": it is missing or unreadable."""
+    try:
+        return path.read_text(encoding="utf-8", errors="replace").strip()
+    except OSError:
+        return ""
+
+
+@contextmanager
+def open_fd(path: Path | str, flags: int) -> Iterator[int]:
+    """Provide a descriptor from os.open(), and close it afterwards. A new file is private. Raises OSError."""
+    fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
 @contextmanager
 def short_socket_path(path: Path) -> Iterator[str]:
     """Yield a short alias of `path`, because the path of a Unix socket is limited to 107 bytes. Raises OSError."""
-    directory = os.open(path.parent, os.O_PATH | os.O_CLOEXEC)
-    try:
+    with open_fd(path.parent, os.O_PATH) as directory:
         yield f"/proc/self/fd/{directory}/{path.name}"
-    finally:
-        os.close(directory)
 
 
 def is_listening(path: Path) -> bool:
@@ -44,6 +60,15 @@ def is_listening(path: Path) -> bool:
             return False
         except OSError:
             pass  # EPROTOTYPE: a stream socket is bound to it. Or access is denied.
+    return True
+
+
+def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
+    """Take a flock(2) without waiting. Return False if it is held. Raises OSError."""
+    try:
+        fcntl.flock(fd, mode | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
     return True
 
 

@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from checkpointd.util.fs import open_fd
+
 
 class HighWaterMark(NamedTuple):
     """A lower bound of a state file's sequence number. It is written after that file is durable, and is not synced: a
@@ -27,12 +29,8 @@ class HighWaterMark(NamedTuple):
 
     def write(self, name: str, number: int) -> None:
         """Replace the mark in place, so that its file can also serve as a lock. Ignores I/O errors."""
-        with suppress(OSError):
-            fd = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            try:
-                os.write(fd, _line(name, number))
-            finally:
-                os.close(fd)
+        with suppress(OSError), open_fd(self.path, os.O_WRONLY | os.O_CREAT) as fd:
+            os.write(fd, _line(name, number))
 
 
 def _line(name: str, number: int) -> bytes:

@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from checkpointd.util.fs import open_fd
+
 DIRECTORY: Final = "reserved-space"
 SPARE_BYTES: Final = 16 << 10  # a record has a few KiB
 FULL: Final = (errno.ENOSPC, errno.EDQUOT)  # no blocks, no inodes, or no quota
@@ -31,16 +33,12 @@ def refill(root: Path, count: int) -> None:
     """Create the missing ones of `count` spare files, unless another process is doing so. Raises OSError."""
     directory = root / DIRECTORY
     directory.mkdir(mode=0o700, exist_ok=True)
-    lock = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        with suppress(BlockingIOError):
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            for name in set(map(str, range(count))).difference(os.listdir(lock)):
-                with open(directory / "new", "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
-                    file.write(os.urandom(SPARE_BYTES))  # a compressing file system would allocate nothing for zeros
-                (directory / "new").rename(directory / name)
-    finally:
-        os.close(lock)
+    with open_fd(directory, os.O_RDONLY | os.O_DIRECTORY) as lock, suppress(BlockingIOError):
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        for name in set(map(str, range(count))).difference(os.listdir(lock)):
+            with open(directory / "new", "wb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
+                file.write(os.urandom(SPARE_BYTES))  # a compressing file system would allocate nothing for zeros
+            (directory / "new").rename(directory / name)
 
 
 def supply(path: Path) -> Iterator[Path]:

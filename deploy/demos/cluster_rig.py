@@ -18,13 +18,13 @@ from checkpointd.cluster.reports import HostReport
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
 from checkpointd.ha import requests
-from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
+from deploy.demos import embedded
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import HOST, free_port
 from deploy.demos.rig import PATIENCE, POLL, Rig, RigError
@@ -54,7 +54,7 @@ class ClusterHost(Closing):
     def power_off(self) -> None:
         """Kill all of the host's processes at one instant, and delete what was only in its memory."""
         self.rig.close()
-        toolstack.erase_volatile(self.rig.run_dir)
+        embedded.erase_volatile(self.rig.run_dir)
 
     def create_guest(self, name: str, *options: str) -> DomainInfo:
         """Start an embedded guest with the key-value store. `options` are those of `checkpointd guest`."""

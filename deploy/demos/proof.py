@@ -136,7 +136,7 @@ def prove_image(path: Path, logs: Sequence[Path], volume: Path | None = None) ->
 
 def pair_logs(run_dir: Path, domid: int, namespace: str = "secondary") -> list[Path]:
     """Return the input log of the last domain on each host of a pair, up to `namespace`. Unlike
-    toolstack.input_logs(), this omits earlier boots and abandoned promotions.
+    embedded.input_logs(), this omits earlier boots and abandoned promotions.
     """
     places = ["primary"] if namespace == "primary" else ["primary", namespace]
     return [run_dir / "embedded" / place / str(domid) / "input.log" for place in places]

@@ -396,7 +396,7 @@ class PrimaryMachine:
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)
         if self.peer_up and self._next.phase is not CapturePhase.DRAIN:  # END follows the drain, and invalidates too
-            self._check_output_delay(self._next.without_progress(event.waiting_ns, self._now))
+            self._check_output_delay(event.waiting_ns)
         # An unfit host must not power off the one that could run the guest.
         blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self.awaits_storage)
         report = OwnerReport(blocked, self._had_session, event.last_contact_ns, event.lost_ns)
@@ -705,8 +705,7 @@ class PrimaryMachine:
     def _check_output_delay(self, waiting_ns: int) -> None:
         """Repeat a pending INVALIDATE, or send one if output has been buffered for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
-        if self._switchover.ends_capture:  # flow control has ended, but the last parts are certain to complete
-            waiting_ns = min(waiting_ns, self._now - self.flow.progress_ns)
+        waiting_ns = self._next.without_progress(waiting_ns, self._now, draining=self._switchover.ends_capture)
         if self._invalidation is not None:
             self._repeat_request(self._invalidation)
         elif (

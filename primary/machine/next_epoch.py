@@ -118,11 +118,13 @@ class NextEpoch:
         can_checkpoint = has_arena and self.phase is CapturePhase.CHECKPOINT
         return now >= (self.suspend.retry_at or 0) and self.flow.must_suspend(now, can_checkpoint=can_checkpoint)
 
-    def without_progress(self, waited_ns: int, now: int) -> int:
-        """Return how much of a wait counts toward its timeout. The transfer of the guest's own writes does not."""
+    def without_progress(self, waited_ns: int, now: int, *, draining: bool = False) -> int:
+        """Return how much of a wait counts toward its timeout. The transfer of the guest's own writes does not.
+        `draining`: flow control has ended, but the last parts are certain to complete.
+        """
         flow = self.flow
-        transfers = self.part or flow.window.parts or flow.status(now)
-        return min(waited_ns, now - flow.progress_ns) if transfers and flow.is_in_control(now) else waited_ns
+        transfers = (self.part or flow.window.parts or flow.status(now)) and flow.is_in_control(now)
+        return min(waited_ns, now - flow.progress_ns) if transfers or draining else waited_ns
 
     def is_overdue(self, now: int) -> bool:
         """Return whether a checkpoint has been due for longer than --ack-timeout."""

@@ -22,9 +22,14 @@ MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed 
 INITIAL_NS_PER_BYTE: Final = 8.0  # 1 Gb/s
 
 
+def _target_ns(interval_ns: int) -> int:
+    """Return how long the transfer of an epoch should take at most."""
+    return max(interval_ns, BASE_INTERVAL)
+
+
 def window_bytes(ns_per_byte: float, interval_ns: int, arena_bytes: float) -> int:
     """Return the size of an epoch that is replicated within the interval, or within BASE_INTERVAL if that is longer."""
-    in_time = max(interval_ns, BASE_INTERVAL) / ns_per_byte
+    in_time = _target_ns(interval_ns) / ns_per_byte
     return round(min(max(in_time, MIN_WINDOW_BYTES), MAX_WINDOW_FILL * arena_bytes))
 
 
@@ -42,7 +47,7 @@ class Window:
         self.reconfigure(policy)
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:
-        self._policy = policy
+        self._policy, self.target_ns = policy, _target_ns(policy.interval.ns)
         self.nbytes = window_bytes(self.ns_per_byte, policy.interval.ns, policy.checkpoint_bytes)
 
     def queued(self, nbytes: int, now: int) -> None:
@@ -71,11 +76,6 @@ class Window:
                 else Bottleneck.LINK
             )
             self.reconfigure(self._policy)
-
-    @property
-    def target_ns(self) -> int:
-        """How long the transfer of an epoch should take at most."""
-        return max(self._policy.interval.ns, BASE_INTERVAL)
 
     def transfer_ns(self, nbytes: int) -> int:
         """Return the expected time from sending a part of this size until its ack."""

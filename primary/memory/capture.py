@@ -80,7 +80,6 @@ class MemoryCapture:
         """
         self._clock = clock
         self._table = table
-        self._nr_pfns = nr_pfns
         self.key = key  # for digests; replaced with each session
         self.suspend_timeout_ns = suspend_timeout_ns
         self._with_digests = sealed

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
+from deploy.demos import embedded
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support import timeouts
 from tests.support.fakes.local_host import POLL
@@ -280,7 +281,7 @@ def test_guest_reboots_without_agent_but_not_after_reboot_of_host(cluster: Clust
 
     engine.kill()
     guest.kill()
-    toolstack.erase_volatile(alpha.run_dir)
+    embedded.erase_volatile(alpha.run_dir)
     alpha.adopt(cluster.record, beta)  # the same record proves nothing
     refused = alpha.try_boot()
     assert refused.wait() == OwnershipError.exit_code

@@ -23,6 +23,7 @@ from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.disk import store as store_module
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.store import DiskStore
+from deploy.demos import embedded
 from deploy.demos.proof import prove_guest
 from tests.support.chaos.kill_plans import MACHINE, Phase, Plan
 from tests.support.chaos.kills import Report, Scenario
@@ -253,7 +254,7 @@ def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None
     send_signal(promoted.host.pid, signal.SIGKILL)
     hypervisor = EmbeddedHypervisor("secondary", run_dir)
     wait_exited(promoted.host)  # it keeps its disk locked until then
-    process, booted = toolstack.create(
+    process, booted = embedded.create(
         BootConfig(
             str(hypervisor.namespace),
             LOAD,

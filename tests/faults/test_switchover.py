@@ -16,6 +16,7 @@ from checkpointd.ha.ownership import Copy
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, UsageError, WrongHostError
 from checkpointd.util.proc import boot_id
+from deploy.demos import embedded
 from deploy.demos.replay import replay
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
@@ -107,7 +108,7 @@ def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_pa
         assert client.incr("n").value == "3"
         third = alpha.hypervisor.find(uuid=UUID)
         assert third.ram_pages == 8192 - 1200
-        logs = toolstack.input_logs([alpha.run_dir, beta.run_dir], UUID)
+        logs = embedded.input_logs([alpha.run_dir, beta.run_dir], UUID)
         with closing(replay(logs)) as expected, open(toolstack.open_memory(third), "rb") as memory:
             difference = expected.diff(memory.read())
         assert (difference.extra, difference.changed) == ([], [])

@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from checkpointd.cluster.local.pair_state import pair_state
+from checkpointd.cluster.local.admission import pair_state
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.cluster.local.reconfiguration import check_added_disks, redefine
 from checkpointd.cluster.local.services import variables

@@ -1,6 +1,6 @@
 """Checks that a local guest can join the cluster, and that this host can be the standby of a guest.
 
-These are the checks of `checkpointd check` that one host can run alone.
+They include the checks of `checkpointd check` that one host can run alone.
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ from contextlib import suppress
 from checkpointd.cluster.local import volumes
 from checkpointd.daemon import options
 from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.ha.ownership import Copy, Ownership
+from checkpointd.ha.requests import PairState
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.primary.preflight.gather import gather_local
 from checkpointd.primary.preflight.local_checks import run_checks
 from checkpointd.secondary.guest.readiness import ReadinessCheck
 from checkpointd.util.check_result import Verdict
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 
@@ -59,3 +62,23 @@ def prepare(
             raise _RefusedError
         hypervisor.volumes(info)  # that check omits them during a session, and `configure` may have changed the disks
     return problem
+
+
+def pair_state(record: Ownership) -> PairState:
+    """Describe this host's record of a guest that `checkpointd protect` is about to add to the cluster."""
+    return PairState(term=record.term, managed=record.arbiter is ArbiterKind.CLUSTER, obstacle=_obstacle(record))
+
+
+def _obstacle(record: Ownership) -> Problem | None:
+    name = record.display_name
+    hint = (
+        "Make sure that no other host runs it or can start it. Then run "
+        f"`checkpointd standalone {shlex.quote(name)} --force` on its host."
+    )
+    if record.conflict:
+        return record.conflict
+    if record.copy is not Copy.CURRENT:
+        return Problem("not-owner", f"By its ownership record, this host may not be the owner of {name}.", hint)
+    if record.replicated:
+        return Problem("possible-replica", f"A former secondary may still have a replica of {name}.", hint)
+    return None

@@ -136,10 +136,7 @@ class ChildServices:
         return paths.log_file(self._state_dir, service.name)
 
     def _process(self, service: Service) -> HostIdentity | None:
-        try:
-            return codec.loads(HostIdentity, (self._directory / f"{service.name}.pid").read_bytes())
-        except (OSError, codec.CodecError):
-            return None
+        return codec.load_if_valid(HostIdentity, self._directory / f"{service.name}.pid")
 
 
 class SystemdServices:

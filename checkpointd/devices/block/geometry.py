@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from checkpointd.devices.block.statx import direct_io_alignment
+from checkpointd.util.fs import open_fd
 
 SECTOR: Final = 512  # bytes; the unit of sysfs and device-mapper, and the sector size of every raw file
 REGION_BYTES: Final = 1 << 20  # CK_REGION_BYTES of csrc/write_log.h; the hotplug script must not load compiled code
@@ -48,14 +49,11 @@ def allows_direct_io(path: Path) -> bool:
 
     A trial read proves nothing: file systems accept a misaligned read of a hole.
     """
-    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_PATH) as fd:
         status = os.fstat(fd)
         if stat.S_ISBLK(status.st_mode):
             return True
         alignment = direct_io_alignment(fd)
-    finally:
-        os.close(fd)
     if alignment is None and os.major(status.st_dev):  # before Linux 6.1: use the disk below the file system
         try:
             alignment = of_device(os.major(status.st_dev), os.minor(status.st_dev)).sector

@@ -9,6 +9,8 @@ import struct
 from pathlib import Path
 from typing import Final
 
+from checkpointd.util.fs import open_fd
+
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_SET_CAPACITY, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C07, 0x4C05
 _INFO: Final = struct.Struct("=Q Q 216x")  # struct loop_info64: lo_device, lo_inode
 # struct loop_config: fd, block_size, then struct loop_info64, whose flags are its 52nd byte, and 8 reserved words
@@ -18,8 +20,7 @@ _AUTOCLEAR: Final = 4  # LO_FLAGS_AUTOCLEAR: the last close detaches the device
 
 def attach(file: int) -> int:
     """Attach a file to a free loop device, and return a descriptor of the device. The last close detaches it."""
-    control = os.open("/dev/loop-control", os.O_RDWR | os.O_CLOEXEC)
-    try:
+    with open_fd("/dev/loop-control", os.O_RDWR) as control:
         while True:
             loop = os.open(f"/dev/loop{fcntl.ioctl(control, _LOOP_CTL_GET_FREE)}", os.O_RDWR | os.O_CLOEXEC)
             try:
@@ -30,8 +31,6 @@ def attach(file: int) -> int:
                     raise
             else:
                 return loop
-    finally:
-        os.close(control)
 
 
 def backing_inode(device: tuple[int, int]) -> tuple[int, int] | None:
@@ -65,8 +64,5 @@ def offset(device: tuple[int, int]) -> int:
 
 def refresh_size(path: str) -> None:
     """Make the loop device at `path` adopt the current size of its file. Raises OSError."""
-    fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_RDWR) as fd:
         fcntl.ioctl(fd, _LOOP_SET_CAPACITY, 0)
-    finally:
-        os.close(fd)

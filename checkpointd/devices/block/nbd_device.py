@@ -13,16 +13,15 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.netlink import NetlinkSocket, attribute, read_attributes
+from checkpointd.util.netlink import NetlinkSocket, attribute
 
 _NETLINK_GENERIC = 16
 _GENL_ID_CTRL, _CTRL_CMD_GETFAMILY = 16, 3
 _CTRL_ATTR_FAMILY_ID, _CTRL_ATTR_FAMILY_NAME = 1, 2
-_NBD_CMD_CONNECT, _NBD_CMD_DISCONNECT, _NBD_CMD_RECONFIGURE, _NBD_CMD_STATUS = 1, 2, 3, 5
+_NBD_CMD_CONNECT, _NBD_CMD_DISCONNECT, _NBD_CMD_RECONFIGURE = 1, 2, 3
 _INDEX, _SIZE_BYTES, _BLOCK_SIZE_BYTES, _TIMEOUT, _SERVER_FLAGS = 1, 2, 3, 4, 5
-_SOCKETS, _DEAD_CONN_TIMEOUT, _DEVICE_LIST, _BACKEND_IDENTIFIER = 7, 8, 9, 10
-_SOCK_ITEM = _SOCK_FD = _DEVICE_ITEM = _DEVICE_INDEX = 1
-_DEVICE_CONNECTED = 2
+_SOCKETS, _DEAD_CONN_TIMEOUT, _BACKEND_IDENTIFIER = 7, 8, 10
+_SOCK_ITEM = _SOCK_FD = 1
 _NBD_FLAG_HAS_FLAGS, _NBD_FLAG_SEND_FLUSH = 1, 4  # no device supports discard
 
 _MESSAGE = struct.Struct("=BBxx")  # struct genlmsghdr: command, version
@@ -113,13 +112,6 @@ class KernelNbd:
     def disconnect(self, index: int) -> None:
         with _NbdNetlink() as netlink:
             netlink.execute(netlink.family, 0, _command(_NBD_CMD_DISCONNECT, index))
-
-    def is_connected(self, index: int) -> bool:
-        """Return whether a device is in use. Its server may be gone."""
-        with _NbdNetlink() as netlink:
-            ((_, found),) = netlink.query(netlink.family, 0, _command(_NBD_CMD_STATUS, index), _MESSAGE.size)
-        devices = read_attributes(found[_DEVICE_LIST])
-        return bool(read_attributes(devices[_DEVICE_ITEM])[_DEVICE_CONNECTED][0]) if devices else False
 
     def number(self, index: int) -> tuple[int, int]:
         major, minor = Path(f"/sys/block/nbd{index}/dev").read_text(encoding="ascii").split(":")

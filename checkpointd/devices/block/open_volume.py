@@ -16,6 +16,7 @@ from typing import NamedTuple
 from checkpointd.devices.block import loop
 from checkpointd.devices.block.statx import inode_id
 from checkpointd.devices.block.volume import identity
+from checkpointd.util.fs import open_fd
 
 
 class OpenVolume(NamedTuple):
@@ -54,11 +55,8 @@ def of_descriptor(fd: int, path: Path) -> OpenVolume:
 @contextmanager
 def at_path(path: Path) -> Iterator[OpenVolume]:
     """Provide the volume that `path` names now, without claiming it. Raises OSError."""
-    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_PATH) as fd:
         yield of_descriptor(fd, path)
-    finally:
-        os.close(fd)
 
 
 @contextmanager

@@ -11,6 +11,8 @@ import stat
 from pathlib import Path
 from typing import Final
 
+from checkpointd.util.fs import text_or_empty
+
 # File systems that several hosts can mount at the same time.
 _NETWORKED: Final = ("nfs", "nfs4", "ceph", "cifs", "smb3", "ocfs2", "gfs2", "fuse.glusterfs", "fuse.ceph")
 # Matches the sysfs path of a SCSI disk that is attached by iSCSI or Fibre Channel.
@@ -32,16 +34,16 @@ def _of_device(number: str, root: Path) -> str:
     device = (root / "sys/dev/block" / number).resolve()
     slaves = device / "slaves"
     if slaves.is_dir() and (below := sorted(os.listdir(slaves))):
-        names = filter(None, (_of_device(_read(slaves / each / "dev"), root) for each in below))
+        names = filter(None, (_of_device(text_or_empty(slaves / each / "dev"), root) for each in below))
         found = ", ".join(names)
-        return f"{found} {_read(device / 'dm/uuid')}".strip() if found else ""
-    partition = _read(device / "partition")
+        return f"{found} {text_or_empty(device / 'dm/uuid')}".strip() if found else ""
+    partition = text_or_empty(device / "partition")
     disk = device.parent if partition else device
     if _REMOTE_DISK.search(f"{disk}/"):
-        name = f"SCSI disk {_read(disk / 'device/wwid')}"
+        name = f"SCSI disk {text_or_empty(disk / 'device/wwid')}"
     elif disk.name.startswith("rbd"):
         image = root / "sys/bus/rbd/devices" / disk.name.removeprefix("rbd")
-        name = f"RBD {'/'.join(_read(image / each) for each in ('cluster_fsid', 'pool', 'name'))}"
+        name = f"RBD {'/'.join(text_or_empty(image / each) for each in ('cluster_fsid', 'pool', 'name'))}"
     elif disk.name.startswith("drbd"):
         name = f"DRBD {disk.name}"
     else:
@@ -58,11 +60,3 @@ def _of_file(path: Path, number: str, root: Path) -> str:
         if device == number and kind in _NETWORKED and path.is_relative_to(mounted):
             return f"{kind} {source}{inner.rstrip('/')}/{path.relative_to(mounted)}"
     return ""
-
-
-def _read(path: Path) -> str:
-    """Return the content of a sysfs file; "": this kind of device has none."""
-    try:
-        return path.read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:
-        return ""

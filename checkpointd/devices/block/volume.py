@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.devices.block.statx import file_id
+from checkpointd.util.fs import open_fd, text_or_empty
 
 # Bytes at each end of a block device that is_blank() reads. Partition tables, file systems, LVM, LUKS and RAID all
 # keep their metadata there, and reading a whole device would take hours.
@@ -29,32 +30,21 @@ def identity(path: Path, root: Path = ROOT) -> str:
 
     A block device for which the kernel has no persistent name is identified by its device name.
     """
-    fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_PATH) as fd:
         status = os.fstat(fd)
         if not stat.S_ISBLK(status.st_mode):
             return file_id(fd)
-    finally:
-        os.close(fd)
     device = (root / f"sys/dev/block/{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}").resolve()
-    if start := _attribute(device / "start"):
+    if start := text_or_empty(device / "start"):
         return f"{_device_name(device.parent, root)} at sector {start}"
     return _device_name(device, root)
 
 
 def _device_name(device: Path, root: Path) -> str:
-    if backing_file := _attribute(device / "loop/backing_file"):
+    if backing_file := text_or_empty(device / "loop/backing_file"):
         with suppress(OSError):  # the file was deleted, and the loop device keeps it open
             return f"loop over {identity(Path(backing_file), root)}"
-    return next(filter(None, (_attribute(device / name) for name in _NAMES)), device.name)
-
-
-def _attribute(path: Path) -> str:
-    """Return the content of a sysfs file; "": this kind of device has none."""
-    try:
-        return path.read_text(encoding="utf-8", errors="replace").strip()
-    except OSError:
-        return ""
+    return next(filter(None, (text_or_empty(device / name) for name in _NAMES)), device.name)
 
 
 def label_of(path: Path) -> str:
@@ -78,8 +68,7 @@ def is_blank(path: Path) -> bool:
     """Return whether a volume contains only zeros. All allocated data of a file is read, and BLANK_SPAN at each end of
     a block device. Raises OSError.
     """
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(path, os.O_RDONLY) as fd:
         size = os.lseek(fd, 0, os.SEEK_END)
         extents = data_extents(fd)
         if stat.S_ISBLK(os.fstat(fd).st_mode):
@@ -87,8 +76,6 @@ def is_blank(path: Path) -> bool:
             extents = iter([(0, min(BLANK_SPAN, size)), (max(0, size - BLANK_SPAN), size)])
         chunks = (os.pread(fd, min(_CHUNK, end - at), at) for start, end in extents for at in range(start, end, _CHUNK))
         return all(chunk == bytes(len(chunk)) for chunk in chunks)
-    finally:
-        os.close(fd)
 
 
 def data_extents(fd: int) -> Iterator[tuple[int, int]]:
@@ -130,7 +117,7 @@ def _writing_process(path: Path, status: os.stat_result, root: Path) -> str | No
                     target = os.readlink(fd)
                     same = target == name or (is_device and target.startswith("/dev/") and _is_device(fd, status))
                     if same and os.lstat(fd).st_mode & stat.S_IWUSR:  # proc(5): the link has the open mode
-                        return f"process {process.name} ({_attribute(process / 'comm')})"
+                        return f"process {process.name} ({text_or_empty(process / 'comm')})"
     return None
 
 
@@ -142,7 +129,7 @@ def _is_device(fd: os.DirEntry[str], device: os.stat_result) -> bool:
 def _xen_backend(status: os.stat_result, root: Path) -> str | None:
     number = f"{os.major(status.st_rdev):x}:{os.minor(status.st_rdev):x}"
     for backend in (root / "sys/bus/xen-backend/devices").glob("vbd-*"):  # named vbd-DOMID-DEVICE
-        if stat.S_ISBLK(status.st_mode) and _attribute(backend / "physical_device") == number:
+        if stat.S_ISBLK(status.st_mode) and text_or_empty(backend / "physical_device") == number:
             return f"Xen domain {backend.name.split('-')[1]}"
     return None
 

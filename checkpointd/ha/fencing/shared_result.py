@@ -53,7 +53,7 @@ def share(
             return produce()
         while True:
             locked = _try_lock(lock)
-            if (stored := _load(path)) is not None and usable(stored):
+            if (stored := codec.load_if_valid(DeviceResult, path)) is not None and usable(stored):
                 return stored
             if locked or deadline.left <= 0:
                 break
@@ -81,10 +81,3 @@ def _try_lock(file: BinaryIO) -> bool:
     except OSError:
         return False
     return True
-
-
-def _load(path: Path) -> DeviceResult | None:
-    try:
-        return codec.loads(DeviceResult, path.read_bytes())
-    except (OSError, codec.CodecError):
-        return None

@@ -187,7 +187,7 @@ def run_host(host: GuestHost, guest: BootConfig, started: Callable[[], None]) ->
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run the guest described by the only argument, a BootConfig as JSON. Used by reboots and toolstack.create()."""
+    """Run the guest described by the only argument, a BootConfig as JSON. Used by reboots and the toolstack."""
     guest = BootConfig(**json.loads(argv[0]))
     try:
         host = build(guest)

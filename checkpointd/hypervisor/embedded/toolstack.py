@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -27,31 +26,6 @@ BOOT_TIMEOUT = 60.0  # s; a host starts within a second, unless the start gate w
 BOOT_POLL = 0.02  # s; a new domain raises no event
 WRITE_POLL = 0.005  # s; about the time of one flush
 EXIT_TIMEOUT = 30.0  # s; a host syncs its disk, of at most 1 GiB, before it exits
-_PERSISTENT = (".disk", ".inputs")  # the files of a namespace that survive a power failure
-
-
-def create(guest: BootConfig) -> tuple[subprocess.Popen[str], DomainInfo]:
-    """Boot a guest in a new process, and return once it runs. The caller must reap the process. Raises HypervisorError
-    with the process's error message if it exits early.
-    """
-    process = subprocess.Popen(
-        module_command("checkpointd.hypervisor.embedded.boot", json.dumps(asdict(guest))),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    assert process.stdout is not None
-    if not process.stdout.readline():
-        cause = process.communicate()[1].strip()
-        raise HypervisorError(
-            cause.rpartition("\n")[2]
-            or f"The guest exited with code {process.returncode}. It printed no cause. Run `checkpointd guest` in the "
-            "foreground, and check the kernel log for an out-of-memory kill."
-        )
-    # Find the guest by pid, because the process may have chosen the domid.
-    domains = read_domains(Path(guest.namespace))
-    return process, next(info for info in domains if info.host.pid == process.pid)
 
 
 def create_detached(guest: BootConfig, log_file: Path) -> None:
@@ -71,24 +45,6 @@ def create_detached(guest: BootConfig, log_file: Path) -> None:
             cause = last_message(log_file) if process.returncode > 0 else ""
             raise HypervisorError(cause or f"The host process of {guest.name} has ended. See {log_file}.")
         time.sleep(BOOT_POLL)
-
-
-def erase_volatile(run_dir: Path) -> None:
-    """Delete what a power failure would: all in `run_dir` except the guests' disks and input logs. The host's processes
-    must have been killed.
-    """
-    for path in sorted(run_dir.rglob("*"), reverse=True):  # the files of a directory come before it
-        if path.is_dir():
-            with suppress(OSError):  # it has persistent files, or is a mount point
-                path.rmdir()
-        elif path.suffix not in _PERSISTENT:
-            path.unlink()
-
-
-def input_logs(run_dirs: Iterable[Path], uuid: str) -> list[Path]:
-    """Return the input logs of all domains that a guest has had below these run directories, oldest first."""
-    found = (path for run_dir in run_dirs for path in run_dir.glob(f"embedded/*/{uuid}.*.inputs"))
-    return sorted(found, key=lambda path: int(path.name.split(".")[1]))
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,7 +31,7 @@ from checkpointd.hypervisor.xen.devices.vifs import GuestNetwork, obstacles_for
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
-from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M
+from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M, ahci_problem
 from checkpointd.util import failpoints
 from checkpointd.util.errors import BUG_HINT, HypervisorError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
@@ -201,12 +201,8 @@ class XenDomain:
             )
         build = json.loads(str(self._info.config["xl"])).get("b_info", {})
         uses_disk = check(lib.xen_can_self_suspend(self._libs, domid), f"Cannot query domain {domid}") == 0
-        if uses_disk and build.get("type.hvm", {}).get("hdtype") == "ahci":
-            raise HypervisorError(
-                f"Cannot protect domain {domid} ({self._info.name}): it has not loaded PV drivers, and DMA from its "
-                "emulated AHCI disk bypasses the dirty log. Wait until the guest has booted, or remove "
-                'hdtype="ahci" from its configuration and restart it.'
-            )
+        if uses_disk and (problem := ahci_problem(build)):
+            raise HypervisorError(f"Cannot protect domain {domid} ({self._info.name}). {problem}")
 
     def _buffer_output(self, limit: int, unbuffered: list[Device]) -> None:
         """Buffer up to `limit` bytes of output on the guest's vifs, except those in `unbuffered`."""

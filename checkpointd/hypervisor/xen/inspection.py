@@ -22,6 +22,7 @@ from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, mappable, pvh_ma
 from checkpointd.hypervisor.xen.core import migration_detect, versions
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
 
 PRIVCMD: Final = Path("/dev/xen/privcmd")
@@ -207,10 +208,7 @@ def mapping_cost() -> int:
 
 
 def is_pv_dom0() -> bool:
-    try:
-        return _GUEST_TYPE.read_text(encoding="ascii").strip() == "PV"
-    except OSError:
-        return False  # the safe default: it only raises the memory estimate
+    return text_or_empty(_GUEST_TYPE) == "PV"  # False is the safe default: it only raises the memory estimate
 
 
 def inspect_domain(domid: int, *, engine_attached: bool) -> XenDomainFacts:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.devices.block.capture.nbd_server import RING_BYTES
-from checkpointd.devices.block.kernel_modules import missing_modules
 from checkpointd.devices.net.checks import InterfaceProblems
 from checkpointd.hypervisor.base import DomainInfo, EndReason, UnsafeOptions
 from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE, DomainFacts, EngineFacts
@@ -19,18 +19,20 @@ from checkpointd.hypervisor.xen.core.versions import XenVersion
 from checkpointd.hypervisor.xen.devices import device_model, virtio
 from checkpointd.hypervisor.xen.devices.attached import DISK, NETWORK, PASSTHROUGH, Device, check_devices, devices_of
 from checkpointd.hypervisor.xen.devices.vifs import obstacles_for, policers_for
-from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
+from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import autostart, xl
 from checkpointd.hypervisor.xen.toolstack.eligibility import (
     CHECK_NAMES,
     SMALLER_P2M,
     BuildInfo,
+    ahci_problem,
     outdated_driver,
     problems,
 )
 from checkpointd.util.check_result import CheckResult, ok, refused, warning
 from checkpointd.util.errors import CheckpointdError, UnsupportedGuestError
+from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
 
 _DEVICE_CHECKS: Final = {DISK: "disk", NETWORK: "output", **dict.fromkeys(PASSTHROUGH, "passthrough")}
@@ -164,7 +166,7 @@ def _eligibility(domain: GuestFacts) -> Iterator[CheckResult]:
 
 
 def _guest_type(domain: GuestFacts) -> CheckResult:
-    has_wrapper = domain.settings.get("device_model") == VIRTIO_DEVICE_MODEL
+    has_wrapper = is_virtio({"b_info": domain.settings})
     if not domain.suspends_itself:
         if has_wrapper:
             return ok("type", "HVM with virtio devices. Xen stops it for each checkpoint.")
@@ -185,16 +187,10 @@ def _guest_type(domain: GuestFacts) -> CheckResult:
 
 def _emulated_hardware(domain: GuestFacts) -> Iterator[CheckResult]:
     """Check the devices that only a guest without PV drivers uses."""
-    hvm = domain.settings.get("type.hvm", {})
-    if hvm.get("hdtype") == "ahci":
-        yield refused(
-            "disk",
-            "unsupported-settings",
-            "The guest has not loaded PV drivers, and DMA from its emulated AHCI disk bypasses the dirty log.",
-            'Wait until the guest has booted, or remove hdtype="ahci" from its configuration and restart it.',
-        )
+    if ahci := ahci_problem(domain.settings):
+        yield refused("disk", ahci.code, ahci.message, ahci.hint)
     # acpi_save() in Xen's hvm/pmtimer.c adds the time since `last_gtime` to the timer, and does not update that field.
-    if hvm.get("hpet") == "False":
+    if domain.settings.get("type.hvm", {}).get("hpet") == "False":
         yield warning(
             "clock",
             "no-hpet",
@@ -306,4 +302,15 @@ def _autostart(domain: GuestFacts) -> CheckResult:
         "autostart",
         f"This host starts the guest at boot ({domain.boot_file}). After a failover it would run on both hosts.",
         "Remove that file.",
+    )
+
+
+def missing_modules(root: Path = Path("/")) -> tuple[str, ...]:
+    """Return the modules for disk replication that are neither loaded nor installed. `root` contains sys and lib."""
+    installed = root / "lib/modules" / os.uname().release
+    known = "".join(text_or_empty(installed / name) for name in ("modules.dep", "modules.builtin"))
+    return tuple(
+        name
+        for name in ("dm-mirror", "nbd")
+        if not (root / "sys/module" / name.replace("-", "_")).exists() and f"/{name}.ko" not in known
     )

@@ -19,6 +19,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi, lib
+from deploy.demos import embedded
 from tests.support.fakes.plain_bitmap import PlainBitmap
 from tests.support.processes import stop_process
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
@@ -129,7 +130,7 @@ class EmbeddedRig:
             pages * PAGE_SIZE,
             **{"address": f"127.0.0.1:{free_port()}", **options},
         )
-        process, info = toolstack.create(guest)
+        process, info = embedded.create(guest)
         self.processes.append(process)
         return info
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
-from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi
+from deploy.demos import embedded
 from deploy.demos.kv import RETRY, KvClient, UdpTransport
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_exit
 
@@ -80,7 +80,7 @@ class Side:
     def guest(self, program: str = "kv", pages: int = 1024, **options: Any) -> DomainInfo:
         options = {"address": f"127.0.0.1:{free_port()}", **options}
         guest = BootConfig(str(self.hypervisor.namespace), program, pages * PAGE_SIZE, **options)
-        process, info = toolstack.create(guest)
+        process, info = embedded.create(guest)
         self.processes.append(process)
         return info
 

@@ -56,6 +56,7 @@ from checkpointd.wire.control_client import ControlLink
 from checkpointd.wire.frames import HEADER_BYTES, BulkFrames, BytesLike, Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import Endpoint, new_context
+from deploy.demos import embedded
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from deploy.demos.proof import ProofResult, Snapshot
@@ -86,7 +87,7 @@ class Guest:
             state_dir=str(run_dir.with_name("state")),
             address=f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}",
         )
-        self.process, self.info = toolstack.create(fresh)
+        self.process, self.info = embedded.create(fresh)
         self._transports: list[UdpTransport] = []
 
     @property

@@ -108,7 +108,6 @@ REVIEWED = {
         "hypervisor.embedded.retained_memory": "open",
         "hypervisor.embedded.secondary_host": "truncate",
         "hypervisor.embedded.secondary_vm": "truncate",
-        "hypervisor.embedded.toolstack": "unlink",
         "hypervisor.local_memory": "MADV_REMOVE ftruncate",
         "hypervisor.xen.devices.hotplug": "open write_text",
         "hypervisor.xen.devices.vifs": "unlink",
@@ -211,7 +210,7 @@ class Module:
             return last  # of a Path; that of a str has two arguments
         if any(isinstance(each, ast.Attribute) and each.attr == "replace" for each in node.args[:-1]):
             return "replace"  # a callback, followed by its argument
-        if called == "os.open":
+        if called == "os.open" or last == "open_fd":
             return last if any(isinstance(flags, ast.Constant) for flags in node.args[1:2]) else None
         if last == "open" or OPENS_PATH.fullmatch(called):
             match keywords.get("mode") or next(iter(node.args[1 if OPENS_PATH.fullmatch(called) else 0 :]), None):
@@ -316,6 +315,7 @@ def test_installed_scripts_remove_only_links_to_units() -> None:
         "path.open(mode)",
         "io.open(path, mode)",
         "os.open(path, 1)",
+        "open_fd(path, 1)",
         "zipfile.ZipFile(path, 'w')",
         "logging.FileHandler(path)",
         "archive.extractall(path.parent)",

@@ -33,6 +33,7 @@ from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.fs import open_fd
 from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
 
@@ -434,14 +435,11 @@ class _Disk:
         """Read a region of the volume. Raises OSError."""
         at = region * REGION_BYTES
         # The guest's writes bypass the page cache, so this must too.
-        fd = os.open(dm.path_of(self._volume), os.O_RDONLY | os.O_DIRECT | os.O_CLOEXEC)
-        try:
+        with open_fd(dm.path_of(self._volume), os.O_RDONLY | os.O_DIRECT) as fd:
             content = memoryview(self._buffer.memory)[: self._size - at]
             if os.preadv(fd, [content], at) != len(content):
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
             return bytes(content)
-        finally:
-            os.close(fd)
 
     def detach(self) -> None:
         """Detach the mirror, and remove the device unless a guest has it open. Raises OSError."""

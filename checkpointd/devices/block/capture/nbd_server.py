@@ -48,7 +48,7 @@ from checkpointd.util import codec, proc
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import HostIdentity
 from checkpointd.util.errors import HypervisorError, NativeError
-from checkpointd.util.fs import make_private_directory
+from checkpointd.util.fs import make_private_directory, open_fd, try_lock
 from checkpointd.util.spawn import lock_memory
 
 if TYPE_CHECKING:
@@ -368,11 +368,8 @@ class NbdServer:
     @contextmanager
     def open_file(self, name: str, flags: int = 0) -> Iterator[int]:
         """Open a file in the guest's directory for a `with` block."""
-        fd = os.open(self.directory / name, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
-        try:
+        with open_fd(self.directory / name, os.O_RDWR | flags) as fd:
             yield fd
-        finally:
-            os.close(fd)
 
     def _write(self, name: str, content: bytes) -> None:
         """Replace a file atomically."""
@@ -404,7 +401,7 @@ class NbdServer:
 
     def _lock(self, fd: int, name: str) -> None:
         def attempt() -> bool:
-            if _try_lock(fd, fcntl.LOCK_EX):
+            if try_lock(fd, fcntl.LOCK_EX):
                 return True
             for marker in self.directory.glob(f"{_STARTING}.*"):
                 with suppress(FileNotFoundError, codec.CodecError):  # that supervisor does not hold a lock
@@ -484,17 +481,9 @@ def detach_unserved(run_dir: Path) -> list[str]:
     return [server.describe_detach(device) for server in unserved for device in server.detach()]
 
 
-def _try_lock(fd: int, mode: int) -> bool:
-    try:
-        fcntl.flock(fd, mode | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
 def _is_locked(fd: int) -> bool:
     """Return whether a server holds the lock. The probe is shared, so concurrent probes do not affect each other."""
-    if not _try_lock(fd, fcntl.LOCK_SH):
+    if not try_lock(fd, fcntl.LOCK_SH):
         return True
     fcntl.flock(fd, fcntl.LOCK_UN)
     return False

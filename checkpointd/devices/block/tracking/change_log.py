@@ -45,6 +45,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
 )
 from checkpointd.devices.block.volume import identity, loop_of
 from checkpointd.util import atomic, codec, state_file
+from checkpointd.util.fs import open_fd
 
 log = logging.getLogger(__name__)
 
@@ -594,13 +595,10 @@ class ChangeLog:
     @contextmanager
     def _locked(self) -> Iterator[None]:
         atomic.make_directory(self._directory)
-        lock = os.open(self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
+        with open_fd(self._path.with_suffix(".lock"), os.O_RDWR | os.O_CREAT) as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             state_file.check_files([self._path])
             yield
-        finally:
-            os.close(lock)
 
     @contextmanager
     def _ignoring_damage(self) -> Iterator[None]:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.util.fs import open_fd
 from checkpointd.util.problem import Problem
 
 MIN_FREE: Final = 1 << 20  # bytes; a file system refuses allocations shortly before its last block
@@ -71,9 +71,9 @@ class StorageProbe:
     def _test_file(self, status: os.stat_result) -> None:
         _test_thin_pools(_in_sysfs(status.st_dev))
         offset = 0
-        with _opened(self._source, os.O_RDONLY | os.O_NONBLOCK) as fd:
+        with open_fd(self._source, os.O_RDONLY | os.O_NONBLOCK) as fd:
             try:
-                with _opened(self._source, os.O_WRONLY | os.O_NONBLOCK) as writable:
+                with open_fd(self._source, os.O_WRONLY | os.O_NONBLOCK) as writable:
                     os.pwrite(writable, b"", 0)  # blocks on a frozen file system, and fails on one that has shut down
             except OSError as error:
                 if error.errno != errno.EROFS or not _is_read_only_view(fd):
@@ -119,12 +119,3 @@ def _in_sysfs(device: int) -> Path:
 
 def _error(number: int) -> OSError:
     return OSError(number, os.strerror(number))
-
-
-@contextmanager
-def _opened(path: Path, flags: int) -> Iterator[int]:
-    fd = os.open(path, flags | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)

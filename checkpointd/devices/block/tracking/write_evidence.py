@@ -13,6 +13,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
+from checkpointd.util.fs import open_fd
 from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
@@ -116,11 +117,8 @@ def matches(volume: Path, samples: Iterable[ExtentSample]) -> bool:
 
 def flush(volume: Path) -> None:
     """Put all completed writes to a volume on stable storage. Raises OSError."""
-    fd = os.open(volume, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with open_fd(volume, os.O_RDONLY) as fd:
         os.fsync(fd)
-    finally:
-        os.close(fd)
 
 
 def stamp(volume: Path) -> Stamp:

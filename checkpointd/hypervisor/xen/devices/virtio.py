@@ -13,6 +13,7 @@ from checkpointd.devices.block import dm
 from checkpointd.hypervisor.xen.devices import virtio_config
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
+from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
 
 QMP_TIMEOUT: Final = 60.0  # s for each reply; a resize waits for the disk's requests in flight
@@ -26,10 +27,7 @@ def check_hotplug(info: DomainInfo, pid: int) -> Problem | None:
     config = json.loads(info.restore_config or "{}")
     if not virtio_config.is_virtio(config) or any(virtio_config.corrections(config)):
         return None
-    try:
-        command = Path(f"/proc/{pid}/cmdline").read_text(encoding="utf-8", errors="replace")
-    except OSError:
-        command = ""
+    command = text_or_empty(Path(f"/proc/{pid}/cmdline"))
     if not command:  # QEMU has exited, which XenDomain reports
         return None
     if names := virtio_config.changed_devices(config, command.split("\0"), disk_devices(info)):

@@ -19,7 +19,7 @@ from typing import Final
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import ENGINE_ATTACHED_HINT, DomainBusyError, HypervisorError
-from checkpointd.util.fs import make_private_directory
+from checkpointd.util.fs import make_private_directory, open_fd, try_lock
 from checkpointd.util.proc import HostIdentity, boot_id, is_this_boot, start_time
 
 LOCK_TIMEOUT: Final = 2.0  # s; a process that only cleans up after a dead engine releases the lock sooner
@@ -145,13 +145,10 @@ class SuspendMarker:
         path = _marker_path(run_dir, domid)
         try:
             make_private_directory(path.parent)
-            fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-            try:
+            with open_fd(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC) as fd:
                 # Written before it is mapped: a full file system raises an error here, and would raise a SIGBUS later.
                 os.write(fd, int(late * 1e9).to_bytes(8, "little"))
                 self.memory = mmap.mmap(fd, 8)
-            finally:
-                os.close(fd)
         except OSError as error:
             raise HypervisorError(_write_failed(path, error)) from error
 
@@ -175,7 +172,7 @@ class DomainLock(Closing):
         except OSError as error:
             raise HypervisorError(_write_failed(path, error)) from error
         deadline = time.monotonic() + (LOCK_TIMEOUT if timeout is None else timeout)
-        while not self._try():
+        while not try_lock(self._fd):
             if time.monotonic() >= deadline:
                 holder = os.pread(self._fd, 32, 0).decode("ascii", "replace").strip()
                 self.close()
@@ -193,14 +190,6 @@ class DomainLock(Closing):
         with suppress(OSError):  # on a full file system the lock still holds, but has no pid
             os.ftruncate(self._fd, 0)
             os.pwrite(self._fd, f"{os.getpid()}\n".encode(), 0)
-
-    def _try(self) -> bool:
-        """Try once to take the lock. Returns False if another process holds it."""
-        try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        return True
 
     def fileno(self) -> int:
         """The lock's descriptor; -1 once closed."""

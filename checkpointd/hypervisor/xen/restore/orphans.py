@@ -97,10 +97,7 @@ class IncomingFiles:
         return state if state.by.boot_id == boot_id() and ours else None
 
     def _read(self, uuid: str) -> _IncomingState | None:
-        try:
-            return codec.loads(_IncomingState, self._path(uuid).read_bytes(), lenient=True)
-        except (OSError, codec.CodecError):
-            return None
+        return codec.load_if_valid(_IncomingState, self._path(uuid), lenient=True)
 
     def _path(self, uuid: str) -> Path:
         return self._directory / f"incoming-{uuid}.json"

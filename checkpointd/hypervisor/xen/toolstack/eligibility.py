@@ -289,3 +289,14 @@ def outdated_driver(drivers: Iterable[str]) -> str | None:
         if found and (int(found[1]), int(found[2])) < _SUSPEND_CANCEL_SINCE:
             return "".join(filter(str.isprintable, driver)).strip()  # guest-controlled, and printed to a terminal
     return None
+
+
+def ahci_problem(build: Mapping[str, Any]) -> Problem | None:
+    """Return why a guest with this `b_info` cannot be protected while it uses its emulated disks."""
+    if build.get("type.hvm", {}).get("hdtype") != "ahci":
+        return None
+    return Problem(
+        "unsupported-settings",
+        "The guest has not loaded PV drivers, and DMA from its emulated AHCI disk bypasses the dirty log.",
+        'Wait until the guest has booted, or remove hdtype="ahci" from its configuration and restart it.',
+    )

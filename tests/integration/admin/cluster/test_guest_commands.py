@@ -20,7 +20,7 @@ from checkpointd.admin.cluster import guest_commands, maintenance, procedure
 from checkpointd.cli import main
 from checkpointd.cluster import store, summary
 from checkpointd.cluster.etcd import Endpoint, EndpointError, EtcdClient, EtcdError, delete, exists, put
-from checkpointd.cluster.local.pair_state import pair_state
+from checkpointd.cluster.local.admission import pair_state
 from checkpointd.cluster.machine import lifecycle, problems
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import (

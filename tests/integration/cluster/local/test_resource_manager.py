@@ -41,7 +41,7 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, OwnershipError, UnsupportedGuestError
 from checkpointd.util.proc import with_environment
 from checkpointd.wire.keys import KeyStore
-from deploy.demos import inputlog
+from deploy.demos import embedded, inputlog
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support.fakes.local_host import POLL
@@ -197,9 +197,7 @@ def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
         old.do(a.DestroyGuest(UUID), a.DestroyGuest(UUID))
         assert (old.guest.domain, old.guest.end, old.guest.has_volumes) == (DomainState.ABSENT, None, True)
         assert site.read() == old.host.name
-    bases = [
-        inputlog.read(log).base_step for log in toolstack.input_logs([each.run_dir for each in site.members], UUID)
-    ]
+    bases = [inputlog.read(log).base_step for log in embedded.input_logs([each.run_dir for each in site.members], UUID)]
     assert bases[0] == 0 < bases[1] < bases[2] < bases[3]
 
 
@@ -285,7 +283,7 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     host.wait(lambda guest: guest.info and guest.info.disks == site.spec.info.disks)
     kill(host.guest_pid())
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, EndReason.HOST_LOST, True)
-    toolstack.erase_volatile(host.run_dir)
+    embedded.erase_volatile(host.run_dir)
     assert {path.suffix for path in host.run_dir.rglob("*") if not path.is_dir()} == {".disk", ".inputs"}
     assert "is not started" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, None, False)

@@ -33,6 +33,7 @@ from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDoma
 from checkpointd.wire.bulk_client import BulkLink
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.one_shot_client import RequestConnection
+from deploy.demos import embedded
 from deploy.demos.ports import free_port
 from tests.support.processes import until
 from tests.support.rigs.pair import Guest, Pair, Secondary
@@ -72,7 +73,7 @@ def copy_of(guest: Guest, domid: int = 4) -> Iterator[None]:
         uuid=guest.info.uuid,
         address=f"127.0.0.1:{free_port(socket.SOCK_DGRAM)}",
     )
-    process, _ = toolstack.create(fresh)
+    process, _ = embedded.create(fresh)
     try:
         yield
     finally:

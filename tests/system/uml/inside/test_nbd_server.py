@@ -42,13 +42,13 @@ def test_device_is_connected_until_removal(host: PrimaryHost, client: WriteLogCl
     nbd, record = KernelNbd(), client.wait_for_server(TIMEOUT)
     index = nbd.find(f"checkpointd {UUID} ")["xvdb"]
     assert record
-    assert nbd.is_connected(index)
+    assert Path(f"/sys/block/nbd{index}/pid").exists()
     assert nbd.number(index) == record.devices["xvdb"]
     assert int(Path(f"/sys/block/nbd{index}/size").read_text()) * 512 == DISKS["xvdb"] + 2 * MARGIN
     with open(f"/dev/nbd{index}", "rb") as device, pytest.raises(OSError, match="Input/output"):
         os.pread(device.fileno(), 512, MARGIN)
     host.nbd.remove()
-    until(lambda: not nbd.is_connected(index), "a free device")
+    until(lambda: not Path(f"/sys/block/nbd{index}/pid").exists(), "a free device")
 
 
 def test_server_killed_or_stopped_is_replaced_without_io_error(host: PrimaryHost, client: WriteLogClient) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 
 import pytest
 
-from checkpointd.devices.block import kernel_modules, shared_storage
+from checkpointd.devices.block import shared_storage
 from checkpointd.hypervisor.xen.devices import disk_config
+from checkpointd.hypervisor.xen.preflight import missing_modules
 from checkpointd.util.errors import HypervisorError
 
 MIB = 1 << 20
@@ -156,10 +157,10 @@ def test_network_name_of_block_device_follows_the_devices_below_it(tmp_path: Pat
 
 
 def test_missing_modules_accepts_loaded_and_installed_modules(tmp_path: Path) -> None:
-    assert kernel_modules.missing_modules(tmp_path) == ("dm-mirror", "nbd")
+    assert missing_modules(tmp_path) == ("dm-mirror", "nbd")
     (tmp_path / "sys/module/dm_mirror").mkdir(parents=True)
-    assert kernel_modules.missing_modules(tmp_path) == ("nbd",)
+    assert missing_modules(tmp_path) == ("nbd",)
     installed = tmp_path / "lib/modules" / os.uname().release
     installed.mkdir(parents=True)
     (installed / "modules.dep").write_text("kernel/drivers/block/nbd.ko.xz:\n")
-    assert kernel_modules.missing_modules(tmp_path) == ()
+    assert missing_modules(tmp_path) == ()
