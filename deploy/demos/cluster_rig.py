@@ -23,7 +23,6 @@ from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.spawn import module_command
 from deploy.demos import embedded
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import HOST, free_port
@@ -66,16 +65,7 @@ class ClusterHost(Closing):
     def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run `checkpointd ARGUMENTS`. Its stdout includes stderr."""
         try:
-            return subprocess.run(
-                module_command("checkpointd.cli.main", *arguments),
-                env=self.rig.environment,
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                text=True,
-                timeout=COMMAND_LIMIT,
-                check=False,
-            )
+            return self.rig.run(*arguments, timeout=COMMAND_LIMIT)
         except subprocess.TimeoutExpired:
             raise self._failed(arguments, f"did not complete within {COMMAND_LIMIT:.0f} s") from None
 

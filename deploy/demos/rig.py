@@ -13,9 +13,8 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
 
@@ -39,19 +38,39 @@ class RigError(CheckpointdError):
     """A process has exited or timed out while the rig waited for it. The message includes the end of its log."""
 
 
-@dataclass
 class Daemon:
-    """A process that the rig has started: a guest's host, a primary or a secondary."""
+    """A process `checkpointd ARGUMENTS`, with its output in `log`, and its notify socket at `address`."""
 
-    name: str
-    process: subprocess.Popen[bytes]
-    log: Path
-    notify: socket.socket
-    notifications: list[str] = field(default_factory=list)  # every notify assignment so far, oldest first
+    def __init__(
+        self, name: str, arguments: Sequence[str], environment: Mapping[str, str], log: Path, address: Path
+    ) -> None:
+        self.name, self.arguments, self.log = name, arguments, log
+        self.notifications: list[str] = []  # every notify assignment so far, oldest first
+        self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self.notify.bind(str(address))
+        environment = {**environment, "NOTIFY_SOCKET": str(address)}
+        with log.open("wb") as output:
+            self.process = self._spawn(stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
+        self.pid = self.process.pid
+
+    def _spawn(self, **options: Any) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(module_command("checkpointd.cli.main", *self.arguments), **options)
 
     @property
-    def pid(self) -> int:
-        return self.process.pid
+    def code(self) -> int | None:
+        """The exit code, or None while the process runs."""
+        return self.process.poll()
+
+    def text(self) -> str:
+        return self.log.read_text(errors="replace")
+
+    def has_booted(self, timeout: float = PATIENCE) -> bool:
+        """Wait for the line that `checkpointd guest` prints when its guest runs. Return False if it exits instead."""
+        deadline = time.monotonic() + timeout
+        while " runs: " not in self.text() and not self.ended(POLL):
+            if time.monotonic() > deadline:
+                raise RigError(f"{self.name} did not start in time. Check this host's load, then retry.\n{self.tail()}")
+        return " runs: " in self.text()
 
     def wait_for(self, wanted: Callable[[str], bool], what: str, *, timeout: float = PATIENCE, since: int = 0) -> str:
         """Wait for a notify message for which `wanted` returns True, and return it. Messages before number `since` do
@@ -125,8 +144,7 @@ class Daemon:
         return self.process.poll() is not None
 
     def tail(self) -> str:
-        text = self.log.read_text(errors="replace")[-LOG_TAIL:]
-        return f"--- {self.log.name}\n{text}---"
+        return f"--- {self.log.name}\n{self.text()[-LOG_TAIL:]}---"
 
     def close(self) -> None:
         self.kill()
@@ -161,21 +179,22 @@ class Rig(Closing):
         """
         number = len(self.daemons)
         log = self.directory / "logs" / f"{number:02}-{name}.log"
-        address = self.directory / f"n{number}"
-        notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        notify.bind(str(address))
-        environment = {**self.environment, "NOTIFY_SOCKET": str(address), "CHECKPOINTD_FAULTS": faults}
-        with log.open("wb") as output:
-            process = subprocess.Popen(
-                module_command("checkpointd.cli.main", *arguments),
-                stdin=subprocess.DEVNULL,
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                env=environment,
-            )
-        daemon = Daemon(name, process, log, notify)
-        self.daemons.append(daemon)
+        environment = {**self.environment, "CHECKPOINTD_FAULTS": faults}
+        self.daemons.append(daemon := Daemon(name, arguments, environment, log, self.directory / f"n{number}"))
         return daemon
+
+    def run(self, *arguments: str, timeout: float = PATIENCE) -> subprocess.CompletedProcess[str]:
+        """Run `checkpointd ARGUMENTS` to completion. Its stdout includes stderr. Raises TimeoutExpired."""
+        return subprocess.run(
+            module_command("checkpointd.cli.main", *arguments),
+            env=self.environment,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=timeout,
+            check=False,
+        )
 
     @property
     def run_dir(self) -> Path:
@@ -186,13 +205,8 @@ class Rig(Closing):
         return free_port(socket.SOCK_DGRAM)
 
     def guest_is_up(self, guest: Daemon, *, timeout: float = PATIENCE) -> Daemon:
-        """Wait for the one line that a host prints when its guest runs."""
-        deadline = time.monotonic() + timeout
-        while b" runs: " not in guest.log.read_bytes():
-            if guest.ended(POLL) or time.monotonic() > deadline:
-                raise RigError(
-                    f"{guest.name} did not start. Fix the cause in its log below, then retry.\n{guest.tail()}"
-                )
+        if not guest.has_booted(timeout):
+            raise RigError(f"{guest.name} did not start. Fix the cause in its log below, then retry.\n{guest.tail()}")
         return guest
 
     def guest(self, domid: int = 4, *arguments: str, faults: str = "") -> Daemon:

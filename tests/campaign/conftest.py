@@ -2,26 +2,47 @@
 
 from __future__ import annotations
 
+import json
 import os
+from dataclasses import asdict
 
 import pytest
 
+from tests.campaign.runs import OPTIONS_VARIABLE, Options, heading
+from tests.support.docs.report import commit, write_section
+
+HELP = {
+    "minutes": "each test starts no further round after this time",
+    "seed": "the first random seed",
+    "at_once": "parallel rounds of the kills, the partial failures and the random operators",
+    "only": "repeat the kills, switchovers or partial failures whose names contain this text; writes no report",
+}
+# The files with a fixed list of tests, and no time limit. Each has a section with its name.
+SCENARIOS = ("cluster_life_cycle", "cluster_rebuild", "dashboard_browser", "unfit_owner")
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.getgroup("kills and cluster faults").addoption(
-        "--one-in", type=int, default=1, metavar="N", help="run one in N kills or faults; only 1 updates the report"
-    )
-    parser.getgroup("partial failures").addoption(
-        "--clusters", type=int, default=3 * (os.cpu_count() or 1), help="clusters at once (default: %(default)s)"
-    )
-    group = parser.getgroup("random operators")
-    group.addoption("--seeds", default="1-24", help="seeds to run, such as 3 or 1-24 (default: %(default)s)")
-    group.addoption("--minutes", type=float, default=5.0, help="minutes per seed or model (default: %(default)s)")
-    group.addoption(
-        "--operations",
-        type=int,
-        default=125,
-        help="least number of storage operations per seed and configuration (default: %(default)s)",
-    )
-    group.addoption("--schedules", type=int, default=10_000, help="simulated runs per mode (default: %(default)s)")
-    group.addoption("--at-once", type=int, default=1, help="seeds to run in parallel (default: %(default)s)")
+    for name, default in asdict(Options()).items():
+        flag, text = f"--{name.replace('_', '-')}", f"{HELP[name]} (default: {default!r})"
+        parser.getgroup("campaigns").addoption(flag, type=type(default), default=default, help=text)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    options = {name: config.getoption(name, default) for name, default in asdict(Options()).items()}
+    os.environ.setdefault(OPTIONS_VARIABLE, json.dumps(options))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Report the SCENARIOS, unless single tests were selected."""
+    if config.getoption("keyword") or any("::" in word for word in config.args):
+        return
+    for name in SCENARIOS:
+        reports = {
+            outcome: [
+                each for each in terminalreporter.stats.get(outcome, ()) if f"campaign/test_{name}.py::" in each.nodeid
+            ]
+            for outcome in ("passed", "failed", "error", "skipped")
+        }
+        if verdict := ", ".join(f"{len(found)} {outcome}" for outcome, found in reports.items() if found):
+            seconds = sum(each.duration for found in reports.values() for each in found)
+            write_section(name, heading(commit(), verdict, seconds))

@@ -1,68 +1,63 @@
-"""A cluster recovers from overlapping faults without an operator (tests/support/chaos/cluster.py).
-
-    deploy/test --campaign tests/campaign/test_cluster_faults.py
-
-applies 1,000 faults, and writes the result to the campaign report.
-"""
+"""Three hosts with six guests recover from overlapping faults without an operator (tests/support/chaos/cluster.py)."""
 
 from __future__ import annotations
 
-import datetime as dt
-import json
+import itertools
+import random
 import statistics
-import subprocess
-import sys
-from typing import Any
+import time
 
 import pytest
 
-from tests.support import ROOT
-from tests.support.chaos.operators.machines import unsupported_reason
-from tests.support.docs.report import commit, machine, write_section
+from tests.campaign.runs import Run
+from tests.support.chaos.cluster import COMMANDS, OUTCOMES, Faults, outcome_of, run_round
+from tests.support.rigs.namespace_cluster import HOSTS, Cluster, in_box
 
-FAULTS = 1000
-SEED = 1
+GUESTS = 6
+COLO_GUESTS = (3, 4)  # their numbers; the others are in Remus mode
+ROUND = 25  # faults between two checks that all guests become protected
+# The number of faults after which each cause of a term must have occurred, also on a busy machine.
+DUE_AFTER = {"failover": 100, "boot": 100, "switchover": 1000}
 
 
-def report(result: dict[str, Any]) -> str:
-    def row(counts: dict[str, int]) -> str:
-        return ", ".join(f"{name.replace('_', ' ')} {count}" for name, count in sorted(counts.items()))
-
-    recovery = result["recovery_s"]
-    return (
-        f"{dt.datetime.now(dt.UTC).date()}, {commit()}, seed {result['seed']}, {result['minutes']:.0f} minutes. "
-        f"Machine: {machine()}.\n\n| | |\n|---|---|\n"
-        f"| faults | {sum(result['faults'].values()):,}: {row(result['faults'])} |\n"
-        f"| terms, by cause | {row(result['terms'])} |\n"
-        f"| replies checked | {result['replies']:,}, of which {result['disk_writes']:,} acknowledge a disk write |\n"
-        f"| until all guests were protected, after each of {len(recovery)} rounds | median "
-        f"{statistics.median(recovery):.0f} s, at most {max(recovery):.0f} s |\n"
-        f"| violations | {len(result['violations'])} |\n"
-    )
+def count_results(run: Run, cluster: Cluster) -> None:
+    for name in COMMANDS:
+        counts = run.counts[f"`{name}` commands"]
+        counts.update(dict.fromkeys(OUTCOMES, 0))
+        for host in cluster.hosts:
+            counts.update(outcome_of(each.code, each.text()) for each in host.history if each.name == name)
+    for guest in cluster.guests:
+        run.counts["Checked"].update({"replies": guest.client.answered, "disk writes": guest.client.checker.saved})
+    for uuid, records in cluster.records().items():
+        run.counts["Terms, by cause"].update(record.cause for record in records)
+        if (terms := [record.term for record in records]) != list(range(1, len(terms) + 1)):
+            run.violations.append(f"the terms of {uuid} are not consecutive: {terms}")
 
 
 @pytest.mark.campaign
+@in_box(TEST_TIMEOUTS="product")
 def test_cluster_under_random_faults_loses_nothing_and_protects_every_guest(
-    tmp_path_factory: pytest.TempPathFactory, capsys: pytest.CaptureFixture[str], pytestconfig: pytest.Config
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
-    if reason := unsupported_reason():
-        pytest.skip(reason)
-    faults = FAULTS // pytestconfig.getoption("--one-in", 1)
-    directory = tmp_path_factory.mktemp("c") / "c"
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.support.chaos.cluster", str(directory), f"--faults={faults}", f"--seed={SEED}"],
-        env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr[-4000:]
-    result = json.loads(done.stdout)
-    with capsys.disabled():
-        sys.stdout.write(done.stdout)
-    if faults == FAULTS:
-        write_section("cluster", report(result))
-    assert result["violations"] == [], done.stderr[-4000:]
-    assert sum(result["faults"].values()) == faults
-    assert result["terms"].keys() >= {"failover", "boot"}
-    assert "switchover" in result["terms"] or faults < FAULTS  # on a busy machine, one completes in about 50 faults
+    members = ("etcd0", "etcd1", "etcd2")
+    with Run("cluster") as run, Cluster(tmp_path_factory.mktemp("c"), len(HOSTS), members=members) as cluster:
+        for number in range(GUESTS):
+            fixed = ("--interval", "100ms") if (run.options.seed + number) % 3 == 0 else ()
+            mode = "colo" if number in COLO_GUESTS else "remus"
+            cluster.add_guest(cluster.hosts[number % len(HOSTS)], "--mode", mode, *fixed)
+        assert cluster.settle() == []
+        rng, applied, recoveries = random.Random(run.options.seed), run.counts["Faults"], []
+        faults = Faults(cluster, rng)
+        for number in run.rounds(itertools.count(1)):
+            run_round(faults, rng, ROUND, applied)
+            ended = time.monotonic()
+            run.record(number, cluster.settle() + cluster.violations())
+            recoveries.append(time.monotonic() - ended)
+            if run.violations:
+                break
+        total = applied["in all"] = applied.total()
+        run.counts["Seconds until all guests were protected"].update(
+            median=round(statistics.median(recoveries)), maximum=round(max(recoveries))
+        )
+        count_results(run, cluster)
+        assert run.counts["Terms, by cause"].keys() >= {cause for cause, due in DUE_AFTER.items() if total >= due}

@@ -5,20 +5,21 @@ from __future__ import annotations
 import json
 import time
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from deploy.demos.kv import KvLoad, UdpTransport
+from tests.campaign.runs import Run
 from tests.support.clock import IN_REAL_TIME
-from tests.support.docs.report import commit, machine, write_section
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.prometheus import DEPLOY, Prometheus
 from tests.support.rigs.two_hosts import TwoHosts
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
+SCRAPE = 5  # s
+AFTER_MIN, AFTER_MAX = 95, 660  # s after the failover: each alert is due, and none has expired
 GUESTS = ("shop", "mail")
 CLIENTS = 2  # per guest
 THINK = 0.02  # s between a reply and the client's next request
@@ -39,20 +40,9 @@ EMPTY_AFTER_FAILOVER = {
 }
 
 
-@dataclass(frozen=True)
-class Length:
-    before: int  # s of protection
-    after: int  # s after the failover
-    scrape: int  # s
-
-
-SHORT = Length(0, 0, 5)
-LONG = Length(600, 660, 5)
-
-
-def empty_panels(prometheus: Prometheus, scrape: int) -> set[str]:
+def empty_panels(prometheus: Prometheus) -> set[str]:
     """Return the titles of the panels that have a query without results."""
-    variables = {"$__rate_interval": f"{4 * scrape}s", "$__range": "1h", "$host": ".*", "$guest": ".*"}
+    variables = {"$__rate_interval": f"{4 * SCRAPE}s", "$__range": "1h", "$host": ".*", "$guest": ".*"}
 
     def data(expression: str) -> object:
         for name, value in variables.items():
@@ -64,19 +54,29 @@ def empty_panels(prometheus: Prometheus, scrape: int) -> set[str]:
     return {panel["title"] for panel in panels if not all(data(target["expr"]) for target in panel["targets"])}
 
 
-@pytest.mark.parametrize(
-    "length",
-    [pytest.param(SHORT, marks=pytest.mark.slow), pytest.param(LONG, marks=pytest.mark.campaign)],
-    ids=["short", "long"],
-)
+@pytest.mark.slow
 def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(
-    tmp_path: Path, length: Length, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if length is SHORT:
-        use_skipping_clocks(tmp_path, monkeypatch)
-        monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # skipped time would raise CheckpointdSlowFailover
+    use_skipping_clocks(tmp_path, monkeypatch)
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # skipped time would raise CheckpointdSlowFailover
+    watch_failover(tmp_path, 0, 0)
+
+
+@pytest.mark.campaign
+def test_alerts_of_a_failover_fire_in_time_and_no_other_fires(tmp_path: Path) -> None:
+    with Run("dashboard") as run:
+        before = round(30 * run.options.minutes)
+        after = min(max(before, AFTER_MIN), AFTER_MAX)
+        first = watch_failover(tmp_path, before, after)
+        run.counts["Seconds observed"].update({"before the failover": before, "after it": after})
+        run.counts["Seconds until each alert"].update({f"`{name}`": round(at) for name, at in first.items()})
+
+
+def watch_failover(tmp_path: Path, before: int, after: int) -> dict[str, float]:
+    """Check the alerts for so many s before and after a failover. Return the s from it until each alert has fired."""
     with ExitStack() as stack:
-        hosts = stack.enter_context(TwoHosts(tmp_path, GUESTS, scrape=length.scrape))
+        hosts = stack.enter_context(TwoHosts(tmp_path, GUESTS, scrape=SCRAPE))
         prometheus = hosts.prometheus
         for seed, address in enumerate([*hosts.addresses.values()] * CLIENTS):
             transport = UdpTransport(address)
@@ -88,36 +88,36 @@ def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(
         served = prometheus.get("consoles/checkpointd.json")
         assert json.loads(served) == DASHBOARD  # Prometheus renders it as a template, which must not change it
         assert "</html>" in prometheus.get("consoles/checkpointd.html")
-        until(lambda: empty_panels(prometheus, length.scrape) <= EMPTY_WHEN_HEALTHY, "data in every panel")
+        until(lambda: empty_panels(prometheus) <= EMPTY_WHEN_HEALTHY, "data in every panel")
         _reboot(hosts, GUESTS[0])
-        time.sleep(length.before)  # no alert may fire during this time
-        if length is SHORT:  # on a busy machine, the reboot may take long enough for an alert
+        time.sleep(before)  # no alert may fire during this time
+        if not before:  # on a busy machine, the reboot may take long enough for an alert
             until(lambda: not prometheus.query('ALERTS{severity="critical"}'), "no alert")
         assert prometheus.firing() == {}
 
         hosts.lose_a()
         lost = time.monotonic()
-        first: dict[str, float] = {}  # s from the failover until each alert was first seen
+        first: dict[str, float] = {}
         until(lambda: "CheckpointdFailover" in prometheus.firing(), "the failover alert")
         while True:
             elapsed = time.monotonic() - lost
             firing = prometheus.firing()
             assert firing.keys() <= EXPECTED_ALERTS.keys(), f"unexpected alert after {elapsed:.0f} s: {firing}"
             due = {name for name, at in EXPECTED_ALERTS.items() if elapsed > at}
-            assert length is SHORT or firing.keys() >= due, f"{elapsed:.0f} s"
+            assert not after or firing.keys() >= due, f"{elapsed:.0f} s"
             for name in firing:
                 first.setdefault(name, elapsed)
-            if elapsed > length.after:
+            if elapsed > after:
                 break
-            time.sleep(length.scrape)
+            time.sleep(SCRAPE)
 
         failover = prometheus.firing()["CheckpointdFailover"]
         assert "has failed over to b" in failover["annotations"]["summary"]
         assert failover["labels"]["domain"] in GUESTS
         until(lambda: len(prometheus.query('checkpointd:guest_summary{host="b"} == 5')) == 2, "unprotected guests")
-        if length is LONG:
-            assert empty_panels(prometheus, length.scrape) >= EMPTY_AFTER_FAILOVER
-            write_section("dashboard", _report(first))
+        if after:
+            assert empty_panels(prometheus) >= EMPTY_AFTER_FAILOVER
+        return first
 
 
 def _reboot(hosts: TwoHosts, guest: str) -> None:
@@ -133,13 +133,3 @@ def _reboot(hosts: TwoHosts, guest: str) -> None:
         transport.send(b"operator 1 reboot")  # sent once: a retransmission would reboot the guest again
     until(lambda: protected().get(series, 0) > before[series], "protection after the reboot")
     assert protected().keys() == before.keys()
-
-
-def _report(first: dict[str, float]) -> str:
-    rows = "".join(f"| `{name}` | {at:.0f} s |\n" for name, at in sorted(first.items(), key=lambda item: item[1]))
-    return (
-        f"Commit {commit()}; {machine()}.\n\n"
-        f"{len(GUESTS)} guests were protected for {LONG.before // 60} minutes, and no alert fired. Then their host "
-        f"was lost. In the next {LONG.after // 60} minutes exactly these alerts fired:\n\n"
-        f"| alert | first seen after |\n|---|---:|\n{rows}"
-    )

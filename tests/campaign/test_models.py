@@ -1,4 +1,4 @@
-"""Runs each Hypothesis state machine on random examples for `--minutes`, and the simulation on `--schedules` seeds.
+"""Runs each Hypothesis state machine on random examples, and the simulation on consecutive seeds.
 
 A failure prints its steps, which can be added as a regression test next to the model.
 """
@@ -6,9 +6,9 @@ A failure prints its steps, which can be added as a regression test next to the 
 from __future__ import annotations
 
 import importlib.util
+import itertools
 import logging
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,14 +17,16 @@ import pytest
 from hypothesis import settings
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 
-from tests.support.docs import report
+from tests.campaign.runs import Run
 from tests.support.simulation import planned_work
 from tests.support.simulation.promise import check_round
 from tests.support.simulation.schedules import MODES, explore
 
 UNIT = Path(__file__).parents[1] / "unit"
 MODELS = sorted(path for path in UNIT.rglob("test_*.py") if "RuleBasedStateMachine" in path.read_text("utf-8"))
-BATCH = 200  # examples between two checks of the deadline; a few seconds
+BATCH = 50  # examples between two checks of the time limit
+
+pytestmark = pytest.mark.campaign
 
 
 def machines(path: Path) -> Iterator[type[RuleBasedStateMachine]]:
@@ -41,60 +43,49 @@ def machines(path: Path) -> Iterator[type[RuleBasedStateMachine]]:
             yield value
 
 
-@pytest.mark.campaign
-@pytest.mark.parametrize("path", MODELS, ids=lambda path: path.stem)
-def test_model_with_random_examples_keeps_its_invariants(path: Path, request: pytest.FixtureRequest) -> None:
-    found = list(machines(path))
-    assert found
-    for machine in found:
-        chosen = settings(machine.TestCase.settings, derandomize=False, database=None, max_examples=BATCH)
-        end = time.monotonic() + 60 * request.config.getoption("--minutes", 5.0) / len(found)
-        while time.monotonic() < end:
-            run_state_machine_as_test(machine, settings=chosen)
-
-
-@pytest.mark.campaign
-@pytest.mark.parametrize("mode", MODES)
-def test_random_schedules_violate_nothing(
-    mode: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.fixture(autouse=True)
+def _no_log(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "checkpointd")  # each captured error would keep its simulation in memory
-    count, began = request.config.getoption("--schedules", 10_000), time.process_time()
-    events = Counter(event.partition(": ")[2] for seed in range(count) for event in explore(mode, seed).history)
-    report.write_section(
-        f"simulation-{mode}",
-        f"Commit {report.commit()}, {time.strftime('%Y-%m-%d')}: **{count:,} schedules of the {mode}, no violation**, "
-        f"in {time.process_time() - began:.0f} CPU s.\nThe guest was promoted "
-        f"{events['guest resumes from the replica']:,} times, and booted {events['guest boots']:,} times.\n"
-        f"Machine: {report.machine()}.\n",
-    )
 
 
-@pytest.mark.campaign
+def test_models_with_random_examples_keep_their_invariants() -> None:
+    found = {str(path.parent.relative_to(UNIT)): list(machines(path)) for path in MODELS}
+    assert len(found) == len(MODELS) > 0
+    with Run("models") as run:
+        for _ in run.rounds(itertools.count()):
+            for name, models in found.items():
+                assert models, name
+                for model in models:
+                    chosen = settings(model.TestCase.settings, derandomize=False, database=None, max_examples=BATCH)
+                    run_state_machine_as_test(model, settings=chosen)
+                    run.counts["Examples"][f"`{name}`"] += BATCH
+
+
 @pytest.mark.parametrize("mode", MODES)
-def test_partial_failures_keep_the_promise(
-    mode: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
-) -> None:
-    caplog.set_level(logging.CRITICAL, "checkpointd")
-    count, began = request.config.getoption("--schedules", 10_000), time.process_time()
-    counts = sum((check_round(mode, seed) for seed in range(count)), Counter[str]())
-    report.write_section(
-        f"simulated-promise-{mode}",
-        f"Commit {report.commit()}, {time.strftime('%Y-%m-%d')}: **{count:,} rounds of the {mode}, no violation**, in "
-        f"{time.process_time() - began:.0f} CPU s.\nIn {counts['protected']:,} of them the guest was reported as "
-        f"protected, and survived the loss of each host.\nThe faults caused {counts['yields']:,} yields and "
-        f"{counts['failovers']:,} failovers. No move was without a cause.\n",
-    )
+def test_random_schedules_violate_nothing(mode: str) -> None:
+    with Run(f"simulation-{mode}") as run:
+        for seed in run.rounds(itertools.count(run.options.seed)):
+            with run.round(seed):
+                events = Counter(event.partition(": ")[2] for event in explore(mode, seed).history)
+                run.counts[f"In the {mode}"].update(
+                    promotions=events["guest resumes from the replica"], boots=events["guest boots"]
+                )
 
 
-@pytest.mark.campaign
-def test_planned_work_keeps_guests_running_and_protected(request: pytest.FixtureRequest) -> None:
-    count, began, commit = request.config.getoption("--schedules", 10_000), time.process_time(), report.commit()
-    histories = (planned_work.explore(seed).history for seed in range(count))
-    events = Counter(event.rpartition(" ")[2] for history in histories for event in history)
-    report.write_section(
-        "simulated-planned-work",
-        f"Commit {commit}, {time.strftime('%Y-%m-%d')}: **{count:,} schedules of planned work, no violation**, in "
-        f"{time.process_time() - began:.0f} CPU s.\nThey had {events['off']:,} reboots, {events['(switchover)']:,} "
-        f"switchovers, and {events['up']:,} learners that caught up.\n",
-    )
+@pytest.mark.parametrize("mode", MODES)
+def test_partial_failures_keep_the_promise(mode: str) -> None:
+    with Run(f"simulated-promise-{mode}") as run:
+        for seed in run.rounds(itertools.count(run.options.seed)):
+            with run.round(seed):
+                counts = check_round(mode, seed)
+                run.counts[f"In the {mode}"].update({key: counts[key] for key in ("protected", "yields", "failovers")})
+
+
+def test_planned_work_keeps_guests_running_and_protected() -> None:
+    with Run("simulated-planned-work") as run:
+        for seed in run.rounds(itertools.count(run.options.seed)):
+            with run.round(seed):
+                events = Counter(event.rpartition(" ")[2] for event in planned_work.explore(seed).history)
+                run.counts["Completed"].update(
+                    reboots=events["off"], switchovers=events["(switchover)"], learners=events["up"]
+                )

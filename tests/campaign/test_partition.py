@@ -1,69 +1,32 @@
-"""The primary and secondary hosts lose contact. One fences the other with fence_ipmilan, and serves the guest.
-
-    deploy/test --campaign tests/campaign/test_partition.py
-
-runs each scenario ten times, and writes the result to the campaign report.
-"""
+"""The primary and secondary hosts lose contact. One fences the other with fence_ipmilan, and serves the guest."""
 
 from __future__ import annotations
 
-import datetime as dt
-import json
-import subprocess
-import sys
-from pathlib import Path
+import itertools
 from typing import Any
 
 import pytest
 
-from tests.support import ROOT, timeouts
-from tests.support.chaos.operators.machines import unsupported_reason
+from tests.campaign.runs import Run
+from tests.support.chaos.partition import PartitionedPair
 from tests.support.clock import IN_REAL_TIME
-from tests.support.docs.report import commit, machine, write_section
 from tests.support.rigs.bmc import missing_program
+from tests.support.rigs.namespace_cluster import in_box
 
 SCENARIOS = {
-    "plug": "the secondary host loses power",
-    "freeze": "all processes of the secondary host are frozen",
-    "link": "the replication link is cut",
-    "switch": "the same, and both BMCs fail until after the delay",
+    "plug": "The secondary host loses power",
+    "freeze": "All processes of the secondary host are frozen",
+    "link": "The replication link is cut",
+    "switch": "The same, and both BMCs fail until after the delay",
 }
-TIMES = 10  # in the campaign
 DELAY = 10  # s; the default of --fence-delay
 FENCE_TIME = 5.0  # s for the peer timeout, the fence and the guest's next reply
 
 
 @pytest.fixture(autouse=True)
-def _require_namespaces() -> None:
-    if reason := unsupported_reason() or missing_program():
+def _require_bmc() -> None:
+    if reason := missing_program():
         pytest.skip(reason)
-
-
-def run(directory: Path, scenario: str, times: int, delay: float, *options: str) -> list[dict[str, Any]]:
-    """Run a scenario several times in new namespaces, and check each result."""
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "tests.support.chaos.partition",
-            str(directory / "s"),
-            scenario,
-            f"--times={times}",
-            f"--delay={delay}",
-            *options,
-        ],
-        env={"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"},
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr[-4000:]
-    result = json.loads(done.stdout)
-    assert result["violations"] == []
-    for one in result["results"]:
-        check(scenario, one)
-    found: list[dict[str, Any]] = result["results"]
-    return found
 
 
 def check(scenario: str, result: dict[str, Any]) -> None:
@@ -80,28 +43,29 @@ def check(scenario: str, result: dict[str, Any]) -> None:
 # The delay is long where the secondary must win, even on a busy machine, and short where the test waits for it.
 @pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "delay"), [("freeze", 0.1), ("link", 600)])
-@pytest.mark.expiring(*timeouts.ALL)  # hosts freeze, and links drop packets
+@in_box(TEST_TIMEOUTS="product")  # hosts freeze, and links drop packets
 def test_partition_leaves_one_host_that_serves_the_guest(
     tmp_path_factory: pytest.TempPathFactory, scenario: str, delay: float
 ) -> None:
-    (result,) = run(tmp_path_factory.mktemp("s"), scenario, 1, delay, f"--peer-timeout={IN_REAL_TIME}")
-    assert result["home"] == "a"
+    with PartitionedPair(tmp_path_factory.mktemp("s"), 1, delay, IN_REAL_TIME) as hosts:
+        result = hosts.run(scenario)
+    check(scenario, result)
+    assert (result["home"], hosts.violations) == ("a", [])
 
 
 @pytest.mark.campaign
-def test_partition_repeated_ten_times_never_leaves_two_copies(tmp_path_factory: pytest.TempPathFactory) -> None:
-    rows = []
-    for scenario, text in SCENARIOS.items():
-        results = run(tmp_path_factory.mktemp("s"), scenario, TIMES, DELAY)
-        outages = sorted(result["outage_s"] for result in results if result["left"])
-        if scenario in ("plug", "freeze"):  # timing is checked only here, where no other tests load the machine
-            assert outages[-1] < DELAY + FENCE_TIME, results
-        stayed = sum(result["left"] == [result["home"]] for result in results)
-        times = f"{outages[len(outages) // 2]} s | {outages[-1]} s" if outages else "|"
-        rows.append(f"| {text} | {TIMES} | {stayed} | {len(outages) - stayed} | {TIMES - len(outages)} | {times} |")
-    write_section(
-        "partition",
-        f"{dt.datetime.now(dt.UTC).date()}, {commit()}. Machine: {machine()}.\n\n"
-        "| scenario | runs | primary left | secondary left | both off | median outage | longest outage |\n"
-        "|---|---:|---:|---:|---:|---:|---:|\n" + "\n".join(rows) + "\n",
-    )
+@in_box(TEST_TIMEOUTS="product")
+def test_repeated_partitions_never_leave_two_copies(tmp_path_factory: pytest.TempPathFactory) -> None:
+    with Run("partition") as run, PartitionedPair(tmp_path_factory.mktemp("s"), run.options.seed, DELAY, "") as hosts:
+        hosts.violations = run.violations
+        for _ in run.rounds(itertools.count()):
+            for scenario, text in SCENARIOS.items():
+                result, counts = hosts.run(scenario), run.counts[text]
+                with run.round(scenario):
+                    check(scenario, result)
+                    assert scenario not in ("plug", "freeze") or result["outage_s"] < DELAY + FENCE_TIME, result
+                if not result["left"]:
+                    counts["both off"] += 1
+                    continue
+                counts["primary left" if result["left"] == [result["home"]] else "secondary left"] += 1
+                counts["longest outage in s"] = max(counts["longest outage in s"], result["outage_s"])

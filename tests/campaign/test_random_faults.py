@@ -6,7 +6,9 @@ Timing depends on the scheduler, so a failure may not reproduce. The failure mes
 from __future__ import annotations
 
 import errno
+import itertools
 import random
+import shutil
 import time
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +21,7 @@ from checkpointd.secondary.machine.events import ProtocolFault
 from checkpointd.util import failpoints
 from checkpointd.wire import messages
 from checkpointd.wire.frames import Kind
+from tests.campaign.runs import Run
 from tests.support.rigs.pair import MS, Engine, Guest, Secondary, Table, pair_in
 from tests.support.rigs.proxy import Proxy
 
@@ -47,36 +50,46 @@ class FaultInjector:
             table.replace(name, call)
 
     def inject(self, guest: Guest, secondary: Secondary, engine: Engine, proxies: tuple[Proxy, Proxy]) -> None:
-        kinds = ("cut", "calls", "gate", "ship", "lose acks", "mute", "balloon", "fault", "full copy")
+        kinds = (
+            "cut link",
+            "failed hypercalls",
+            "blocked frame",
+            "failed send",
+            "lost acks",
+            "lost messages",
+            "balloon",
+            "protocol fault",
+            "full copy",
+        )
         what = self._random.choice(kinds)
         self.injected.append(what)
         driver, acks = secondary.driver(guest), secondary.acks(guest)
         match what:
-            case "cut":
+            case "cut link":
                 proxy = self._random.choice(proxies)
                 proxy.cut()
                 self._wait()
                 proxy.heal()
-            case "calls":
+            case "failed hypercalls":
                 self._flaky = self._random.choice([0.005, 0.02, 0.1])
                 self._wait()
                 self._flaky = 0.0
-            case "gate":
+            case "blocked frame":
                 kind = self._random.choice(list(Kind))
                 engine.gate.hold(lambda header: header.kind is kind)
                 self._wait()
                 engine.gate.let_go()
-            case "ship":
+            case "failed send":
                 point = self._random.choice(["send.frame", "send.end"])
                 failpoints.arm(f"{point}@{self._random.randrange(1, 5)}=fail")
-            case "lose acks" | "mute":
-                acks.lose, acks.mute = what == "lose acks", what == "mute"
+            case "lost acks" | "lost messages":
+                acks.lose, acks.mute = what == "lost acks", what == "lost messages"
                 self._wait()
             case "balloon":
                 pages = self._random.sample(range(1, guest.info.nr_pfns), 60)
                 toolstack.balloon_out(guest.info, pages)
                 toolstack.balloon_in(guest.info, pages[: self._random.randrange(60)])
-            case "fault":
+            case "protocol fault":
                 secondary.service._server.post(
                     lambda: driver.handle(ProtocolFault(driver.machine.session.number or 0, "injected"))
                 )
@@ -88,10 +101,18 @@ class FaultInjector:
         time.sleep(self._random.random() * 0.4)
 
 
-@pytest.mark.parametrize("seed", range(1, 9))
-def test_replica_after_random_faults_equals_the_guest(tmp_path: Path, seed: int) -> None:
-    injector = FaultInjector(seed)
-    with pair_in(tmp_path) as pair:
+def test_replica_after_random_faults_equals_the_guest(tmp_path_factory: pytest.TempPathFactory) -> None:
+    with Run("random-faults") as run:
+        for seed in run.rounds(itertools.count(run.options.seed)):
+            injector, directory = FaultInjector(seed), tmp_path_factory.mktemp("r")
+            with run.round(seed):
+                inject_and_compare(directory, injector)
+            run.counts["Faults"].update(injector.injected)
+            shutil.rmtree(directory)
+
+
+def inject_and_compare(directory: Path, injector: FaultInjector) -> None:
+    with pair_in(directory) as pair:
         guest = pair.guest("dirty:700@20", 8 * MIB)
         secondary = pair.secondary()
         control, bulk = secondary.ports

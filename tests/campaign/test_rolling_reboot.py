@@ -1,23 +1,14 @@
-"""Three hosts with six guests go through the maintenance of docs/guide/cluster.md, with slow syncs.
-
-    deploy/test --campaign tests/campaign/test_rolling_reboot.py
-
-writes each guest's unprotected time to the campaign report.
-"""
+"""Three hosts with six guests go through the maintenance of docs/guide/cluster.md, with slow syncs."""
 
 from __future__ import annotations
 
-import datetime as dt
 import itertools
-import os
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
-from tests.support.docs.report import commit, machine, write_section
+from tests.campaign.runs import Run, table
 from tests.support.rigs.maintenance import MaintainedCluster
 from tests.support.rigs.namespace_cluster import in_box
 
@@ -26,38 +17,51 @@ INTERVAL = "--interval=1s"  # three hosts share the CPUs of one machine
 DISKS = ("2TiB", *["64MiB"] * 5)
 
 
-@contextmanager
-def measured(cluster: MaintainedCluster, procedure: str, rows: list[str]) -> Iterator[None]:
-    """Check the guests after the block, and add its row to `rows` and to the report."""
+def reboot_each(cluster: MaintainedCluster) -> None:
+    for host in cluster.hosts:
+        cluster.shut_down(host)
+        cluster.boot(host)
+        cluster.run(host, "status", "--wait", "protected")
+
+
+def drain_and_reboot(cluster: MaintainedCluster) -> None:
+    alpha = cluster.hosts[0]
+    cluster.run(alpha, "drain", "alpha")
+    cluster.shut_down(alpha)
+    cluster.boot(alpha)
+    cluster.run(alpha, "undrain", "alpha", "--wait")
+
+
+def reboot_without_waiting(cluster: MaintainedCluster) -> None:
+    for host in reversed(cluster.hosts):
+        cluster.shut_down(host)
+        cluster.boot(host)
+
+
+PROCEDURES = {
+    "`reboot` of each host": reboot_each,
+    "`drain`, `reboot` and `undrain` of alpha": drain_and_reboot,
+    "`reboot` of each, without waiting for protection": reboot_without_waiting,
+}
+
+
+def measure(cluster: MaintainedCluster, procedure: str) -> list[str]:
+    """Run a procedure, check the guests, and return its row of the report."""
     began = time.time()
     for guest in cluster.guests:
         guest.client.longest_wait = 0.0
-    yield
+    PROCEDURES[procedure](cluster)
     cluster.assert_undisturbed()
     periods = [cluster.unprotected_periods(guest, began) for guest in cluster.guests]
-    cells = " | ".join(f"{sum(each):.0f} ({max(each, default=0):.0f})" for each in periods)
+    cells = (f"{sum(each):.0f} ({max(each, default=0):.0f})" for each in periods)
     wait = max(guest.client.longest_wait for guest in cluster.guests)
-    rows.append(f"| {procedure} | {time.time() - began:.0f} | {cells} | {wait:.1f} | {os.getloadavg()[1]:.0f} |\n")
-    heads = [
-        "procedure",
-        "duration",
-        *(each.name for each in cluster.guests),
-        "longest wait of a client",
-        "load average",
-    ]
-    replies = sum(guest.client.answered for guest in cluster.guests)
-    write_section(
-        "rolling-reboot",
-        f"{dt.datetime.now(dt.UTC).date()}, {commit()}, {replies:,} replies checked. Machine: {machine()}.\n\n"
-        f"| {' | '.join(heads)} |\n{'|---' * len(heads)}|\n{''.join(rows)}",
-    )
+    return [procedure, f"{time.time() - began:.0f}", *cells, f"{wait:.1f}"]
 
 
 @pytest.mark.campaign
 @in_box(TEST_TIMEOUTS="product")
 def test_rolling_reboot_serves_every_client_and_loses_no_memory(short_tmp_path: Path) -> None:
-    rows: list[str] = []
-    with MaintainedCluster(short_tmp_path) as cluster:
+    with Run("rolling-reboot") as run, MaintainedCluster(short_tmp_path) as cluster:
         for (owner, standby), size in zip(itertools.permutations(cluster.hosts, 2), DISKS, strict=True):
             cluster.add_guest(
                 owner, "--standby", standby.name, "--no-wait", INTERVAL, disk=("--disk", size, "--disk-data", DATA)
@@ -65,18 +69,9 @@ def test_rolling_reboot_serves_every_client_and_loses_no_memory(short_tmp_path: 
         cluster.assert_undisturbed()
         cluster.limit_syncs(SYNC_RATE)
 
-        with measured(cluster, "`reboot` of each host", rows):
-            for host in cluster.hosts:
-                cluster.shut_down(host)
-                cluster.boot(host)
-                cluster.run(host, "status", "--wait", "protected")
-        with measured(cluster, "`drain`, `reboot` and `undrain` of alpha", rows):
-            alpha = cluster.hosts[0]
-            cluster.run(alpha, "drain", "alpha")
-            cluster.shut_down(alpha)
-            cluster.boot(alpha)
-            cluster.run(alpha, "undrain", "alpha", "--wait")
-        with measured(cluster, "`reboot` of each, without waiting for protection", rows):
-            for host in reversed(cluster.hosts):
-                cluster.shut_down(host)
-                cluster.boot(host)
+        heads, rows = ["procedure", "duration", *(each.name for each in cluster.guests), "longest wait of a client"], []
+        for procedure in run.rounds(PROCEDURES):
+            rows.append(measure(cluster, procedure))
+            run.details = table(heads, rows)
+        run.counts["Procedures"].update({"passed": len(rows), "not run": len(PROCEDURES) - len(rows)})
+        run.counts["Checked"]["replies"] = sum(guest.client.answered for guest in cluster.guests)

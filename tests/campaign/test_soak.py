@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import statistics
 import time
+from dataclasses import astuple
 from pathlib import Path
 
 import pytest
 
 from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.rig import Daemon, Rig
+from tests.campaign.runs import Run, table
 from tests.support import clock
-from tests.support.docs.report import commit, machine, write_section
 from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of
 from tests.support.processes import TIMEOUT
 from tests.support.rigs.fork_server import executing
@@ -20,10 +21,11 @@ KV, DIRTY = 4, 5  # domids
 INTERVAL_MS = 20
 CLIENTS = 4  # of the kv guest; each waits for its reply, which takes an epoch
 SEED = 20141
+SHORT, LONG = 200, 10_000  # epochs
 SAMPLE_EVERY = 0.25  # s
 # Share of the run in which queues, arenas and allocators are still growing.
 WARM_UP = 0.3
-# Between the middle and the end of a run. The long run detects a leak of 600 bytes per epoch.
+# Between the middle and the end of a run. A LONG run detects a leak of 600 bytes per epoch.
 GROWTH_MAX_KIB = 2048
 
 
@@ -55,12 +57,18 @@ class Sampler:
         )
 
 
-@pytest.mark.parametrize(
-    "epochs",
-    [pytest.param(200, marks=pytest.mark.slow), pytest.param(10_000, marks=pytest.mark.campaign)],
-    ids=["short", "long"],
-)
-def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
+@pytest.mark.slow
+def test_short_soak_keeps_resource_usage_flat(tmp_path: Path) -> None:
+    soak(tmp_path, None)
+
+
+@pytest.mark.campaign
+def test_soak_keeps_resource_usage_flat(tmp_path: Path) -> None:
+    with Run("soak") as run:
+        soak(tmp_path, run)
+
+
+def soak(tmp_path: Path, run: Run | None) -> None:
     with executing(), Rig(tmp_path) as rig:
         rig.environment |= clock.environment(tmp_path)
         kv = rig.guest(KV, "--memory", "16MiB")
@@ -83,7 +91,7 @@ def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
         try:
             first = [status_of(rig, primary)["acked_epoch"] for primary in primaries]
             done, progressed = [0] * len(primaries), began
-            while min(done) < epochs:
+            while min(done) < SHORT or (run and run.remaining > 0):
                 assert time.monotonic() - progressed < TIMEOUT, f"no progress after {done} epochs"
                 before = min(done)
                 time.sleep(SAMPLE_EVERY)
@@ -92,7 +100,6 @@ def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
                 done = [status["acked_epoch"] - start for status, start in zip(statuses, first, strict=True)]
                 if min(done) > before:
                     progressed = time.monotonic()
-            seconds = time.monotonic() - began
         finally:
             reports = [load.stop() for load in loads]
             for transport in transports:
@@ -100,45 +107,21 @@ def test_soak_resource_usage_stays_flat(tmp_path: Path, epochs: int) -> None:
         assert not [text for report in reports for text in report.violations]
         answered = sum(report.answered for report in reports)
         assert answered > 0
-        long = epochs >= 10_000
-        if long:
-            write_section("soak", _report(sampler, done, seconds, answered))
+        if run:
+            run.counts["Checked"].update({"epochs of each guest": min(done), "replies": answered})
+            run.details = _report(sampler)
         for name in sampler.samples:
             growth = sampler.growth(name)
             assert growth.anonymous_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
-            if long:  # by then the audit has touched every page of the replicas
+            if min(done) >= LONG:  # by then the audit has touched every page of the replicas
                 assert growth.rss_kib <= GROWTH_MAX_KIB, f"{name}: {growth}"
             assert growth.descriptors <= 0, f"{name}: {growth}"
             assert growth.threads <= 0, f"{name}: {growth}"
 
 
-def _report(sampler: Sampler, done: list[int], seconds: float, answered: int) -> str:
+def _report(sampler: Sampler) -> str:
     rows = []
     for name, samples in sampler.samples.items():
-        growth = sampler.growth(name)
-        start, end = samples[int(len(samples) * WARM_UP)], samples[-1]
-        rows.append(
-            f"| {name} | {start.rss_kib} | {end.rss_kib} | {growth.rss_kib:+d} "
-            f"| {end.anonymous_kib} | {growth.anonymous_kib:+d} "
-            f"| {start.descriptors} | {max(s.descriptors for s in samples)} | {end.descriptors} "
-            f"| {start.threads} | {end.threads} |\n"
-        )
-    return (
-        f"Commit {commit()}; {machine()}; seed {SEED}.\n\n"
-        f"Two guests, kv with {CLIENTS} busy clients and `dirty:300@20`, {done[0]} and {done[1]} epochs of "
-        f"{INTERVAL_MS} ms in {seconds:.0f} s; {answered} requests answered, no violation.\n"
-        f"Measured after a warm-up of {WARM_UP:.0%} of the run. Growth is the difference between the medians of the "
-        f"two halves of the remainder.\n\n"
-        "| process | RSS at start, KiB | at end | growth | anonymous at end | growth "
-        "| descriptors at start | max | at end | threads at start | at end |\n"
-        "|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n" + "".join(rows) + "\n"
-        "Anonymous memory after each tenth of the run, KiB. A leak rises steadily; a queue peak is one step.\n\n"
-        + "".join(
-            f"- {name}: {', '.join(str(sample.anonymous_kib) for sample in _tenths(samples))}\n"
-            for name, samples in sampler.samples.items()
-        )
-    )
-
-
-def _tenths(samples: list[ResourceUsage]) -> list[ResourceUsage]:
-    return [samples[len(samples) * tenth // 10 - 1] for tenth in range(1, 11)]
+        values = zip(astuple(samples[-1]), astuple(sampler.growth(name)), strict=True)
+        rows.append([name, *(f"{last} ({growth:+d})" for last, growth in values)])
+    return table(["process", "RSS, KiB", "anonymous, KiB", "descriptors", "threads"], rows)

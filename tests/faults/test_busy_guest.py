@@ -20,8 +20,8 @@ from tests.support.chaos.kills import EpochScenario, Report, Scenario
 from tests.support.clock import NEVER_NS
 from tests.support.processes import TIMEOUT, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire
+from tests.support.rigs.embedded_hosts import NAME, two_hosts
 from tests.support.rigs.installation import FAILOVER_STATES, Installation, resume
-from tests.support.rigs.switchover import NAME, two_hosts
 
 pytestmark = pytest.mark.slow
 
@@ -157,15 +157,15 @@ def test_kill_during_a_long_suspend_violates_no_guarantee(
 
 @pytest.mark.parametrize("mode", ["remus", "colo"])
 def test_throttled_guest_is_switched_over(short_tmp_path: Path, mode: str) -> None:
-    with two_hosts(short_tmp_path) as (source, target, address, client):
-        source.boot(address, 2 << 20, *SMALL.arguments)
-        target.serve().ready()
-        primary = source.protect(target, *SMALL.options, "--mode", mode)
+    with two_hosts(short_tmp_path) as (source, target):
+        client = source.client()
+        source.boot(*SMALL.arguments)
+        target.start_secondary()
+        primary = source.start_primary(target, *SMALL.options, "--mode", mode)
         primary.state("protected")
         wait_throttled(source)
         client.set("unsaved", "in memory")
-        code, output = source.command("switchover", NAME, "--to", "localhost")
-        assert code == 0, output
+        source.do("switchover", NAME, "--to", "localhost")
         assert primary.wait() == 0
         assert (source.domain, target.runs_guest) == (None, True)
         assert client.get("unsaved").value == "in memory"

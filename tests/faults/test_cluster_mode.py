@@ -16,7 +16,7 @@ from checkpointd.daemon.agent_wake import WakeListener
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Request
 from checkpointd.ha import permits, requests
-from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.ha.ownership import PeerAddress
 from checkpointd.ha.term import Cause, TermRecord, host_id
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.domain_info import ArbiterKind
@@ -25,6 +25,7 @@ from checkpointd.wire.keys import KeyStore
 from deploy.demos import embedded
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support import timeouts
+from tests.support.clock import NEVER
 from tests.support.fakes.local_host import POLL
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, wait_for_last_messages
@@ -42,14 +43,9 @@ class Member(Host):
         self.key = self.keys.own().public
         self.id = host_id(self.key.decode())
         self.endpoint = PeerAddress("127.0.0.1", self.ports["control"], self.key.decode(), self.ports["bulk"])
-        self.records = self.hypervisor.records(directory / "state")
-
-    @property
-    def record(self) -> Ownership:
-        return self.records.load(UUID)
 
     def run_secondary(self, faults: str = "") -> Daemon:
-        secondary = self.secondary("--namespace", self.namespace, faults=faults).ready()
+        secondary = self.start_secondary(faults, NEVER)
         self.command("secondary", POLL)
         return secondary
 

@@ -198,9 +198,9 @@ def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tm
         until(has_spilled, "spilled epochs")
         assert "protected ->" not in primary.log.read_text()
         Scenario(plan, on, report).kill(MACHINE)
-        epochs = wait_failover(on)
-        assert epochs is not None
-        assert not on.prove_replica(epochs.epoch)
+        status = wait_failover(on)
+        assert status is not None
+        assert not on.prove_replica(status["committed_epoch"])
         assert not on.prove_guest("secondary")
 
 

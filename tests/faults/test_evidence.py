@@ -152,7 +152,7 @@ def test_peer_without_a_current_record_objects_to_a_boot(hosts: Hosts) -> None:
 def test_secondary_that_never_had_a_session_does_not_block_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest = alpha.boot()
-    primary = alpha.start("primary", "primary", *alpha.primary_arguments(beta), "--no-metrics").ready()
+    primary = alpha.start_primary(beta).ready()
     alpha.shut_down(guest)
     primary.wait()
     beta.start_secondary()

@@ -23,7 +23,8 @@ from tests.support.chaos.kill_plans import (
     steady,
 )
 from tests.support.chaos.kills import run_plan
-from tests.support.oracles.kv_history import Reply, surviving_history, unexplained_replies
+from tests.support.oracles.kv_history import surviving_history, unexplained_replies
+from tests.support.rigs.kv_clients import Reply
 
 SEED = 41
 
@@ -83,10 +84,10 @@ def test_history_oracle_detects_unexplained_replies() -> None:
     first = (0, {1: b"a 1 set k v", 2: b"b 1 set k w", 3: b"a 2 get k"})
     second = (2, {3: b"b 2 get k"})
     history = surviving_history([first, second])
-    assert unexplained_replies([Reply(b"a 1", 1), Reply(b"b 1", 2), Reply(b"b 2", 3)], history) == []
-    assert len(unexplained_replies([Reply(b"a 2", 3)], history)) == 1
-    assert len(unexplained_replies([Reply(b"b 2", 4)], history)) == 1
-    assert unexplained_replies([Reply(b"a 2", 3)], surviving_history([first])) == []
+    assert unexplained_replies([Reply("a 1", 1), Reply("b 1", 2), Reply("b 2", 3)], history) == []
+    assert len(unexplained_replies([Reply("a 2", 3)], history)) == 1
+    assert len(unexplained_replies([Reply("b 2", 4)], history)) == 1
+    assert unexplained_replies([Reply("a 2", 3)], surviving_history([first])) == []
 
 
 @pytest.mark.slow

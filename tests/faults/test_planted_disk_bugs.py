@@ -23,8 +23,8 @@ from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import BytesLike, Header
 from deploy.demos.replay import _newest, disk_step, replay
 from tests.support import planted_merge
-from tests.support.oracles.kv_history import Overwriter
 from tests.support.processes import until
+from tests.support.rigs.kv_clients import Overwriter
 from tests.support.rigs.pair import Guest, Pair, Secondary, disk_bytes
 
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine

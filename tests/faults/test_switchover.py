@@ -18,10 +18,11 @@ from checkpointd.util.errors import OwnershipError, UsageError, WrongHostError
 from checkpointd.util.proc import boot_id
 from deploy.demos import embedded
 from deploy.demos.replay import replay
+from tests.support.chaos.switchover_kills import ENGINE, SOURCE, START_FAILS, TARGET, interrupt
 from tests.support.clock import ON_REQUEST_NS
 from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, expire
-from tests.support.rigs.switchover import ENGINE, NAME, START_FAILS, TARGET, UUID, interrupt, two_hosts
+from tests.support.rigs.embedded_hosts import NAME, UUID, two_hosts
 
 METER = Path(__file__).parents[1] / "support" / "disk_meter"
 DISK = 64 << 20  # bytes
@@ -29,12 +30,12 @@ DISK = 64 << 20  # bytes
 
 def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regions(tmp_path: Path) -> None:
     meter = tmp_path / "meter"
-    with two_hosts(tmp_path) as (source, target, address, client):
-        source.boot(address, DISK, "--disk-data", f"{DISK >> 21}MiB")
+    with two_hosts(tmp_path) as (source, target):
+        client = source.client()
+        source.boot("--disk-data", f"{DISK >> 21}MiB", disk=f"{DISK >> 20}MiB")
         for host in (source, target):
             host.environment |= {"PYTHONPATH": str(METER), "DISK_METER": str(meter), "DISK_METER_PLANT": ""}
-        for secondary in [source.serve(), target.serve()]:
-            secondary.ready()
+            host.start_secondary()
         read = []  # bytes that the daemons of both hosts have read from the volumes, for each resync
         for turn in range(1, 4):
             if turn != 2:  # one session has no disk write at all
@@ -42,7 +43,7 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
                 client.save(f"unprotected{turn}")
             meter.write_text("")
             mode = ("--mode", "colo") if turn == 2 else ()  # the third primary inherits it
-            primary = source.protect(target, *mode)
+            primary = source.start_primary(target, *mode)
             primary.state("protected")
             lines = map(str.split, meter.read_text().splitlines())
             read.append(sum(int(nbytes) for what, nbytes in lines if what == "read"))
@@ -50,17 +51,16 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             if turn != 2:
                 client.save("n")
             if turn == 1:
-                assert source.command("switchover", NAME, "--to", "192.0.2.1")[0] == UsageError.exit_code
-                assert target.command("switchover", NAME)[0] == WrongHostError.exit_code
+                assert source.run("switchover", NAME, "--to", "192.0.2.1").returncode == UsageError.exit_code
+                assert target.run("switchover", NAME).returncode == WrongHostError.exit_code
             other_directory = ("--state-dir", str(tmp_path / "unused")) if turn == 1 else ()
-            code, output = source.command("switchover", NAME, "--to", "localhost", *other_directory)
-            assert (code, primary.wait()) == (0, 0)
+            output = source.do("switchover", NAME, "--to", "localhost", *other_directory)
+            assert primary.wait() == 0
             assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
             assert "(paused for " in output
             assert f"checkpointd primary {NAME} --secondary " in output
             if turn == 1:
-                repeated = source.command("switchover", NAME, "--to", "localhost")
-                assert (repeated[0], "already on localhost" in repeated[1]) == (0, True), repeated
+                assert "already on localhost" in source.do("switchover", NAME, "--to", "localhost")
             assert source.domain is None
             assert target.runs_guest
             assert (source.record.copy, source.handover) == (Copy.STALE, None)
@@ -76,28 +76,28 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
 @pytest.mark.slow
 def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_path: Path) -> None:
     pages = 6000  # of 8192
-    with two_hosts(tmp_path) as (alpha, beta, address, client):
-        alpha.boot(address, 1 << 20, "--memory", "32MiB")
-        secondary, first = alpha.serve(), alpha.hypervisor.find(uuid=UUID)
-        beta.serve()
+    with two_hosts(tmp_path) as (alpha, beta):
+        client = alpha.client()
+        alpha.boot("--memory", "32MiB", disk="1MiB")
+        secondary, first = alpha.start_secondary(), alpha.hypervisor.find(uuid=UUID)
+        beta.start_secondary()
         loaded = client.request("load", f"{pages}@10").step + pages
         until(lambda: toolstack.query(first).step > loaded, "the load")
         client.request("load", "0")
         # These pages get other frames, and so are retained at the wrong pfns.
         assert toolstack.balloon_out(first, range(7000, 7040)) == 40
         assert toolstack.balloon_in(first, range(7000, 7020)) == 20
-        primary = alpha.protect(beta, "--compression", "off")
+        primary = alpha.start_primary(beta, "--compression", "off")
         primary.state("protected")
         assert alpha.status("primary")["sent_bytes"] > (pages - 40) * 4096
-        secondary.ready()
-        assert (alpha.command("switchover", NAME)[0], primary.wait()) == (0, 0)
+        assert (alpha.run("switchover", NAME).returncode, primary.wait()) == (0, 0)
 
         # The retained pages become outdated in each way: written, removed, and zeroed.
         second = beta.hypervisor.find(uuid=UUID)
         client.incr("n")
         assert toolstack.balloon_out(second, range(4000, 5200)) == 1200
         assert toolstack.balloon_in(second, range(4000, 4020)) == 20
-        beta.protect(alpha, "--compression", "off").state("protected")
+        beta.start_primary(alpha, "--compression", "off").state("protected")
         secondary.state("standby")
         status = beta.status("primary")
         assert status["sent_bytes"] - status["disks"]["sent_bytes"] < 50 * 4096
@@ -116,10 +116,11 @@ def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_pa
 
 @pytest.mark.parametrize("mode", ["remus", pytest.param("colo", marks=pytest.mark.slow)])
 def test_owner_without_its_state_directory_yields_and_the_history_names_the_cause(tmp_path: Path, mode: str) -> None:
-    with two_hosts(tmp_path) as (source, target, address, client):
-        source.boot(address, 2 << 20)
-        target.serve()
-        primary = source.protect(target, "--mode", mode)
+    with two_hosts(tmp_path) as (source, target):
+        client = source.client()
+        source.boot()
+        target.start_secondary()
+        primary = source.start_primary(target, "--mode", mode)
         primary.state("protected")
         until(lambda: mode == "remus" or source.status("primary")["colo"]["mode"] == "colo", "the mode")
         (source.directory / "state").rename(tmp_path / "lost")
@@ -129,19 +130,20 @@ def test_owner_without_its_state_directory_yields_and_the_history_names_the_caus
         assert primary.wait() == 0
         assert (source.domain, client.incr("n").value) == (None, "2")
         assert target.record.yield_since_boot(boot_id())
-        until(lambda: "unfit: The state" in " ".join(target.command("history")[1].split()), "the cause")
+        until(lambda: "unfit: The state" in " ".join(target.run("history").stdout.split()), "the cause")
 
 
 @pytest.mark.slow
 def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its_protection(tmp_path: Path) -> None:
-    with two_hosts(tmp_path) as (source, target, address, client):
-        source.boot(address, 2 << 20)
-        target.serve(START_FAILS)
-        source.protect(target).state("protected")
+    with two_hosts(tmp_path) as (source, target):
+        client = source.client()
+        source.boot()
+        target.start_secondary(START_FAILS)
+        source.start_primary(target).state("protected")
         client.incr("n")
-        code, output = source.command("switchover", NAME)
-        assert code == OwnershipError.exit_code
-        assert "the guest stays on this host" in output
+        done = source.run("switchover", NAME)
+        assert done.returncode == OwnershipError.exit_code
+        assert "the guest stays on this host" in done.stdout
         assert client.incr("n").value == "2"
         client.save("n")
         until(lambda: source.status("primary").get("state") == "protected", "protection")
@@ -156,23 +158,23 @@ def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its
 def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_force(
     tmp_path: Path, restart: bool
 ) -> None:
-    with two_hosts(tmp_path) as (source, target, address, client):
-        source.boot(address, 2 << 20)
-        secondary = target.serve("secondary.handover=kill")
-        primary = source.protect(target)
+    with two_hosts(tmp_path) as (source, target):
+        client = source.client()
+        source.boot()
+        secondary = target.start_secondary("secondary.handover=kill")
+        primary = source.start_primary(target)
         primary.state("protected")
         client.incr("n")
         send_command(source.entries("primary")[0], requests.Switchover())
         secondary.wait()
         assert primary.stop() == 1
         if restart:
-            primary = source.protect(target, "--on-peer-loss", "fence", "--fence-command", "true")
+            primary = source.start_primary(target, "--on-peer-loss", "fence", "--fence-command", "true")
             primary.state("handed-over")
             clock_of(primary).advance()
-        assert source.command("standalone", NAME)[0] == UsageError.exit_code
+        assert source.run("standalone", NAME).returncode == UsageError.exit_code
         assert not source.runs_guest
-        code, output = source.command("standalone", NAME, "--force")
-        assert code == 0
+        output = source.do("standalone", NAME, "--force")
         assert "has not run the guest since the switchover" in output
         assert client.incr("n").value == "2"
         assert source.handover is None
@@ -181,7 +183,7 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("point", "victim", "owner"),
-    [("primary.handover-stored", ENGINE, "beta"), ("secondary.after-term", TARGET, "alpha")],
+    [("primary.handover-stored", ENGINE, TARGET), ("secondary.after-term", TARGET, SOURCE)],
 )
 def test_interrupted_switchover_leaves_one_guest_and_loses_nothing(
     tmp_path: Path, point: str, victim: str, owner: str

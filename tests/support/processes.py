@@ -17,21 +17,28 @@ from checkpointd.util.proc import HostIdentity, ProcessWatch
 # s; default for events that should take milliseconds, with margin for an overloaded machine
 TIMEOUT = 60.0
 # s between two polls: the initial value, and the upper bound of the backoff
-POLL_INTERVAL, MAX_POLL_INTERVAL = 0.002, 0.02
+POLL = POLL_INTERVAL, MAX_POLL_INTERVAL = 0.002, 0.02
 
 
 class WaitTimeoutError(Exception):
     """A wait has timed out."""
 
 
-def until(condition: Callable[[], object], description: str, timeout: float = TIMEOUT) -> None:
-    """Poll until the condition is true. Only for conditions that have no event to wait on."""
-    deadline, wait = time.monotonic() + timeout, POLL_INTERVAL
+def becomes_true(condition: Callable[[], object], timeout: float, poll: tuple[float, float] = POLL) -> bool:
+    """Poll for at most `timeout` s, and return whether the condition has become true."""
+    deadline, (wait, longest) = time.monotonic() + timeout, poll
     while not condition():
         if time.monotonic() > deadline:
-            raise WaitTimeoutError(f"{description}: not within {timeout:.0f} s")
+            return False
         time.sleep(wait)
-        wait = min(1.1 * wait, MAX_POLL_INTERVAL)
+        wait = min(1.1 * wait, longest)
+    return True
+
+
+def until(condition: Callable[[], object], description: str, timeout: float = TIMEOUT) -> None:
+    """Poll until the condition is true. Only for conditions that have no event to wait on."""
+    if not becomes_true(condition, timeout):
+        raise WaitTimeoutError(f"{description}: not within {timeout:.0f} s")
 
 
 def wait_exited(process: HostIdentity, timeout: float = TIMEOUT) -> None:

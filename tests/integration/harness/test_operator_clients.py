@@ -23,11 +23,11 @@ def test_clients_with_two_running_guests_detect_a_split_brain(tmp_path: Path) ->
         here, there = rig.udp_port(), rig.udp_port()
         guest(rig, 4, here)
         seen = clients(here, there)
-        until(lambda: seen.replies > 50, "replies of the first guest")
+        until(lambda: seen.history.replies > 50, "replies of the first guest")
         assert seen.violations() == []
         guest(rig, 5, there)
         until(lambda: any("split brain" in text for text in seen.violations()), "the detection of the second guest")
-        seen.close(guest_replies=True)
+        seen.close()
 
 
 def test_clients_after_a_guest_restart_detect_lost_writes(tmp_path: Path) -> None:
@@ -35,9 +35,9 @@ def test_clients_after_a_guest_restart_detect_lost_writes(tmp_path: Path) -> Non
         here, unused = rig.udp_port(), rig.udp_port()
         old = guest(rig, 4, here)
         seen = clients(here, unused)
-        until(lambda: seen.replies > 200, "some writes")
+        until(lambda: seen.history.replies > 200, "some writes")
         old.kill()
         guest(rig, 4, here)
         until(lambda: any("vanished" in text for text in seen.violations()), "the detection of a lost write")
         until(lambda: any("went back" in text for text in seen.violations()), "the detection of the rollback")
-        seen.close(guest_replies=True)
+        seen.close()

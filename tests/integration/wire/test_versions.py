@@ -14,12 +14,12 @@ from checkpointd.wire.messages import EngineLost, EngineLostAck, GuestCondition,
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
 from checkpointd.wire.versions import VersionRange
+from tests.support.clock import NEVER
 from tests.support.processes import until
-from tests.support.rigs.switchover import NAME, UUID, Host, two_hosts
+from tests.support.rigs.embedded_hosts import NAME, UUID, Host, two_hosts
 
 NEXT = Path(__file__).parents[2] / "support" / "next_version"
 OLDEST, NEWEST = versions.SUPPORTED
-DISK = 2 << 20  # bytes
 
 pytestmark = pytest.mark.slow
 
@@ -30,30 +30,32 @@ def upgrade(host: Host, ahead: int = 1) -> None:
 
 
 def test_rolling_upgrade_keeps_the_guest_running_and_uses_the_highest_common_version(tmp_path: Path) -> None:
-    with two_hosts(tmp_path) as (old, new, address, client):
-        old.boot(address, DISK)
+    with two_hosts(tmp_path) as (old, new):
+        client = old.client()
+        old.boot()
         upgrade(new)
-        old_secondary, _ = old.serve(), new.serve()
+        old_secondary, _ = old.start_secondary(), new.start_secondary()
         for turn, (source, target) in enumerate([(old, new), (new, old)], 1):
-            source.protect(target).state("protected")
+            source.start_primary(target).state("protected")
             assert source.status("primary")["protocol"] == NEWEST
             assert client.incr("n").value == str(turn)
             client.save("n")
-            assert source.command("switchover", NAME)[0] == 0
+            assert source.run("switchover", NAME).returncode == 0
         old_secondary.stop()
         upgrade(old)
-        old.protect(new).state("protected")
+        old.start_primary(new).state("protected")
         assert old.status("primary")["protocol"] == NEWEST + 1
         assert client.incr("n").value == "3"
 
 
 @pytest.mark.campaign
 def test_primary_two_versions_ahead_exits_and_names_the_host_to_upgrade(tmp_path: Path) -> None:
-    with two_hosts(tmp_path) as (source, target, address, client):
-        source.boot(address, DISK)
-        target.serve()
+    with two_hosts(tmp_path) as (source, target):
+        client = source.client()
+        source.boot()
+        target.start_secondary()
         upgrade(source, 2)
-        primary = source.protect(target)
+        primary = source.start_primary(target)
         assert primary.wait() == RefusedError.exit_code
         assert f"this host supports {NEWEST + 1} to {NEWEST + 2}" in primary.tail()
         assert "Upgrade checkpointd on the secondary" in primary.tail()
@@ -63,10 +65,10 @@ def test_primary_two_versions_ahead_exits_and_names_the_host_to_upgrade(tmp_path
 def test_one_shot_and_supervisor_connections_of_the_next_version_fall_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with two_hosts(tmp_path) as (source, target, address, _), new_context() as context:
-        source.boot(address, DISK)
-        target.serve()
-        source.protect(target).state("protected")
+    with two_hosts(tmp_path) as (source, target), new_context() as context:
+        source.boot()
+        target.start_secondary(engine_restart=NEVER)
+        source.start_primary(target).state("protected")
         keys = KeyStore(tmp_path / "keys").own()
         endpoint = Endpoint("127.0.0.1", keys.public, target.ports["control"])
         session = int(target.status("secondary")["domains"][0]["session"], 16)

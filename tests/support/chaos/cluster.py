@@ -1,33 +1,21 @@
-"""Applies random faults to a cluster of three hosts, three etcd members and six guests with disks.
-
-    python -m tests.support.chaos.cluster DIRECTORY --faults 1000 --seed 1
-
-runs in new namespaces, logs each fault to stderr, and prints the result as JSON. Faults overlap. Each ends by itself: a
-host gets its power back, a link is repaired, a killed agent is restarted as systemd would do it. No command is used for
-recovery. After each round of faults, every guest must become protected and serve its client.
+"""Random faults of a cluster, each logged to stderr. Faults overlap, and each ends by itself: a host gets its power
+back, a link is repaired, a killed agent is restarted as systemd would do it. No command is used for recovery.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
 import random
 import signal
 import sys
 import time
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
-from typing import Any
 
-from tests.support.chaos.operators.machines import parse_in_box
-from tests.support.processes import command_line, until
-from tests.support.rigs.fork_server import forking
+from tests.support.processes import command_line, send_signal, until
 from tests.support.rigs.namespace_cluster import HOSTS, SETTLE_LIMIT, Cluster, Host, Repair
 
-GUESTS = 6
-COLO_GUESTS = (3, 4)  # their numbers; the others are in Remus mode
-ROUND = 25  # faults between two checks that all guests become protected
+COMMANDS = ("switchover", "drain", "undrain")
+OUTCOMES = ("completed", "without effect", "refused", "killed", "failed")
 CONCURRENT = 3  # faults at most
 MEAN_GAP = 1.0  # s between two faults
 SHORTEST, LONGEST = 0.2, 7.0  # s that a fault lasts: less and more than every heartbeat timeout
@@ -100,8 +88,8 @@ class Faults:
             return None
         pid = self._rng.choice(pids)
         log_line(f"{verb} on {host.name}: {command_line(pid)[-70:]}")
-        host.signal(pid, number)
-        return lambda: host.signal(pid, signal.SIGCONT)
+        send_signal(pid, number)
+        return lambda: send_signal(pid, signal.SIGCONT)
 
     def frozen_host(self) -> Repair | None:
         if (host := self._host()) is None:
@@ -168,7 +156,7 @@ class Faults:
         target = ("--to", self._rng.choice(HOSTS)) if self._rng.random() < 0.3 else ()
         arguments = ("switchover", self._rng.choice(self._cluster.guests).name, *target)
         log_line(f"{host.name}# {' '.join(arguments)}")
-        command = host.start("switchover", *arguments)
+        command = host.start("switchover", *arguments, "--json")
         return lambda: command.signal(signal.SIGKILL)
 
     def drain(self) -> Repair | None:
@@ -176,7 +164,7 @@ class Faults:
             return None
         self._draining = host
         log_line(f"{host.name}# drain {host.name}")
-        command = host.start("drain", "drain", host.name)
+        command = host.start("drain", "drain", host.name, "--json")
 
         def end() -> None:
             command.signal(signal.SIGKILL)
@@ -189,10 +177,10 @@ class Faults:
         if (drained := self._draining) is None or (host := self._host()) is None:
             return
         if required:
-            until(lambda: host.call("undrain", "undrain", drained.name)[0] == 0, "undrain", SETTLE_LIMIT)
+            until(lambda: host.call("undrain", "undrain", drained.name, "--json")[0] == 0, "undrain", SETTLE_LIMIT)
             self._draining = None
         else:
-            host.start("undrain", "undrain", drained.name)
+            host.start("undrain", "undrain", drained.name, "--json")
 
 
 def run_round(faults: Faults, rng: random.Random, count: int, applied: Counter[str]) -> None:
@@ -212,56 +200,16 @@ def run_round(faults: Faults, rng: random.Random, count: int, applied: Counter[s
         (fault,) = rng.choices(list(faults.weights), list(faults.weights.values()))
         if (ends := fault()) is not None:
             active.append((time.monotonic() + rng.uniform(SHORTEST, LONGEST), fault.__name__, ends))
-            applied[fault.__name__] += 1
+            applied[fault.__name__.replace("_", " ")] += 1
             count -= 1
             next_fault = time.monotonic() + rng.expovariate(1 / MEAN_GAP)
     faults.undrain(required=True)
 
 
-def campaign(directory: Path, seed: int, count: int) -> dict[str, Any]:
-    """Apply `count` faults, or fewer if there is a violation. Return the result."""
-    rng, applied, settled, began = random.Random(seed), Counter[str](), [], time.monotonic()
-    with Cluster(directory, len(HOSTS), members=("etcd0", "etcd1", "etcd2")) as cluster:
-        for number in range(GUESTS):
-            fixed = ("--interval", "100ms") if (seed + number) % 3 == 0 else ()
-            cluster.add_guest(
-                cluster.hosts[number % len(HOSTS)], "--mode", "colo" if number in COLO_GUESTS else "remus", *fixed
-            )
-        faults = Faults(cluster, rng)
-        violations = cluster.settle()
-        while applied.total() < count and not violations:
-            run_round(faults, rng, min(ROUND, count - applied.total()), applied)
-            ended = time.monotonic()
-            violations = cluster.settle() + cluster.violations()
-            settled.append(round(time.monotonic() - ended, 1))
-            log_line(f"{applied.total()} faults; recovered after {settled[-1]} s; {len(violations)} violations")
-        history = cluster.records()
-        for uuid, records in history.items():
-            if (terms := [record.term for record in records]) != list(range(1, len(terms) + 1)):
-                violations.append(f"the terms of {uuid} are not consecutive: {terms}")
-        return {
-            "seed": seed,
-            "faults": dict(applied),
-            "terms": dict(Counter(record.cause for records in history.values() for record in records)),
-            "replies": sum(guest.client.answered for guest in cluster.guests),
-            "disk_writes": sum(guest.client.checker.saved for guest in cluster.guests),
-            "recovery_s": settled,
-            "minutes": round((time.monotonic() - began) / 60, 1),
-            "violations": violations,
-        }
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.cluster", description=__doc__)
-    parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
-    parser.add_argument("--faults", type=int, default=ROUND)
-    parser.add_argument("--seed", type=int, default=1)
-    options = parse_in_box(parser)
-    options.directory.mkdir(parents=True)
-    with forking():
-        sys.stdout.write(json.dumps(campaign(options.directory, options.seed, options.faults)) + "\n")
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def outcome_of(code: int | None, output: str) -> str:
+    """Return one of OUTCOMES for a command with --json. One that still runs is killed with its host."""
+    if code is None or code < 0:
+        return "killed"
+    if '"changed": false' in output:
+        return "refused" if code else "without effect"
+    return "failed" if code else "completed"

@@ -7,7 +7,6 @@ also records whether the secondary VM was the copy to promote at the kill, as ob
 from __future__ import annotations
 
 import random
-import shutil
 import signal
 import threading
 from dataclasses import dataclass
@@ -43,7 +42,7 @@ from tests.support.chaos.kills import (
     Report,
     Scenario,
     interval_of,
-    start_fork_server,
+    run_and_close,
 )
 from tests.support.clock import NEVER
 from tests.support.oracles.kv_history import read_input_logs
@@ -331,24 +330,6 @@ def run_plan(plan: Plan, directory: Path) -> ColoReport:
     report = ColoReport(plan)
     installation = ColoInstallation(directory, plan)
     scenario = _PromotionScenario if plan.phase is Phase.FAILOVER else _SteadyScenario
-    try:
-        scenario(plan, installation, report).run()
-    except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
-        report.violations.append(f"{type(error).__name__}: {error}")
-    if report.violations:
-        report.violations.append(installation.rig.logs())
+    run_and_close(scenario(plan, installation, report))
     report.divergences = installation.divergences()
-    report.violations += [f"left behind: {stray}" for stray in installation.close()]
-    return report
-
-
-def run_numbered(base: Path, numbered: tuple[int, Plan]) -> ColoReport:
-    """Like kills.run_numbered(), in COLO mode."""
-    number, plan = numbered
-    directory = base / str(number)
-    directory.mkdir()
-    start_fork_server()
-    report = run_plan(plan, directory)
-    if not report.violations:
-        shutil.rmtree(directory)
     return report

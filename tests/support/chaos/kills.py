@@ -11,13 +11,10 @@ set of processes, and resumes the stopped process if it survived. It then checks
 
 from __future__ import annotations
 
-import functools
 import random
 import shutil
 import threading
-from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
-from multiprocessing.util import Finalize
 from pathlib import Path
 
 from checkpointd.util.errors import HostLostError, NoSuchDomainError, RefusedError, SplitBrainError
@@ -49,7 +46,6 @@ from tests.support.chaos.kill_plans import (
 from tests.support.clock import NEVER, NEVER_NS, TIMED_OUT_NS
 from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire, heartbeat_ages, reported
-from tests.support.rigs.fork_server import forking
 from tests.support.rigs.installation import (
     DOMID,
     FAILOVER_STATES,
@@ -75,8 +71,10 @@ class Report:
     replies: int = 0
 
 
-class _TooEarlyError(Exception):
-    """A steady plan's failpoint was reached during the full sync, which takes more iterations on a busy machine."""
+class _TooEarlyError(BaseException):
+    """A steady plan's failpoint was reached during the full sync, which takes more iterations on a busy machine.
+    Not an Exception, because it is no violation.
+    """
 
 
 def interval_of(plan: Plan, fixed: str) -> str | None:
@@ -93,22 +91,27 @@ def run_plan(plan: Plan, directory: Path) -> Report:
     installation = Installation(
         directory, seed=plan.seed, engine_restart_timeout=restart, interval=interval_of(plan, INTERVAL), overwrites=True
     )
+    scenario = FailoverScenario if plan.phase is Phase.FAILOVER else EpochScenario
     try:
-        if plan.phase is Phase.FAILOVER:
-            FailoverScenario(plan, installation, report).run()
-        else:
-            EpochScenario(plan, installation, report).run()
+        run_and_close(scenario(plan, installation, report))
     except _TooEarlyError:  # nothing was killed or checked yet
-        installation.close()
         shutil.rmtree(directory)
         directory.mkdir()
         return run_plan(replace(plan, hit=4 * plan.hit), directory)
-    except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
-        report.violations.append(f"{type(error).__name__}: {error}")
-    if report.violations:
-        report.violations.append(installation.rig.logs())
-    report.violations += [f"left behind: {stray}" for stray in installation.close()]
     return report
+
+
+def run_and_close(scenario: EpochScenario | FailoverScenario) -> None:
+    """Run a scenario. An error or a process that is left behind is a violation."""
+    violations = scenario.report.violations
+    try:
+        scenario.run()
+    except Exception as error:  # noqa: BLE001 - reported with the logs, like any other violation
+        violations.append(f"{type(error).__name__}: {error}")
+    finally:
+        if violations:
+            violations.append(scenario.on.rig.logs())
+        violations += [f"left behind: {stray}" for stray in scenario.on.close()]
 
 
 class Scenario:
@@ -138,8 +141,8 @@ class Scenario:
 
     def expect_failover(self, known_acked: int | None = None) -> None:
         """Check that the guest runs on the secondary, if there was a replica."""
-        epochs = wait_failover(self.on)
-        if epochs is None:
+        status = wait_failover(self.on)
+        if status is None:
             # No epoch was committed, so the secondary must not start the guest.
             never = not reported(self.on.process_of(SECONDARY), "standby", *FAILOVER_STATES)
             self.check(never, "a replica existed and was not promoted")
@@ -150,12 +153,13 @@ class Scenario:
                 self.expect_protected(0)
             return
         self.report.failed_over = True
-        acked = epochs.acked or epochs.epoch  # no ack in this session: the epoch is from the previous one
+        epoch = status["committed_epoch"]
+        acked = status["acked_epoch"] or epoch  # no ack in this session: the epoch is from the previous one
         self.check(
-            epochs.epoch == acked >= (known_acked or 0),
-            f"epoch {epochs.epoch} was promoted; the last ack was {acked} (secondary), {known_acked} (primary)",
+            epoch == acked >= (known_acked or 0),
+            f"epoch {epoch} was promoted; the last ack was {acked} (secondary), {known_acked} (primary)",
         )
-        self.report.violations += self.on.prove_replica(epochs.epoch)
+        self.report.violations += self.on.prove_replica(epoch)
         self.expect_running("secondary")
 
     def expect_running(self, namespace: str) -> None:
@@ -192,7 +196,7 @@ class Scenario:
     def _check_replica(self) -> None:
         """Stop the secondary cleanly, check the replica that it exports, and kill the primary."""
         epoch = self.on.secondary_status()["committed_epoch"]
-        self.report.violations += stop_cleanly(self.on, SECONDARY)
+        self.check(self.on.process_of(SECONDARY).stop() == 0, "the secondary has failed after SIGTERM")
         images = sorted(
             (path for path in self.on.image(0).parent.glob("*.xen") if not path.is_symlink()),
             key=lambda path: int(path.suffixes[-2][1:]),
@@ -374,7 +378,11 @@ class FailoverScenario(Scenario):
         """Check the race with a restarted engine: either protection resumes, or the guest runs on the secondary."""
         primary = self.on.process_of(PRIMARY)
         until(
-            lambda: primary.ended(0) or reported(primary, "protected") or _active(self.on),
+            lambda: (
+                primary.ended(0)
+                or reported(primary, "protected")
+                or self.on.secondary_status().get("state") == "active"
+            ),
             "the outcome of the race between primary and secondary",
         )
         if reported(primary, "protected"):
@@ -393,23 +401,15 @@ class FailoverScenario(Scenario):
             return
         if plan.point in GUEST_INDEPENDENT and NEW_HOST not in plan.victims:
             self.report.failed_over = True
-            self._old_engine_refused()
+            self.report.violations += stale_engine_refused(self.on)
             self.expect_running("secondary")
             return
         if plan.point in TERM_STORED:
-            self._old_engine_refused()
+            self.report.violations += stale_engine_refused(self.on)
         else:
             self.on.start_primary()
             self.report.violations += check_exit(self.on.process_of(PRIMARY), NoSuchDomainError)
         self.expect_lost()
-
-    def _old_engine_refused(self) -> None:
-        """A stale copy of the guest is neither started nor protected."""
-        self.report.violations += stale_engine_refused(self.on)
-
-
-def _active(on: Installation) -> bool:
-    return on.secondary_status().get("state") == "active"
 
 
 def stale_engine_refused(on: Installation, *, domid: int = DOMID + 1) -> list[str]:
@@ -426,31 +426,3 @@ def stale_engine_refused(on: Installation, *, domid: int = DOMID + 1) -> list[st
     violations = check_exit(on.start_primary(domid=domid), error)
     stale.kill()
     return violations
-
-
-def stop_cleanly(on: Installation, name: str) -> list[str]:
-    """Send SIGTERM. Return a violation unless the exit code is 0."""
-    code = on.process_of(name).stop()
-    return [] if code == 0 else [f"{name} exited with {code} after SIGTERM\n{on.process_of(name).tail()}"]
-
-
-@functools.cache
-def start_fork_server() -> None:
-    """Start the fork server of a campaign's worker process, which gives the daemons their clocks."""
-    stack = ExitStack()
-    stack.enter_context(forking())
-    Finalize(None, stack.close, exitpriority=0)  # a worker runs no atexit handlers
-
-
-def run_numbered(base: Path, numbered: tuple[int, Plan]) -> Report:
-    """Run a numbered plan in a separate directory, which is kept on failure. Defined here because the campaign's worker
-    processes cannot import a test module.
-    """
-    number, plan = numbered
-    directory = base / str(number)
-    directory.mkdir()
-    start_fork_server()
-    report = run_plan(plan, directory)
-    if not report.violations:
-        shutil.rmtree(directory)
-    return report

@@ -370,8 +370,7 @@ class Round:
         if words[0] in ("switchover", "start", "protect", "drain") or "--wait" in words:
             words += ("--timeout", "10s")
         program = self._hosts[step.host].start(words[0], *words)
-        with suppress(WaitTimeoutError):
-            until(lambda: program.code is not None, str(step), COMMAND_LIMIT)
+        program.ended(COMMAND_LIMIT)
         code = 1 if program.code is None else program.code
         program.signal(signal.SIGKILL)
         self._log(f"{step}: exit code {code}\n{program.text()}")
@@ -416,7 +415,9 @@ def main() -> int:
     parser.add_argument("directory", type=Path, help="its path must be absolute, and short enough for Unix sockets")
     parser.add_argument("rounds", nargs="+", help=f"numbers, or: {', '.join(DIRECTED)}")
     parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--minutes", type=float, default=math.inf, help="start no further round after this time")
     options = parse_in_box(parser)
+    deadline = time.monotonic() + 60 * options.minutes
     with forking():
         for name in options.rounds:
             plan = DIRECTED.get(name) or Plan.draw(options.seed, int(name))
@@ -426,6 +427,8 @@ def main() -> int:
                 continue
             sys.stdout.write(json.dumps(asdict(run_round(options.directory / name, plan))) + "\n")
             sys.stdout.flush()
+            if time.monotonic() > deadline:
+                break
     return 0
 
 

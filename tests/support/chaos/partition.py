@@ -1,33 +1,21 @@
-"""Partition scenarios for a primary host and a secondary host that fence each other with fence_ipmilan.
-
-`python -m tests.support.chaos.partition DIRECTORY SCENARIO --times N` runs one scenario N times in new namespaces, and
-prints the results as JSON. The documented recovery restores protection between two runs.
-"""
+"""Partition scenarios for a primary host and a secondary host that fence each other with fence_ipmilan."""
 
 from __future__ import annotations
 
-import argparse
-import json
 import random
 import signal
-import sys
 import time
 from pathlib import Path
 from typing import Any
 
+from tests.support.chaos.cluster import log_line
 from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment, Guest, GuestProcess
-from tests.support.chaos.operators.machines import GATEWAY, Machine, parse_in_box
+from tests.support.chaos.operators.machines import GATEWAY, Machine
 from tests.support.processes import until
 from tests.support.rigs.bmc import Bmc
-from tests.support.rigs.fork_server import forking
 
-SCENARIOS = ("plug", "freeze", "link", "switch")
 REPAIR = 60.0  # s until protection is restored
 BMC_OUTAGE = 5.0  # s at most for which the BMCs still fail once both hosts try to fence
-
-
-def log_line(text: str) -> None:
-    sys.stderr.write(f"{time.monotonic():.2f} {text}\n")
 
 
 class PartitionedPair(Deployment):
@@ -115,25 +103,4 @@ class PartitionedPair(Deployment):
         super().close()
         for bmc in self._bmcs.values():
             bmc.close()
-
-
-def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m tests.support.chaos.partition", description=__doc__)
-    parser.add_argument("directory", type=Path, help="a new directory; its path must be short enough for Unix sockets")
-    parser.add_argument("scenario", choices=SCENARIOS)
-    parser.add_argument("--delay", type=float, default=10.0, help="--fence-delay in seconds")
-    parser.add_argument("--peer-timeout", default="")
-    parser.add_argument("--times", type=int, default=1)
-    parser.add_argument("--seed", type=int, default=1)
-    options = parse_in_box(parser)
-    options.directory.mkdir(parents=True)
-    with forking(), PartitionedPair(options.directory, options.seed, options.delay, options.peer_timeout) as hosts:
-        results = [hosts.run(options.scenario) for _ in range(options.times)]
-        violations = hosts.violations
-    violations += [text for machine in hosts.machines for text in machine.tracebacks()]
-    sys.stdout.write(json.dumps({"results": results, "violations": violations}) + "\n")
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        self.violations += [text for machine in self.machines for text in machine.tracebacks()]

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support import ROOT
@@ -23,6 +27,17 @@ def machine() -> str:
     return f"{this.processor}, {this.cores} cores, {this.memory_gib:.0f} GiB; Linux {this.linux}, Python {this.python}"
 
 
+@contextmanager
+def _locked() -> Iterator[None]:
+    """Exclude the other campaigns that run in this checkout."""
+    directory = os.open(DOCUMENTS[0].parent, os.O_RDONLY)
+    try:
+        fcntl.flock(directory, fcntl.LOCK_EX)
+        yield
+    finally:
+        os.close(directory)
+
+
 def _split(name: str) -> tuple[Path, str, str, str]:
     """Return the document with section `name`, the text before the section, the section, and the text after it."""
     begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
@@ -35,11 +50,13 @@ def _split(name: str) -> tuple[Path, str, str, str]:
     raise AssertionError(f"no document has a section {name}")
 
 
+@_locked()
 def read_section(name: str) -> str:
     """Return the text between the markers of section `name`."""
     return _split(name)[2]
 
 
+@_locked()
 def write_section(name: str, text: str) -> None:
     """Replace the content of section `name`."""
     path, before, _, after = _split(name)

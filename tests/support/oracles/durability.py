@@ -7,14 +7,13 @@ return different replies to one request, even if they are otherwise in the same 
 from __future__ import annotations
 
 import itertools
-import select
-import socket
 import threading
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from checkpointd.util.closing import Closing
+from tests.support.rigs.kv_clients import Addresses, RecordingTransport
 
 RETRY = 0.15  # s; a reply is buffered for one epoch of 100 ms
 KEYS = 4
@@ -98,17 +97,15 @@ class DurabilityChecker:
 
 
 class DurabilityClient(Closing):
-    """Sets and saves keys in a thread, until close(). `addresses`: of the guest on each host, by the host's name."""
+    """Sets and saves keys in a thread, until close()."""
 
-    def __init__(self, addresses: Mapping[str, tuple[str, int]], *, retry: float = RETRY) -> None:
+    def __init__(self, addresses: Addresses, *, retry: float = RETRY) -> None:
         self._retry = retry
         self.checker = DurabilityChecker()
         self.answered = 0
         self.last_reply = time.monotonic()
         self.longest_wait = 0.0  # s; reset it at will
-        self._hosts = {address: host for host, address in addresses.items()}
-        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._socket.setblocking(False)
+        self._transport = RecordingTransport(addresses)
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="durability", daemon=True)
         self._thread.start()
@@ -128,25 +125,22 @@ class DurabilityClient(Closing):
                 return
 
     def _try(self, number: int, verb: str, key: str) -> Reply | None:
-        for address, host in self._hosts.items():
+        for host in self._transport.hosts.values():
             value = f" {number}@{host}" if verb == "set" else ""
-            try:
-                self._socket.sendto(f"{CLIENT} {number} {verb} {key}{value}".encode(), address)
-            except OSError:
-                continue  # the host is off, and its route is gone
+            self._transport.send(f"{CLIENT} {number} {verb} {key}{value}".encode(), host)
         deadline = time.monotonic() + self._retry
-        while select.select([self._socket], [], [], max(0.0, deadline - time.monotonic()))[0]:
-            data, sender = self._socket.recvfrom(2048)
-            _, answered, step, result, *rest = data.decode().split(" ")
+        while data := self._transport.receive(deadline - time.monotonic()):
+            seen = self._transport.seen.pop()
+            result, *rest = seen.text.split(" ")
             if result != "ok":
                 self.checker.violations.append(f"the guest returned an error: {data!r}")
                 continue
-            reply = Reply(int(step), int(rest[0]), "".join(rest[1:]))
-            if self.checker.is_first(int(answered), self._hosts[sender], reply):
+            reply = Reply(seen.step, int(rest[0]), "".join(rest[1:]))
+            if self.checker.is_first(int(seen.request.split()[1]), seen.host, reply):
                 return reply
         return None
 
     def close(self) -> None:
         self._closed.set()
         self._thread.join()
-        self._socket.close()
+        self._transport.close()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -13,8 +12,7 @@ from pathlib import Path
 
 import zmq
 
-# s; libzmq's threads and sockets exit shortly after they are closed. Only a leak waits this long.
-TIMEOUT = 60.0
+from tests.support.processes import TIMEOUT, becomes_true
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +55,7 @@ def _children(parent: int) -> Iterator[tuple[int, str]]:
 
 
 @cache
-def _send_once_without_copying() -> None:
+def send_once_without_copying() -> None:
     """Make pyzmq start its permanent thread and descriptors for zero-copy sends."""
     with zmq.Context() as context, context.socket(zmq.PAIR) as one, context.socket(zmq.PAIR) as other:
         one.bind("inproc://once")
@@ -69,10 +67,8 @@ def _send_once_without_copying() -> None:
 @contextmanager
 def nothing_leaks() -> Iterator[None]:
     """Fail with the names of the resources that the block has leaked."""
-    _send_once_without_copying()
+    send_once_without_copying()
     before = snapshot()
     yield
-    deadline = time.monotonic() + TIMEOUT
-    while gained := snapshot() - before:
-        assert time.monotonic() < deadline, f"left behind: {gained}"
-        time.sleep(0.01)  # the exit of libzmq's threads raises no event
+    # libzmq's threads and sockets exit shortly after they are closed, without an event.
+    assert becomes_true(lambda: not snapshot() - before, TIMEOUT), f"left behind: {snapshot() - before}"

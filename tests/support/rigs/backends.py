@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -16,13 +15,11 @@ from typing import Any
 
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
-from checkpointd.hypervisor.embedded.boot import BootConfig
-from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi, lib
-from deploy.demos import embedded
 from tests.support.fakes.plain_bitmap import PlainBitmap
-from tests.support.processes import stop_process
-from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_step
+from tests.support.processes import stop_process, until
+from tests.support.rigs.embedded_guests import Side
+from tests.support.rigs.host_processes import PATIENCE, SECOND, wait_step
 
 PEEK, CLEAN, FINAL = lib.CK_HARVEST_PEEK, lib.CK_HARVEST_CLEAN, lib.CK_HARVEST_FINAL
 NOTAB, XTAB = 0x0, 0xF
@@ -115,24 +112,12 @@ def page(base: Any, index: int) -> bytes:
     return bytes(ffi.buffer(ffi.cast("uint8_t *", base) + index * PAGE_SIZE, PAGE_SIZE))
 
 
-class EmbeddedRig:
+class EmbeddedRig(Side):
     """The embedded hypervisor with the toolstack that the tests need."""
 
     def __init__(self, run_dir: Path) -> None:
-        self.hypervisor = EmbeddedHypervisor("primary", run_dir)
-        self.processes: list[subprocess.Popen[str]] = []
+        super().__init__(run_dir, "primary")
         self.domains: list[Domain] = []
-
-    def guest(self, program: str = "kv", pages: int = 1024, **options: Any) -> DomainInfo:
-        guest = BootConfig(
-            str(self.hypervisor.namespace),
-            program,
-            pages * PAGE_SIZE,
-            **{"address": f"127.0.0.1:{free_port()}", **options},
-        )
-        process, info = embedded.create(guest)
-        self.processes.append(process)
-        return info
 
     def attach(self, info: DomainInfo) -> tuple[Domain, Table]:
         domain = self.hypervisor.attach(info.domid)
@@ -187,10 +172,7 @@ def sender(client: socket.socket, port: int) -> Callable[[str], None]:
 
 
 def wait_buffered(domain: Domain, packets: int) -> None:
-    deadline = time.monotonic() + PATIENCE
-    while domain.output.stats().buffered_packets < packets:
-        assert time.monotonic() < deadline, f"{packets} packets are not buffered"
-        os.sched_yield()
+    until(lambda: domain.output.stats().buffered_packets >= packets, f"{packets} buffered packets")
 
 
 def nothing_received(client: socket.socket) -> bool:

@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import itertools
 import shutil
-import subprocess
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
-from checkpointd.hypervisor.embedded import volume
+from checkpointd.ha.handovers import HandoverFile, StoredHandover
+from checkpointd.ha.ownership import Ownership
+from checkpointd.hypervisor.embedded import toolstack, volume
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.util.errors import OwnershipError, SplitBrainError
-from checkpointd.util.spawn import module_command
+from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import HypervisorError, OwnershipError, SplitBrainError
+from checkpointd.wire.keys import KeyStore
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.processes import until, wait_exited
-from tests.support.rigs.daemon_clocks import ClockedRig
-from tests.support.rigs.installation import wait_booted
+from tests.support.rigs.daemon_clocks import ClockedRig, reported
 
 NAME = "web"
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
@@ -31,10 +32,11 @@ class Host(ClockedRig):
         """`keys`: the key directory of both hosts. `address`: the guest's address on either host."""
         directory.mkdir()
         super().__init__(directory)
-        self.namespace, self.address = namespace, address
+        self.namespace, self.address, self._transport = namespace, address, UdpTransport(address)
         (directory / "state/keys").symlink_to(keys)
         self.hypervisor = EmbeddedHypervisor(namespace, self.run_dir)
-        self.state = self.hypervisor.records(directory / "state").host_dir
+        self.records = self.hypervisor.records(directory / "state")
+        self.state = self.records.host_dir
         self.volume = volume.path_of(self.hypervisor.namespace, UUID)
 
     def patch(self, code: str) -> None:
@@ -44,19 +46,6 @@ class Host(ClockedRig):
         with (folder / "sitecustomize.py").open("a") as file:
             file.write(f"{code}\n")
         self.environment["PYTHONPATH"] = str(folder)
-
-    def run(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run a command to completion. Its standard error is merged into `stdout`."""
-        return subprocess.run(
-            module_command("checkpointd.cli.main", *arguments),
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=PATIENCE,
-            check=False,
-        )
 
     def do(self, *arguments: str) -> str:
         """Run a command that has to succeed, and return its output."""
@@ -68,29 +57,29 @@ class Host(ClockedRig):
         """Boot the guest, and return its process once it runs or has exited."""
         words = ("--namespace", self.namespace, "--name", NAME, "--uuid", UUID, "--memory", "2MiB", "--disk", disk)
         guest = self.guest(4, *words, "--listen", self.address, *arguments)
-        wait_booted(guest)
+        assert guest.has_booted() or guest.code == OwnershipError.exit_code, guest.tail()
         return guest
 
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         return self.guest_is_up(self.try_boot(*arguments, disk=disk))
 
-    def start_secondary(self) -> Daemon:
-        return self.secondary("--namespace", self.namespace, "--engine-restart-timeout", "0s").ready()
+    def start_secondary(self, faults: str = "", engine_restart: str = "0s") -> Daemon:
+        options = "--namespace", self.namespace, "--engine-restart-timeout", engine_restart
+        return self.secondary(*options, faults=faults).ready()
 
     def primary_arguments(self, peer: Host) -> tuple[str, ...]:
-        domid = self.hypervisor.find(uuid=UUID).domid
         address = f"127.0.0.1:{peer.ports['control']}:{peer.ports['bulk']}"
-        return "--domid", str(domid), "--namespace", self.namespace, "--secondary", address
+        return "--uuid", UUID, "--namespace", self.namespace, "--secondary", address
+
+    def start_primary(self, peer: Host, *arguments: str, faults: str = "") -> Daemon:
+        return self.start(
+            "primary", "primary", *self.primary_arguments(peer), "--no-metrics", *arguments, faults=faults
+        )
 
     def try_protect(self, peer: Host) -> Daemon:
         """Start a primary, and return it once it protects the guest or has exited."""
-        primary = self.start("primary", "primary", *self.primary_arguments(peer), "--no-metrics", "--interval=20ms")
-
-        def decided() -> bool:
-            primary.catch_up()
-            return "STATUS=protected" in primary.notifications or primary.process.poll() is not None
-
-        until(decided, "protection or its refusal", PATIENCE)
+        primary = self.start_primary(peer, "--interval=20ms")
+        until(lambda: reported(primary, "protected") or primary.ended(0), "protection or its refusal")
         return primary
 
     def protect(self, peer: Host) -> Daemon:
@@ -98,21 +87,55 @@ class Host(ClockedRig):
         primary.state("protected")
         return primary
 
+    @property
+    def domain(self) -> DomainInfo | None:
+        return next(iter(self.hypervisor.domains()), None)
+
+    @property
+    def runs_guest(self) -> bool:
+        """Whether the guest has a domain here that is not paused."""
+        try:
+            return (domain := self.domain) is not None and not toolstack.query(domain).paused
+        except HypervisorError:  # it has just been destroyed
+            return False
+
+    @property
+    def record(self) -> Ownership:
+        return self.records.load(UUID)
+
+    @property
+    def handover(self) -> StoredHandover | None:
+        return HandoverFile(self.records, self.run_dir, UUID).pending(self.record)
+
+    def client(self) -> KvClient:
+        """Return a new client of the guest, on whichever host that runs."""
+        return KvClient(self._transport, f"client{next(_clients)}", timeout=PATIENCE)
+
     def write(self, value: str) -> None:
         """Have the guest store a value and flush it to its disk."""
-        with closing(UdpTransport(self.address)) as transport:
-            client = KvClient(transport, f"client{next(_clients)}", timeout=PATIENCE)
-            client.set("key", value)
-            client.save("key")
+        client = self.client()
+        client.set("key", value)
+        client.save("key")
 
     def read(self) -> str:
-        with closing(UdpTransport(self.address)) as transport:
-            return KvClient(transport, f"client{next(_clients)}", timeout=PATIENCE).get("key").value
+        return self.client().get("key").value
 
     def send_command(self, verb: str) -> None:
         """Send the guest `poweroff` or `reboot`."""
-        with closing(UdpTransport(self.address)) as transport:
-            transport.send(f"client{next(_clients)} 1 {verb}".encode())
+        self._transport.send(f"client{next(_clients)} 1 {verb}".encode())
+
+    def power_off(self) -> None:
+        """Kill all processes of this host at one instant."""
+        domain = self.domain
+        self.close()
+        if domain:
+            wait_exited(domain.host)
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error:
+            error.add_note(f"===== {self.directory.name}\n{self.logs()}")
+        self._transport.close()
+        self.close()
 
     def shut_down(self, *ending: Daemon) -> None:
         """Power the guest off, and wait until it and these processes have exited."""
@@ -144,7 +167,7 @@ Hosts = tuple[Host, Host]
 @contextmanager
 def two_hosts(directory: Path) -> Iterator[Hosts]:
     keys, address = directory / "keys", f"127.0.0.1:{Rig.udp_port()}"
-    keys.mkdir(mode=0o700)
+    KeyStore(keys).own()
     with (
         Host(directory / "a", "primary", keys, address) as alpha,
         Host(directory / "b", "secondary", keys, address) as beta,

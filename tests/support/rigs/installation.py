@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
-from contextlib import closing, suppress
-from dataclasses import dataclass
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Self
 
@@ -23,9 +22,18 @@ from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
 from deploy.demos.replay import disk_step, replay
 from deploy.demos.rig import Daemon
 from tests.support.clock import NEVER
-from tests.support.oracles.kv_history import Clients, read_input_logs, surviving_history, unexplained_replies
-from tests.support.processes import TIMEOUT, WaitTimeoutError, command_line, send_signal, until, wait_exited
+from tests.support.oracles.kv_history import read_input_logs, surviving_history, unexplained_replies
+from tests.support.processes import (
+    TIMEOUT,
+    WaitTimeoutError,
+    becomes_true,
+    command_line,
+    send_signal,
+    until,
+    wait_exited,
+)
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
+from tests.support.rigs.kv_clients import Clients, Overwriter
 
 DOMID = 4
 GUEST = ("--memory", "4MiB", "--disk", "4MiB")
@@ -34,14 +42,6 @@ CLIENTS = 3
 QUIET = 0.6  # s in which no client may get a reply; a failover takes less on an idle machine
 GRACE = 60.0  # s for killed or orphaned processes to exit
 FAILOVER_STATES = ("claiming", "promoting", "active")  # the secondary's states during and after a failover
-
-
-@dataclass(frozen=True, slots=True)
-class FailoverEpochs:
-    """The epochs in the secondary's status after a failover."""
-
-    epoch: int  # the committed epoch that was promoted
-    acked: int | None  # the last epoch acknowledged in that session
 
 
 class Installation:
@@ -57,14 +57,15 @@ class Installation:
         overwrites: bool = False,
         interval: str | None = INTERVAL,
     ) -> None:
-        """`diverging`, `overwrites`: see Clients. `interval`: of each primary; None: output starts the checkpoints."""
+        """`diverging`: see KvLoad. `interval`: of each primary; None: output starts the checkpoints."""
         self._schedule = ("--interval", interval) if interval else ()
         self.rig = ClockedRig(directory)
         self._engine_restart = engine_restart_timeout
         self._keep = directory / "keep"
         self.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(self._keep)
         self._address = f"127.0.0.1:{self.rig.udp_port()}"
-        self.clients = Clients(self._address, CLIENTS, seed, disk=True, diverging=diverging, overwrites=overwrites)
+        overwriter = Overwriter(self._address) if overwrites else None
+        self.clients = Clients(self._address, CLIENTS, seed, disk=True, diverging=diverging, overwriter=overwriter)
         self.guest: Daemon | None = None
         self.secondary: Daemon | None = None
         self.primary: Daemon | None = None
@@ -201,8 +202,7 @@ class Installation:
         self.clients.close()
         self.rig.kill_daemons()
         mark = f"CHECKPOINTD_RUN_DIR={self.rig.run_dir}"
-        with suppress(WaitTimeoutError):
-            until(lambda: not with_environment(mark), "the exit of all processes", GRACE)
+        becomes_true(lambda: not with_environment(mark), GRACE)
         strays = {pid: command_line(pid) for pid in with_environment(mark)}
         for pid in strays:
             send_signal(pid)
@@ -217,13 +217,12 @@ class Installation:
 
 def wait_booted(guest: Daemon) -> bool:
     """Wait until a guest runs, or the start gate has refused it."""
-    until(lambda: b" runs: " in guest.log.read_bytes() or guest.process.poll() is not None, "the guest's boot")
-    assert guest.process.poll() in (None, OwnershipError.exit_code), guest.tail()
-    return guest.process.poll() is None
+    assert guest.has_booted() or guest.code == OwnershipError.exit_code, guest.tail()
+    return guest.code is None
 
 
-def wait_failover(installation: Installation) -> FailoverEpochs | None:
-    """Expire the heartbeat timeout, and wait for the failover. Return None if there is no replica to promote."""
+def wait_failover(installation: Installation) -> dict[str, Any] | None:
+    """Expire the heartbeat timeout, and return the status after the failover; None: there is no replica to promote."""
     secondary = installation.process_of("secondary")
 
     def settled() -> bool:
@@ -237,9 +236,7 @@ def wait_failover(installation: Installation) -> FailoverEpochs | None:
     except WaitTimeoutError as error:
         raise WaitTimeoutError(f"{error}: {installation.secondary_status()}\n{secondary.tail()}") from None
     status = installation.secondary_status()
-    if status["state"] != "active":
-        return None
-    return FailoverEpochs(int(status["committed_epoch"]), status["acked_epoch"])
+    return status if status["state"] == "active" else None
 
 
 def _violations(what: str, verdict: ProofResult) -> list[str]:

@@ -48,7 +48,7 @@ from tests.support.chaos.operators.machines import (
     unsupported_reason,
 )
 from tests.support.oracles.durability import DurabilityClient
-from tests.support.processes import command_line, until
+from tests.support.processes import command_line, send_signal, until
 from tests.support.rigs.faulty_storage import FaultyStorage
 
 HOSTS = ("alpha", "beta", "gamma")
@@ -133,7 +133,7 @@ class Host(Machine):
 
         def send(number: int) -> None:
             for pid in pids:
-                self.signal(pid, number)
+                send_signal(pid, number)
 
         send(signal.SIGSTOP)
         return lambda: send(signal.SIGCONT)
@@ -235,7 +235,7 @@ class Cluster(Closing):
         name, port, uuid = f"g{number}", FIRST_PORT + number, f"0000000{number}-0000-4000-8000-000000000000"
         names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
         process = host.start(name, "guest", *names, "--memory", "4MiB", *disk)
-        until(lambda: " runs: " in process.text(), f"the start of {name}")
+        assert process.has_booted(), process.tail()
         self.run(host, "protect", name, *options)
         addresses = {each.name: (each.client_address, port) for each in self.hosts}
         self.guests.append(Guest(name, uuid, self._stack.enter_context(DurabilityClient(addresses))))

@@ -11,11 +11,8 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from typing import Any, Self, cast
-
-import zmq
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
@@ -46,6 +43,7 @@ from checkpointd.wire.stream.writer import record
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
 from tests.support.clock import ON_REQUEST_NS, TIMED_OUT_NS, SkippingClock, long_timeouts
+from tests.support.oracles.leaks import send_once_without_copying
 from tests.support.processes import until
 from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.published import SecondaryObserver
@@ -435,7 +433,7 @@ class SecondaryLab:
 @contextmanager
 def lab_in(directory: Path) -> Iterator[SecondaryLab]:
     """Yield a lab. On exit, check that it had no failure and leaked no thread or descriptor."""
-    _start_collector_of_pyzmq()
+    send_once_without_copying()
     threads = set(threading.enumerate())
     descriptors = len(os.listdir("/proc/self/fd"))
     with long_timeouts():
@@ -446,16 +444,6 @@ def lab_in(directory: Path) -> Iterator[SecondaryLab]:
     assert not lab.secondary.failures
     assert set(threading.enumerate()) <= threads
     until(lambda: len(os.listdir("/proc/self/fd")) <= descriptors, "descriptors closed")
-
-
-@cache
-def _start_collector_of_pyzmq() -> None:
-    """Start the thread that pyzmq creates at its first zero-copy send, before threads are counted."""
-    with zmq.Context() as context, context.socket(zmq.PAIR) as a, context.socket(zmq.PAIR) as b:
-        a.bind("inproc://warm")
-        b.connect("inproc://warm")
-        b.send(bytes(1 << 17), copy=False)
-        assert len(a.recv()) == 1 << 17
 
 
 def page_of(memory: bytes, pfn: int) -> bytes:

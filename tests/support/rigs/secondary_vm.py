@@ -7,7 +7,7 @@ import select
 import signal
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING
 
 from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
 from checkpointd.ha.failover_log import FailoverLog
@@ -15,6 +15,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import Bitmap
+from checkpointd.util.closing import Closing
 from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import ProofResult, prove_domain
 from tests.support.rigs.backends import Table
@@ -52,7 +53,7 @@ class ImageReplica:
             self.epoch = (self.epoch or 0) + 1
 
 
-class BothVms:
+class BothVms(Closing):
     """Attaches to the running guest `info`, and starts its secondary VM from a first checkpoint."""
 
     def __init__(
@@ -123,8 +124,5 @@ class BothVms:
         logs = [self._primary.log(self.info), self._secondary.log(promoted)]
         return prove_domain(self._secondary.hypervisor, promoted.domid, logs)
 
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
+    def close(self) -> None:
         self._stack.close()

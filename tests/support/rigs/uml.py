@@ -43,10 +43,8 @@ def missing() -> str | None:
     return None
 
 
-def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
-    """Run a command in a new kernel, as root, in this process's working directory and with its environment. `memory`:
-    of the kernel, MiB. `limit`: s.
-    """
+def run(*command: str) -> Result:
+    """Run a command in a new kernel, as root, in this process's working directory and with its environment."""
     with tempfile.TemporaryDirectory(prefix="uml.") as name:
         directory = Path(name)
         here = directory / "here"  # the only directory of this machine that the kernel can write to
@@ -62,7 +60,7 @@ def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
         cpu = max(os.sched_getaffinity(0))
         kernel = [
             *("taskset", "--cpu-list", str(cpu)),
-            *(KERNEL, f"mem={memory}M", f"uml_dir={directory}", "umid=kernel"),
+            *(KERNEL, f"mem={MEMORY}M", f"uml_dir={directory}", "umid=kernel"),
             *("rootfstype=hostfs", "ro", f"init={INIT}", f"HERE={here}"),
             *("con=null", "con0=null,fd:1", "con1=null,fd:2", "quiet"),
         ]
@@ -72,7 +70,7 @@ def run(*command: str, memory: int = MEMORY, limit: float = LIMIT) -> Result:
             )
             try:
                 with suppress(subprocess.TimeoutExpired):
-                    process.wait(limit)
+                    process.wait(LIMIT)
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)  # the kernel, and the host processes behind its own

@@ -1,6 +1,6 @@
 """A complete secondary for Xen guests on a fake host in a directory, which tests can kill and restart.
 
-As a program: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`. Images are kept on disk if
+As a program: `xen_secondary.py FOLDER CONTROL_PORT BULK_PORT`.
 """
 
 from __future__ import annotations

@@ -11,11 +11,12 @@ import pytest
 from checkpointd.cli import main
 from checkpointd.cli.declaration import Kind
 from checkpointd.cli.result import Result
-from tests.support.chaos.operators.checks import MIN_FAILBACK_TIME, Copies, History, Reply, SplitBrainDetector
+from tests.support.chaos.operators.checks import MIN_FAILBACK_TIME, Copies, History, SplitBrainDetector
 from tests.support.chaos.operators.commands import COMMANDS
 from tests.support.chaos.operators.forms import READ_ONLY, all_forms, forms_in, forms_of
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.operations import TEMPORARY, WEIGHTS, bursts
+from tests.support.rigs.kv_clients import Reply
 
 
 def reply(request: str, step: int, sent: float, received: float, *, text: str = "", host: str = "a") -> Reply:

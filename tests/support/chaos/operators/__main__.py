@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
@@ -20,21 +21,20 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--minutes", type=float, default=1.0)
     parser.add_argument("--bursts", type=int, help="stop after this many bursts")
-    parser.add_argument("--storage", type=int, metavar="N", help="run at least N operations of the storage operator")
+    parser.add_argument("--storage", choices=CONFIGURATIONS, help="run the storage operator")
     parser.add_argument("--plant", action="store_true", help="with --storage: permit every overwrite")
-    parser.add_argument("--configuration", choices=CONFIGURATIONS, default=CONFIGURATIONS[0], help="with --storage")
     parser.add_argument("--sequence", choices=SEQUENCES, help="with --storage: repeat only this sequence")
     options = parse_in_box(parser)
     options.directory.mkdir(parents=True)
     with (options.directory / "timeline").open("w", buffering=1) as timeline:
         log = partial(print, file=timeline)
         if options.storage:
-            storage = StorageCampaign(options.directory, options.configuration, options.seed, log, plant=options.plant)
-            result = storage.run(options.storage, options.sequence)
+            storage = StorageCampaign(options.directory, options.storage, options.seed, log, plant=options.plant)
+            result = storage.run(options.minutes * 60, options.sequence)
         else:
             with forking():
                 campaign = Campaign(options.directory, options.seed, log)
-                result = campaign.run(options.minutes * 60, options.bursts).document()
+                result = asdict(campaign.run(options.minutes * 60, options.bursts))
     sys.stdout.write(json.dumps(result) + "\n")
     return 0
 

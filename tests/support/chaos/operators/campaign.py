@@ -7,14 +7,13 @@ import signal
 import time
 from collections import Counter
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
 
 from tests.support.chaos.operators.deployment import CLONE, DISKS, Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.machines import DROP_ALL, Machine, Program
 from tests.support.chaos.operators.operations import HARMLESS, Action, Operation, bursts
-from tests.support.processes import until
+from tests.support.processes import send_signal
 
 GUESTS = 3
 MOVE_EVERY = 5  # bursts; then a guest is shut down and cold-started on the other host
@@ -61,19 +60,14 @@ class Result:
     """The results of one seed."""
 
     seed: int
-    seconds: float = 0.0
     bursts: int = 0
     faults: dict[str, int] = field(default_factory=dict)
     failovers: int = 0
     losses: int = 0  # guests of which the operator had destroyed every copy
     fenced: int = 0
     replies: int = 0
-    outages: list[float] = field(default_factory=list)  # s; the longest of each guest in each burst
     violations: list[str] = field(default_factory=list)
     timeline: list[str] = field(default_factory=list)  # the last lines, if there are violations
-
-    def document(self) -> dict[str, Any]:
-        return asdict(self)
 
 
 class Campaign:
@@ -109,7 +103,6 @@ class Campaign:
         for machine in self.deployment.machines:
             for text in machine.tracebacks():
                 self._violation(f"traceback: {text}")
-        result.seconds = time.monotonic() - self._began
         result.faults = dict(self._counts)
         result.failovers, result.losses = self.deployment.failovers, self.deployment.losses
         result.fenced, result.replies = self.deployment.fenced, self.deployment.replies
@@ -133,7 +126,6 @@ class Campaign:
         for guest in self.deployment.guests:
             assert guest.clients is not None
             outage = guest.clients.longest_outage()
-            self._result.outages.append(round(outage, 2))
             if outage > limit:
                 self._violation(
                     f"{guest.name} did not reply for {outage:.1f} s after {[str(operation) for operation in burst]}"
@@ -221,11 +213,11 @@ class Campaign:
                 self._on_exit(secondary, lambda: self._start_secondary(host))
             case Action.FREEZE_GUEST:
                 for process in processes[:1]:
-                    self._freeze(process.host, process.pid, operation.duration)
+                    self._freeze(process.pid, operation.duration)
             case Action.FREEZE_PRIMARY if engine:
-                self._freeze(engine.host, engine.pid, operation.duration)
+                self._freeze(engine.pid, operation.duration)
             case Action.FREEZE_SECONDARY if secondary:
-                self._freeze(host, secondary.pid, operation.duration)
+                self._freeze(secondary.pid, operation.duration)
             case Action.FREEZE_HOST:
                 host.signal_all(signal.SIGSTOP)
                 self._after(operation.duration, lambda: host.signal_all(signal.SIGCONT))
@@ -268,7 +260,7 @@ class Campaign:
                 self._inspect(host, guest, INSPECTIONS[operation.choice % len(INSPECTIONS)])
 
     def _kill_guest(self, guest: Guest, process: GuestProcess) -> None:
-        process.host.signal(process.pid, signal.SIGKILL)
+        send_signal(process.pid, signal.SIGKILL)
         with self.deployment.lock:
             guest.copies.runs(process.place, self.deployment.secondary_place(process.host))
             guest.copies.killed(process.place, "killed")
@@ -301,9 +293,9 @@ class Campaign:
         if host.on:
             self.deployment.start_secondary(host)
 
-    def _freeze(self, host: Machine, pid: int, seconds: float) -> None:
-        host.signal(pid, signal.SIGSTOP)
-        self._after(seconds, lambda: host.signal(pid, signal.SIGCONT))
+    def _freeze(self, pid: int, seconds: float) -> None:
+        send_signal(pid, signal.SIGSTOP)
+        self._after(seconds, lambda: send_signal(pid, signal.SIGCONT))
 
     def _override_falsely(self, host: Machine, guest: Guest) -> None:
         """Check that an override is refused while both hosts are healthy."""
@@ -341,14 +333,14 @@ class Campaign:
         which = ("--domid", str(domid), "--namespace", CLONE)
         argv = ("--name", "copy", *which, "--uuid", guest.uuid, "--memory", "4MiB")
         copy = host.start(CLONE, "guest", *argv, "--listen", f"127.0.0.1:{CLONE_PORT + guest.number}")
-        until(lambda: " runs: " in copy.text() or copy.code is not None, "a copy of a guest")
+        copy.has_booted()
         secondary = self.deployment.other(host).link
         engine = host.start("copy-primary", "primary", *which, "--secondary", secondary)
-        if not engine.daemon.ended(REFUSED):
-            self._violation(f"a copy of {guest.name} on {host.name} is {engine.state()}, and was not refused")
+        if not engine.ended(REFUSED):
+            self._violation(f"a copy of {guest.name} on {host.name} is {engine.last_state()}, and was not refused")
         self._log(f"the copy's primary exited with {engine.code}: {engine.text().strip().rpartition(chr(10))[2]}")
         copy.signal(signal.SIGTERM)
-        copy.daemon.ended(REFUSED)
+        copy.ended(REFUSED)
         shutil.rmtree(host.state_dir / "embedded" / CLONE, ignore_errors=True)  # the next clone starts without state
 
     def _inspect(self, host: Machine, guest: Guest, argv: tuple[str, ...]) -> None:

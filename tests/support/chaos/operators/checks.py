@@ -3,23 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from dataclasses import dataclass
+
+from tests.support.rigs.kv_clients import Reply
 
 # s; a guest cannot fail over and back faster, because of the secondary's heartbeat timeout. Replies from host A, then
 # B, then A within this time prove a split brain.
 MIN_FAILBACK_TIME = 1.0
-
-
-@dataclass(frozen=True, slots=True)
-class Reply:
-    """One reply to a client. Times are in seconds of one clock."""
-
-    request: str  # client ID and sequence number
-    step: int  # the guest's step that executed it
-    text: str  # the complete reply
-    host: str  # the host that sent it
-    sent: float  # when the request was sent for the first time
-    received: float
 
 
 class History:
@@ -43,7 +32,7 @@ class History:
         """Add the next reply, in order of arrival."""
         before = self._by_request.get(reply.request)
         if before is not None:
-            if before.text != reply.text:
+            if (before.step, before.text) != (reply.step, reply.text):
                 self._violation("one request has two different replies", before, reply)
             return  # a reply to a retransmission
         self.replies += 1
@@ -59,6 +48,10 @@ class History:
         if not self._steps or reply.step > self._steps[-1]:
             self._received_at.append(reply.received)
             self._steps.append(reply.step)
+
+    def booted(self) -> None:
+        """Record that the guest's step counter has restarted."""
+        self._by_step, self._received_at, self._steps = {}, [], []
 
     def _violation(self, what: str, one: Reply, other: Reply) -> None:
         self.violations.append(f"{what}: {one}, then {other}")

@@ -132,6 +132,9 @@ class Deployment(Closing):
     def other(self, machine: Machine) -> Machine:
         return next(other for other in self.machines if other is not machine)
 
+    def addresses(self, guest: Guest) -> dict[str, tuple[str, int]]:
+        return {host.name: (host.client_address, guest.port) for host in self.machines}
+
     def processes(self, guest: Guest) -> list[GuestProcess]:
         """Return all processes that run this guest, on any host."""
         found = []
@@ -183,9 +186,8 @@ class Deployment(Closing):
 
     def _start_clients(self, guest: Guest) -> None:
         self._client_groups += 1
-        addresses = {host.name: (host.client_address, guest.port) for host in self.machines}
         name = f"{guest.name}-{guest.uuid[:8]}-{self._client_groups}"
-        guest.clients = ClientGroup(name, addresses, self._seed * 100 + guest.number, disk=guest.has_disk)
+        guest.clients = ClientGroup(name, self.addresses(guest), self._seed * 100 + guest.number, disk=guest.has_disk)
 
     def move(self, guest: Guest) -> None:
         """Shut down a protected guest, and cold-start it on the other host as documented. Every acknowledged `save`
@@ -195,7 +197,7 @@ class Deployment(Closing):
         engine, there = process.host.running(guest.engine_name), self.other(process.host)
         assert engine is not None, "the guest must be protected"
         assert guest.clients is not None
-        guest.clients.stop()
+        guest.clients.finish()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as operator:
             operator.sendto(b"operator 1 poweroff", (process.host.client_address, guest.port))
         until(
@@ -204,12 +206,12 @@ class Deployment(Closing):
         if WRITES_MISSING in engine.text():
             self.violations.append(f"{guest.name} was protected, and its last writes are missing on the secondary")
         self.command(there, "failover", guest.uuid, "--force")
-        again = self._boot(guest, there)
-        until(lambda: " runs: " in again.text() or again.code is not None, f"{guest.name} to boot")
+        self._boot(guest, there).has_booted()
         self.log(f"{guest.name} was shut down on {process.host.name}, and runs from its disk on {there.name}")
         found = guest.clients.booted()
         self.violations += [f"{guest.name} was started from its disk on {there.name}: {text}" for text in found]
-        self.replies += guest.clients.replies
+        self.replies += guest.clients.history.replies
+        guest.clients.close()
         self._start_clients(guest)
 
     def died(self, machine: Machine, how: str) -> None:
@@ -289,7 +291,7 @@ class Deployment(Closing):
                 self.log(f"{guest.name}: primary started on {process.host.name}; previous exit codes there: {codes}")
                 self.start_engine(guest, process)
             return f"{guest.name} has no primary"
-        state = engine.state()
+        state = engine.last_state()
         peer = self.other(process.host)
         there = peer.secondary_states().get(guest.uuid, "")
         assert guest.clients is not None
@@ -356,8 +358,9 @@ class Deployment(Closing):
         self.create(guest, self.machines[guest.number % len(self.machines)])
 
     def _close_clients(self, clients: ClientGroup, *, guest_replies: bool) -> None:
-        self.violations += clients.close(guest_replies=guest_replies)
-        self.replies += clients.replies
+        self.violations += clients.finish() if guest_replies else clients.abort()
+        clients.close()
+        self.replies += clients.history.replies
 
     def close(self) -> None:
         for guest in self.guests:

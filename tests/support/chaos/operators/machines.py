@@ -11,7 +11,6 @@ import json
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import uuid
@@ -25,11 +24,10 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.ha import requests
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
-from checkpointd.util.spawn import module_command
 from deploy.demos.rig import Daemon
 from tests.support import ROOT
 from tests.support.lab import requirements
-from tests.support.processes import TIMEOUT, state_of, until
+from tests.support.processes import TIMEOUT, send_signal, state_of, until
 from tests.support.rigs.fork_server import in_namespaces_of
 
 PROGRAM = Path(sys.executable).with_name("checkpointd")
@@ -92,44 +90,37 @@ def is_gone(pid: int) -> bool:
     return state_of(pid) in ("", "Z", "X")
 
 
-def children(pid: int) -> list[int]:
-    with suppress(OSError):
-        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
-    return []
+class Program(Daemon):
+    """A command that runs on a host. Its PID is that in the outer namespace."""
 
+    def __init__(self, host: Machine, name: str, arguments: tuple[str, ...]) -> None:
+        self.host, number = host, len(host.history) + 1
+        mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
+        mine |= {"CHECKPOINTD_DISK_JOURNAL": JOURNAL, "PYTHONUNBUFFERED": "1", **host.environment}
+        log = host.directory / "logs" / f"{number:04}-{name}.log"
+        super().__init__(name, arguments, mine, log, host.directory / f"n{number}")
 
-class Program:
-    """A command that runs on a host: its output, and its PID in the outer namespace."""
-
-    def __init__(self, name: str, daemon: Daemon, host: Machine) -> None:
-        self.name = name
-        self.daemon = daemon
-        self.host = host
-        self.pid = daemon.process.pid
-
-    @property
-    def code(self) -> int | None:
-        """The exit code, or None while the command runs."""
-        return self.daemon.process.poll()
+    def _spawn(self, **options: Any) -> subprocess.Popen[bytes]:
+        with suppress(OSError), in_namespaces_of(self.host._init):
+            return super()._spawn(cwd="/", **options)
+        until(self.host._is_off, f"the power-off of {self.host.name}, on which a process cannot start")
+        return subprocess.Popen(["sh", "-c", "kill -KILL $$"])
 
     def signal(self, number: int) -> None:
         """Signal the command, if it still runs."""
-        self.daemon.process.send_signal(number)
+        self.process.send_signal(number)
 
-    def state(self) -> str:
+    def last_state(self) -> str:
         """Return the last state that the daemon has reported."""
-        if self.daemon.notify.fileno() >= 0:
-            self.daemon.catch_up()
-        states = [word for word in self.daemon.notifications if word.startswith("STATUS=")]
+        if self.notify.fileno() >= 0:
+            self.catch_up()
+        states = [word for word in self.notifications if word.startswith("STATUS=")]
         return states[-1].removeprefix("STATUS=") if states else ""
 
     def is_ready(self) -> bool:
         """Return whether the daemon has reported readiness."""
-        self.state()
-        return "READY=1" in self.daemon.notifications
-
-    def text(self) -> str:
-        return self.daemon.log.read_text(errors="replace")
+        self.last_state()
+        return "READY=1" in self.notifications
 
 
 class Machine(Closing):
@@ -146,8 +137,7 @@ class Machine(Closing):
         self.boots = 0
         self.environment: dict[str, str] = {}  # further variables of the programs that start from now on
         self.programs: list[Program] = []
-        self.history: list[tuple[tuple[str, ...], Program]] = []  # of all boots: each command, with its arguments
-        self._started = 0
+        self.history: list[Program] = []  # of all boots
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
         self.state_dir, self.volumes = self.directory / "state", self.directory / "volumes"
@@ -188,7 +178,7 @@ class Machine(Closing):
             start_new_session=True,
         )
         self._expect("mounted")
-        (self._init,) = children(self._power.pid)
+        self._init = int(Path(f"/proc/{self._power.pid}/task/{self._power.pid}/children").read_text())
         for port, inside in enumerate(("link", "users")):
             interface = self.interface(inside)
             mac = f"02:00:00:00:{self.number:02x}:{port:02x}"  # stable across boots, so that ARP caches stay valid
@@ -213,14 +203,13 @@ class Machine(Closing):
     def cut_power(self) -> None:
         """Cut the host's power, and wait until all its processes have exited. Idempotent and thread-safe."""
         if self._init:
-            with suppress(ProcessLookupError):
-                os.kill(self._init, signal.SIGKILL)
+            send_signal(self._init)
             until(self._is_off, f"the power-off of {self.name}")
 
     def _is_off(self) -> bool:
         """Return whether its init process has exited, which is the last to do so."""
         for program in list(self.programs):
-            program.daemon.process.poll()  # init exits only after they have been reaped
+            program.process.poll()  # init exits only after they have been reaped
         return is_gone(self._init)
 
     def _clean_up(self) -> None:
@@ -229,8 +218,8 @@ class Machine(Closing):
             return
         power.communicate()
         for program in self.programs:
-            program.daemon.process.wait(TIMEOUT)
-            program.daemon.notify.close()
+            program.process.wait(TIMEOUT)
+            program.notify.close()
         self.programs.clear()
         for kind in ("link", "users"):
             _try("ip", "link", "del", self.interface(kind))
@@ -243,30 +232,9 @@ class Machine(Closing):
     # ------------------------------------------------------------ processes
 
     def start(self, name: str, *arguments: str) -> Program:
-        """Run `checkpointd ARGUMENTS` on this host, with its default directories.
-
-        On a host that is off, the command exits immediately.
-        """
-        self._started += 1
-        log = self.directory / "logs" / f"{self._started:04}-{name}.log"
-        address = self.directory / f"n{self._started}"
-        notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        notify.bind(str(address))
-        mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
-        mine["CHECKPOINTD_DISK_JOURNAL"] = JOURNAL
-        mine |= {"NOTIFY_SOCKET": str(address), "PYTHONUNBUFFERED": "1", **self.environment}
-        command = module_command("checkpointd.cli.main", *arguments)
-        with log.open("wb") as output, in_namespaces_of(self._init):
-            try:
-                process = subprocess.Popen(
-                    command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=mine, cwd="/"
-                )
-            except OSError:
-                until(self._is_off, f"the power-off of {self.name}, on which a process cannot start")
-                process = subprocess.Popen(["sh", "-c", "kill -KILL $$"])
-        program = Program(name, Daemon(f"{name}@{self.name}", process, log, notify), self)
-        self.programs.append(program)
-        self.history.append((arguments, program))
+        """Run `checkpointd ARGUMENTS` with this host's default directories. If the host is off, it exits at once."""
+        self.programs.append(program := Program(self, name, arguments))
+        self.history.append(program)
         return program
 
     def running(self, name: str) -> Program | None:
@@ -280,12 +248,12 @@ class Machine(Closing):
     def finish(self, program: Program, timeout: float) -> tuple[int, str]:
         """Wait for the exit of a command, and return its exit code and output. Raises RigError after `timeout` s."""
         try:
-            code = program.daemon.wait(timeout)
+            code = program.wait(timeout)
         finally:
             program.signal(signal.SIGKILL)
         text = program.text()
         self.programs.remove(program)
-        program.daemon.notify.close()
+        program.notify.close()
         return code, text
 
     def tracebacks(self) -> list[str]:
@@ -311,15 +279,9 @@ class Machine(Closing):
                     inner = next(line for line in text.splitlines() if line.startswith("NSpid:")).split()[-1]
                     yield pid, int(inner)
 
-    def signal(self, pid: int, number: int) -> None:
-        """Signal a process of this host by its outer PID."""
-        with suppress(ProcessLookupError):
-            os.kill(pid, number)
-
     def signal_all(self, number: int) -> None:
         for pid, _ in list(self.pids()):
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
+            send_signal(pid, number)
 
     def secondary_states(self) -> dict[str, str]:
         """Return the secondary's state for each guest by UUID, or {} if no secondary responds."""

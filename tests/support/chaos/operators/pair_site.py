@@ -58,13 +58,13 @@ class PairSite(Site):
 
     def settle(self, primary: Program) -> None:
         """Wait until a new primary protects its guest, has exited, or waits for a secondary."""
-        wait(lambda: primary.code is not None or primary.state(), START_TIMEOUT)
+        wait(lambda: primary.code is not None or primary.last_state(), START_TIMEOUT)
 
         def reachable() -> bool:
             return self.secondary(self.other(primary.host)) is not None and not self.is_partitioned
 
-        wait(lambda: primary.code is not None or primary.state() == "protected" or not reachable())
-        outcome = primary.state() if primary.code is None else f"{primary.code}: {primary.text().strip()[-400:]}"
+        wait(lambda: primary.code is not None or primary.last_state() == "protected" or not reachable())
+        outcome = primary.last_state() if primary.code is None else f"{primary.code}: {primary.text().strip()[-400:]}"
         self.log(f"  {primary.host.name}: {primary.name}: {' '.join(outcome.split())}")
         self.counts["split brains reported"] += primary.code == SplitBrainError.exit_code
 
@@ -88,7 +88,7 @@ class PairSite(Site):
         primary = self.primary(host) or self.start_primary(host)
         self.settle(primary)
         if primary.code is None:
-            return self._verify(host) if self.is_protected(host) else f"the primary is {primary.state()}"
+            return self._verify(host) if self.is_protected(host) else f"the primary is {primary.last_state()}"
         if process.ask("info").get("paused"):
             self.destroy(process)  # the other host has failed over
         elif primary.code == SplitBrainError.exit_code and not self.running(peer):

@@ -9,10 +9,8 @@ from __future__ import annotations
 import json
 import os
 import re
-import select
 import shutil
 import signal
-import socket
 import time
 import uuid
 from abc import ABC, abstractmethod
@@ -30,8 +28,9 @@ from tests.support.chaos.operators.deployment import Deployment, Guest, GuestPro
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.chaos.operators.machines import Machine, Program, is_gone, run
-from tests.support.processes import command_line, until
+from tests.support.processes import becomes_true, command_line, send_signal
 from tests.support.rigs.fork_server import running
+from tests.support.rigs.kv_clients import Addresses, RecordingTransport
 
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
 # while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.
@@ -41,7 +40,7 @@ BATCH = 8  # writes sent at once; the guest's disk queue has 16 slots
 ACK_WAIT = 0.3  # s; several epochs. Later acknowledgements are collected with the next batch
 INTERVALS = {"remus": "80ms", "colo": "250ms"}  # by mode; in COLO mode, output that matches later causes a checkpoint
 PEER_TIMEOUT = "1s"
-POLL_FIRST, POLL_MAX = 0.02, 0.25  # s between two polls, which take CPU time from the other seeds
+POLL = 0.02, 0.25  # s between two polls, which take CPU time from the other seeds
 SETTLE = 4.0  # s that the operator waits for a daemon that may be unable to proceed
 START_TIMEOUT = 60.0  # s until a process has started or a command has ended, on an overloaded machine
 COMMAND_TIMEOUT = "15s"  # a boot and a full sync take a few seconds
@@ -71,14 +70,7 @@ class Interruption:
 
 
 def wait(condition: Callable[[], object], timeout: float = SETTLE) -> bool:
-    """Return whether `condition` becomes true within `timeout` s."""
-    deadline, delay = time.monotonic() + timeout, POLL_FIRST
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(delay)
-        delay = min(1.3 * delay, POLL_MAX)
-    return True
+    return becomes_true(condition, timeout, POLL)
 
 
 def keys_in(path: Path) -> frozenset[int]:
@@ -108,39 +100,32 @@ def restore(path: Path, content: bytes, *, in_place: bool) -> None:
 class Client:
     """Writes each key once, and saves it. Requests go to one host and are not repeated."""
 
-    def __init__(self) -> None:
-        self._socket = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self._socket.setblocking(False)
+    def __init__(self, addresses: Addresses) -> None:
+        self.transport = RecordingTransport(addresses)
         self._last = 0
 
-    def send(self, address: tuple[str, int]) -> set[int]:
+    def send(self, host: Machine) -> set[int]:
         """Send a batch of writes, and return their keys."""
         keys = range(self._last + 1, self._last + 1 + BATCH)
         self._last = keys[-1]
         for key in keys:
-            with suppress(OSError):  # the host is off
-                self._socket.sendto(f"c{key % 64} {2 * key} set write-{key} v".encode(), address)
-                self._socket.sendto(f"c{key % 64} {2 * key + 1} save write-{key}".encode(), address)
+            self.transport.send(f"c{key % 64} {2 * key} set write-{key} v".encode(), host.name)
+            self.transport.send(f"c{key % 64} {2 * key + 1} save write-{key}".encode(), host.name)
         return set(keys)
 
-    def request(self, address: tuple[str, int], verb: str) -> None:
+    def request(self, host: Machine, verb: str) -> None:
         self._last += 1
-        with suppress(OSError):
-            self._socket.sendto(f"operator {2 * self._last} {verb}".encode(), address)
+        self.transport.send(f"operator {2 * self._last} {verb}".encode(), host.name)
 
     def receive(self, timeout: float = 0.0) -> set[int]:
         """Return the keys whose `save` was acknowledged since the last call. Waits up to `timeout` s for a reply."""
         keys = set()
-        select.select([self._socket], [], [], timeout)
-        with suppress(BlockingIOError):
-            while True:
-                _, sequence, _, *result = self._socket.recv(2048).split()
-                if int(sequence) % 2 and result == [b"ok", b"1", b"v"]:
-                    keys.add(int(sequence) // 2)
+        while data := self.transport.receive(timeout):
+            _, sequence, _, *result = data.split()
+            if int(sequence) % 2 and result == [b"ok", b"1", b"v"]:
+                keys.add(int(sequence) // 2)
+            timeout = 0.0
         return keys
-
-    def close(self) -> None:
-        self._socket.close()
 
 
 class Site(Deployment, ABC):
@@ -165,7 +150,7 @@ class Site(Deployment, ABC):
         # Hosts on which the guest has run since its last clean shutdown there, or since they were the secondary.
         self.unclean: set[str] = set()
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
-        self._client = Client()
+        self._client = Client(self.addresses(self.guest))
         self._unplugged = ""  # Machine.boot_name of the host whose link is cut
         self._tampered: set[str] = set()  # the boot names of hosts whose files were changed under their daemons
         self._moved: dict[Path, frozenset[int]] = {}  # the volumes that were moved aside, and their last known keys
@@ -179,8 +164,8 @@ class Site(Deployment, ABC):
             for path in (*host.state_dir.iterdir(), *host.volumes.iterdir()):
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
             host.boot()
-        self._client.close()
-        self._client, self.ledger, self.size, self._moved = Client(), Ledger(), DISK, {}
+        self._client.transport.close()
+        self._client, self.ledger, self.size, self._moved = Client(self.addresses(self.guest)), Ledger(), DISK, {}
         self.guest, self.ambiguity, self._current = Guest(0, str(uuid.uuid4())), "", set()
         self.needs_consent, self.undo = False, []
         self._install()
@@ -206,7 +191,7 @@ class Site(Deployment, ABC):
         """Take the next step, with both hosts on. Returns what was wrong; "": the guest is protected."""
 
     def close(self) -> None:
-        self._client.close()
+        self._client.transport.close()
         super().close()
 
     # ------------------------------------------------------------ writes and volumes
@@ -233,12 +218,7 @@ class Site(Deployment, ABC):
 
     def write(self, timeout: float = ACK_WAIT) -> bool:
         """Send a batch to each running copy, and return whether it is acknowledged within `timeout` s."""
-        sent = {
-            key
-            for process in self.running()
-            if process.has_disk
-            for key in self._client.send((process.host.client_address, self.guest.port))
-        }
+        sent = {key for process in self.running() if process.has_disk for key in self._client.send(process.host)}
         deadline = time.monotonic() + timeout
         while not sent <= self.ledger.acknowledged and (left := deadline - time.monotonic()) > 0:
             self._collect(left)
@@ -246,7 +226,7 @@ class Site(Deployment, ABC):
 
     def request(self, host: Machine, verb: str) -> None:
         """Send `poweroff`, `reboot` or DIVERGE to the guest."""
-        self._client.request((host.client_address, self.guest.port), verb)
+        self._client.request(host, verb)
 
     def _collect(self, timeout: float = 0.0) -> None:
         keys = self._client.receive(timeout)
@@ -305,7 +285,7 @@ class Site(Deployment, ABC):
         """
         pids = self.pids(host, command)
         for pid in pids:
-            host.signal(pid, number)
+            send_signal(pid, number)
         # A process is a zombie before it has an exit code, and power_on() restarts only a daemon that has one.
         programs = [program for program in host.programs if program.pid in pids]
         wait(lambda: all(map(is_gone, pids)) and all(each.code is not None for each in programs), SETTLE / 2)
@@ -398,7 +378,7 @@ class Site(Deployment, ABC):
             *("--memory", "2MiB", "--listen", f"0.0.0.0:{port}"),
             *("--disk", f"{self.size >> 10}KiB") * disk,
         )
-        until(lambda: " runs: " in program.text() or program.code is not None, "the guest", START_TIMEOUT)
+        program.has_booted()
         self.log(f"  {host.name}: {name}: {program.code}: {' '.join(program.text().split())}")
         return program
 
@@ -425,7 +405,7 @@ class Site(Deployment, ABC):
         """Destroy a copy of the guest, as `xl destroy` does, and stop its primary."""
         process.ask("destroy")
         if not wait(lambda: is_gone(process.pid)):
-            process.host.signal(process.pid, signal.SIGKILL)
+            send_signal(process.pid, signal.SIGKILL)
         if not wait(lambda: not self.pids(process.host, PRIMARY), SETTLE / 4):
             self.end(process.host, PRIMARY, signal.SIGKILL)
 

@@ -46,7 +46,7 @@ from tests.support.chaos.operators.site import (
     restore,
     wait,
 )
-from tests.support.processes import state_of
+from tests.support.processes import send_signal, state_of
 from tests.support.rigs.fork_server import forking
 
 if TYPE_CHECKING:
@@ -63,7 +63,6 @@ INTERRUPTED_SHARE = 0.25  # of the commands outside a sequence, which are killed
 INTERRUPT_WITHIN = 0.5  # s; most commands make their change earlier, and then wait for its effect
 DUE_WEIGHT = 40  # of a command that this run has yet to draw
 ATTEMPTS = 3  # a command stays due until it has succeeded, or was drawn so often
-OVERRUN = 150  # operations beyond the requested number, after which a run ends even though a command is still due
 SEQUENCE_SHARE = 0.6  # of the periods between two repairs, which follow one of SEQUENCES
 # Each lets the older copy run, or leaves one copy with the newest writes, which independent choices rarely do. A step
 # is a pattern of operations, and their host: the guest's owner at the start, or its peer. A step that does not apply is
@@ -190,66 +189,55 @@ class StorageCampaign:
     def _log(self, text: str) -> None:
         self._output(f"{dt.datetime.now(dt.UTC).time().isoformat('milliseconds')} {text}")
 
-    def run(self, operations: int, sequence: str | None = None) -> dict[str, Any]:
-        """Perform so many operations, then the commands and sequences that were not drawn yet, and return the result.
+    def run(self, seconds: float, sequence: str | None = None) -> dict[str, Any]:
+        """Perform operations for that time, and return the result. Its second half prefers what was not drawn yet.
         `sequence`: perform only this one. A violation ends its round, and a new guest follows.
         """
         violations: list[str] = []
         if sequence:
             self._due.clear()
-        while not self._is_complete(operations):
+        while self._elapsed < seconds:
             done = self._counts.total()
             try:
-                self._round(operations, sequence)
+                self._round(seconds, sequence)
             except ViolationError as error:
                 violations.append(f"{error} (operation {self._counts.total()})")
                 self._log(f"VIOLATION: {violations[-1]}")
                 if self._counts.total() == done or (self._plant and str(error).startswith("lost write")):
                     break
-        started, succeeded = self._count_forms()
+        started = [each for host in self.site.machines for each in host.history]
+        succeeded = [each for each in started if each.code == 0 or each.is_ready()]
         self.site.close()
         self._forks.close()
         violations += [f"traceback: {text}" for host in self.site.machines for text in host.tracebacks()]
         return {
             "configuration": self._configuration,
             "seed": self._seed,
-            "seconds": time.monotonic() - self._began,
             "operations": dict(self._counts),
-            "started": started,
-            "succeeded": succeeded,
+            "started": sorted({form for each in started for form in forms_in(each.arguments)}),
+            "succeeded": sorted({form for each in succeeded for form in forms_in(each.arguments)}),
             "not drawn": sorted(self._due - self._counts.keys()),
             "outcomes": {**self.site.counts, "hosts fenced": self.site.fenced},
             "violations": violations,
         }
 
-    def _is_complete(self, operations: int) -> bool:
-        return self._counts.total() >= operations + OVERRUN * bool(self._due - self._counts.keys())
+    @property
+    def _elapsed(self) -> float:
+        return time.monotonic() - self._began
 
-    def _count_forms(self) -> tuple[Counter[str], Counter[str]]:
-        """Return how many processes were started with each form, also by repairs, and how many of those have exited
-        with 0 or have reported readiness.
-        """
-        history = [each for host in self.site.machines for each in host.history]
-        succeeded = [(words, program) for words, program in history if program.code == 0 or program.is_ready()]
-        return (
-            Counter(form for words, _ in history for form in forms_in(words)),
-            Counter(form for words, _ in succeeded for form in forms_in(words)),
-        )
-
-    def _round(self, operations: int, sequence: str | None) -> None:
+    def _round(self, seconds: float, sequence: str | None) -> None:
         self._log("a new guest")
         shutil.rmtree(self._backups, ignore_errors=True)
         self.site.reset()
         first = self._counts.total()
-        while (done := self._counts.total()) < first + ROUND and not self._is_complete(operations):
+        while (done := self._counts.total()) < first + ROUND and self._elapsed < seconds:
             for host in self.site.machines:
                 self._back_up(host)
             self.site.write()
-            is_routine = done < min(first + ROUTINE, operations) and not sequence
+            hurry = bool(self._due) and self._elapsed > seconds / 2
+            is_routine = done < first + ROUTINE and not (sequence or hurry)
             allowed = self._routine if is_routine else self._routine | self._risky
-            for choices, hosts in self._plan(
-                allowed, sequence or self._draw_sequence(allowed, hurry=done >= operations)
-            ):
+            for choices, hosts in self._plan(allowed, sequence or self._draw_sequence(allowed, hurry=hurry)):
                 self._operate(choices, hosts)
             self._log("repair")
             self.site.repair()
@@ -330,7 +318,7 @@ class StorageCampaign:
     def _kill_guest(self, host: Machine) -> bool:
         if not (processes := self.site.running(host)):
             return False
-        host.signal(processes[0].pid, signal.SIGKILL)
+        send_signal(processes[0].pid, signal.SIGKILL)
         self._maybe_await_failover(host)
         return True
 
@@ -342,14 +330,14 @@ class StorageCampaign:
         site.write()
         primaries = site.pids(host, PRIMARY)
         for pid in primaries:
-            host.signal(pid, signal.SIGSTOP)  # or it would take a checkpoint at once
+            send_signal(pid, signal.SIGSTOP)  # or it would take a checkpoint at once
         ahead = (site.keys(host) & site.ledger.acknowledged) - site.keys(peer)
         site.counts["losses of both VMs with confirmed writes after the last checkpoint"] += bool(ahead)
         site.end(peer, SECONDARY_VM, signal.SIGKILL)
         if self._coin():
             host.cut_power()
         for pid in (processes[0].pid, *primaries):
-            host.signal(pid, signal.SIGKILL)
+            send_signal(pid, signal.SIGKILL)
         self._maybe_await_failover(host)
         return True
 
@@ -395,7 +383,7 @@ class StorageCampaign:
         for victim in self._random.choice(([host], [peer], [host, peer])):
             victim.cut_power()
         for pid in site.pids(host, PRIMARY):
-            host.signal(pid, signal.SIGCONT if state_of(pid) == "T" else signal.SIGKILL)
+            send_signal(pid, signal.SIGCONT if state_of(pid) == "T" else signal.SIGKILL)
         return True
 
     def _shut_down_in_resync(self, host: Machine) -> bool:
@@ -430,9 +418,9 @@ class StorageCampaign:
             command.run(site, host, site.words(host, command.line))
         finally:
             site.interruption = None
-        started = {form for words, _ in host.history[known:] for form in forms_in(words)}
+        started = {form for each in host.history[known:] for form in forms_in(each.arguments)}
         assert command.forms <= started, f"{command.name} has started only {sorted(started)}"
-        if not host.history[known][1].code or self._counts[command.name] + 1 >= ATTEMPTS:
+        if not host.history[known].code or self._counts[command.name] + 1 >= ATTEMPTS:
             self._due.discard(command.name)
         return True
 
