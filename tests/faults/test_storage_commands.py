@@ -57,7 +57,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(
-    site: Site, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    site: Site, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     volume, snapshot = site.volume("secondary"), tmp_path / "snapshot"
     assert (
@@ -75,18 +75,18 @@ def test_quiesce_exit_code_reports_whether_the_snapshot_is_valid(
     assert site.disk("quiesce", "--timeout", "300s", "--", "sh", "-c", "kill -KILL $$") == 128 + signal.SIGKILL
     outlasts = f"cp {volume} {snapshot}; while cmp -s {volume} {snapshot}; do sleep 0.05; done"
     assert site.disk("quiesce", "--timeout", "100ms", "--json", "--", "sh", "-c", outlasts) == 1
-    assert '"code": "state-error"' in capsys.readouterr().out
+    assert '"code": "state-error"' in capfd.readouterr().out
 
 
 @pytest.mark.expiring("cli.disk_online.CAPACITY_TIMEOUT", after=0)
 def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_session(
-    site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    site: Site, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """The kernel's part is in tests/system/uml/inside/test_storage.py."""
     monkeypatch.setattr(resize, "sizes", lambda _: {"disk": resize.DiskSize(2 * MIB, 4 * MIB)})
     since = site.status()["since"]
     assert site.disk("resize") == 1
-    assert "volume is too small" in capsys.readouterr().err
+    assert "volume is too small" in capfd.readouterr().err
     assert site.status()["since"] == since
     (primary,) = (entry for entry in registry.running(site.rig.run_dir) if entry.role == "primary")
     send_command(primary, requests.Resize())
