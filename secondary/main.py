@@ -39,9 +39,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
         native.self_test()
         malloc.retain_freed_memory()
         raise_file_limit()
-        allow = UnsafeOptions(
-            disk=False, output=False, untested=options.unsafe_untested_xen, settings=options.allow_guest_settings or ()
-        )
+        allow = UnsafeOptions.of_host(options)
         hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
         # Start regardless after an interrupted failover: the guest may be down until this secondary starts it.
         failover_log = FailoverLog(hypervisor.records(options.state_dir))

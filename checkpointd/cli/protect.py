@@ -10,18 +10,10 @@ from typing import Final
 from checkpointd.cli import arguments, cluster_commands
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.daemon import options
-from checkpointd.daemon.config import PrimaryOptions
+from checkpointd.daemon.config import PER_GUEST, PrimaryOptions
 from checkpointd.util.errors import UsageError
 
 EVERYDAY_OPTIONS: Final = ("mode", "interval", "max_overhead")
-# The options of the primary that can differ between the guests of a cluster. The agent sets or forbids the others.
-PER_GUEST: Final = (
-    *EVERYDAY_OPTIONS,
-    *("max_interval", "max_output_delay", "max_throttle"),
-    *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
-    *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
-    *("audit_pages", "probe_address"),
-)
 
 DESCRIPTION = """\
 Protect a running guest with the cluster. The command chooses a standby, creates the guest's volumes there, and shows
@@ -73,7 +65,8 @@ def run(args: argparse.Namespace) -> int:
 
 def merged_options(given: Mapping[str, str], old: Mapping[str, str]) -> dict[str, str]:
     """Return a guest's options after this command. Raises UsageError if a primary on this host would reject them."""
-    merged = {name: text for name, text in {**old, **given}.items() if text}
+    allowed = set(map(options.name_of, PER_GUEST))  # `old` is from etcd
+    merged = {name: text for name, text in {**old, **given}.items() if text and name in allowed}
     flags = {name.replace("-", "_"): text for name, text in merged.items()}
     options.load(PrimaryOptions, argparse.Namespace(guest="any", **flags))
     return merged

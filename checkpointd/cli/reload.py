@@ -8,9 +8,8 @@ from typing import Final
 
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, Role, declare
-from checkpointd.cli.protect import PER_GUEST
 from checkpointd.daemon import options
-from checkpointd.daemon.config import RELOADABLE, PrimaryOptions
+from checkpointd.daemon.config import PER_GUEST, RELOADABLE, PrimaryOptions
 from checkpointd.daemon.units import format_size
 from checkpointd.util.errors import CheckpointdError, UsageError
 from checkpointd.util.problem import Problem

@@ -102,6 +102,8 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
     guests, frozen_guests = {}, {}
     for uuid in sorted({key.removeprefix(GUESTS).partition("/")[0] for key in values if key.startswith(GUESTS)}):
         spec, record = decode(GuestSpec, spec_key(uuid), values), decode(TermRecord, record_key(uuid), values)
+        if spec and {spec.info.uuid, (spec.change or spec).info.uuid} != {uuid}:
+            spec = None  # nothing else validates the key, which becomes part of paths and unit names
         if spec and record:
             guests[uuid] = Guest(spec, record)
         else:

@@ -32,6 +32,7 @@ from checkpointd.daemon.options import (
     rows,
     setting,
     size,
+    storage_list,
     switch,
     text_value,
     unicast_address,
@@ -414,8 +415,14 @@ class SecondaryOptions(CommonOptions):
     allow_guest_settings: tuple[str, ...] | None = setting(
         replace(command(), metavar="PATTERNS"),
         "",
-        "allow Xen guest settings that make this host execute or write files as root: shell patterns separated by "
-        "spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
+        "allow Xen guest settings that make this host execute, read or write files as root: shell patterns "
+        "separated by spaces, such as 'script=/opt/xen/* serial=file:/var/log/xen/*'",
+    )
+    storage_paths: tuple[str, ...] = setting(
+        storage_list(),
+        " ".join(paths.STORAGE_PATHS),
+        "where this host accepts the disks of Xen guests: directories, volume groups as /dev/VG, and single files or "
+        "devices, separated by spaces; lvm: every volume group, except the volumes that this host uses itself",
     )
     keep_images: Path | None = setting(
         directory(),
@@ -462,6 +469,13 @@ class SecondaryOptions(CommonOptions):
 
 # The fields of PrimaryOptions that a reload changes.
 RELOADABLE = ("fence_devices", *(name for name, row in rows(PrimaryOptions).items() if row.reloadable))
+# Those that etcd or another host may set for a guest. None names a program, a path or a peer, or is unsafe.
+PER_GUEST = (
+    *("mode", "interval", "max_overhead", "max_interval", "max_output_delay", "max_throttle"),
+    *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
+    *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
+    *("audit_pages", "probe_address"),
+)
 
 
 def timeout_factor() -> int:

@@ -245,6 +245,19 @@ def command() -> ValueType:
     return ValueType("COMMAND", parse, is_secret=True)
 
 
+def storage_list() -> ValueType:
+    """Absolute paths and paths.ALL_GROUPS, split into a tuple as by a shell."""
+
+    def parse(text: str) -> tuple[str, ...]:
+        entries: tuple[str, ...] = command().parse(text)
+        for entry in entries:
+            if entry != paths.ALL_GROUPS and not entry.startswith("/"):
+                raise BadValueError(f"{entry!r} is neither an absolute path nor {paths.ALL_GROUPS}")
+        return entries
+
+    return ValueType("PATHS", parse, show=shlex.join)
+
+
 def uuid_value() -> ValueType:
     pattern = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 

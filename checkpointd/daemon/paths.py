@@ -21,6 +21,8 @@ CONFIG_VARIABLE = "CHECKPOINTD_CONFIG"
 STATE_VARIABLE = "CHECKPOINTD_STATE_DIR"
 RUN_VARIABLE = "CHECKPOINTD_RUN_DIR"
 HOST_KEYS = ("state-dir", "run-dir")  # the keys of the configuration file that apply to every command
+ALL_GROUPS = "lvm"  # in storage-paths: every volume group
+STORAGE_PATHS = (ALL_GROUPS, "/srv/xen", "/var/lib/xen/images")  # the default; no file of dom0 is in these directories
 
 
 def config_file(environ: Mapping[str, str] = os.environ) -> Path | None:

@@ -21,7 +21,7 @@ from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import TermRecord
 from checkpointd.util.codec import serializable
 from checkpointd.util.definition import Definition, Edit
-from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity
+from checkpointd.util.domain_info import ArbiterKind, DomainInfo, HostIdentity, Uuid
 from checkpointd.util.problem import Problem
 
 METRICS_TIMEOUT: Final = 3.0  # s; a daemon that hangs must not fail the scrape of its host, which may take 5 s
@@ -353,7 +353,7 @@ class OccupiedVolumes(Request[list[VolumeRecord]]):
 class GrantConsent(Request[None]):
     """Begin a lease of the consents that OccupiedVolumes has returned."""
 
-    uuid: str
+    info: DomainInfo
     volumes: tuple[VolumeRecord, ...]
     timeout = PREPARE_TIMEOUT
 
@@ -362,7 +362,7 @@ class GrantConsent(Request[None]):
 class RenewConsent(Request[bool]):
     """Renew that lease. Return False if it has ended."""
 
-    uuid: str
+    uuid: Uuid
     volumes: tuple[VolumeRecord, ...]
     timeout = RENEW_TIMEOUT
 
@@ -371,7 +371,7 @@ class RenewConsent(Request[bool]):
 class WithdrawConsent(Request[bool]):
     """End that lease. Return False if it had ended."""
 
-    uuid: str
+    uuid: Uuid
 
 
 @dataclass(frozen=True)
@@ -386,7 +386,7 @@ class CheckColo(Request[Problem | None]):
 class CheckOptions(Request[None]):
     """Fail if the guest has a primary on the host, and that would refuse these options."""
 
-    uuid: str
+    uuid: Uuid
     options: Mapping[str, str]  # as in GuestSpec
     timeout = PREPARE_TIMEOUT
 
@@ -395,7 +395,7 @@ class CheckOptions(Request[None]):
 class ReadPairState(Request[PairState]):
     """Describe the host's record of a guest that is about to join the cluster."""
 
-    uuid: str
+    uuid: Uuid
     timeout = TOOLSTACK_TIMEOUT
 
 
@@ -403,7 +403,7 @@ class ReadPairState(Request[PairState]):
 class SampleReplica(Request[Extents]):
     """Close the volumes of the guest's replica, and return where the owner has to read for PurgeVolumes."""
 
-    uuid: str
+    uuid: Uuid
     timeout = TOOLSTACK_TIMEOUT
 
 
@@ -411,7 +411,7 @@ class SampleReplica(Request[Extents]):
 class ReadCopy(Request[SourceCopy]):
     """Describe the host's copy of the guest, with its content at these extents."""
 
-    uuid: str
+    uuid: Uuid
     extents: Extents
     timeout = TOOLSTACK_TIMEOUT
 
@@ -428,6 +428,6 @@ class PurgeResult:
 class PurgeVolumes(Request[PurgeResult]):
     """Remove the volumes of the guest's replica. Fail unless `source` contains them."""
 
-    uuid: str
+    uuid: Uuid
     source: SourceCopy
     timeout = TOOLSTACK_TIMEOUT

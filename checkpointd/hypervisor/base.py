@@ -19,6 +19,7 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+from checkpointd.daemon.paths import STORAGE_PATHS
 from checkpointd.daemon.waiting import Output
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.net.uplink import Attachment
@@ -34,6 +35,7 @@ from checkpointd.util.errors import HypervisorError, StateError
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
+    from checkpointd.daemon.config import SecondaryOptions
     from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.devices.block.overlay import DiskOverlay
@@ -59,13 +61,30 @@ PAGE_TABLE_ENTRY = 8  # bytes
 
 
 @dataclass(frozen=True, slots=True)
+class AllowLists:
+    """What a guest's description from etcd or from another host may select on this host."""
+
+    settings: tuple[str, ...] = ()  # allow-guest-settings
+    storage: tuple[str, ...] = STORAGE_PATHS  # storage-paths
+
+
+DEFAULT_LISTS = AllowLists()
+
+
+@dataclass(frozen=True, slots=True)
 class UnsafeOptions:
     """The risks that the operator has accepted, one field per option."""
 
     disk: bool  # --unsafe-disk: writable disks, which are not replicated
     output: bool  # --unsafe-output: vifs whose output cannot be buffered
     untested: bool  # --unsafe-untested-xen: a Xen release that is neither tested in the lab nor self-tested
-    settings: tuple[str, ...] = ()  # a secondary's allow-guest-settings (toolstack/permissions.py)
+    lists: AllowLists = DEFAULT_LISTS
+
+    @classmethod
+    def of_host(cls, options: SecondaryOptions) -> UnsafeOptions:
+        """Return those of a process that acts for other hosts."""
+        lists = AllowLists(options.allow_guest_settings or (), options.storage_paths)
+        return cls(disk=False, output=False, untested=options.unsafe_untested_xen, lists=lists)
 
 
 @dataclass(frozen=True, slots=True)
@@ -378,7 +397,9 @@ class Hypervisor(Protocol):
         ...
 
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
-        """Return the path that each of `info.disks` has on this host, whether or not a volume exists there."""
+        """Return the path that each of `info.disks` has on this host, whether or not a volume exists there. Raises
+        HypervisorError if the AllowLists exclude one. May block on file systems.
+        """
         ...
 
     def open_volumes(self, info: DomainInfo) -> AbstractContextManager[dict[str, OpenVolume]]:
@@ -561,7 +582,7 @@ class Hypervisor(Protocol):
 
     def check_can_restore(self, config: str) -> Problem | None:
         """Check that this host can start the guest, as far as possible without a replica. `config`: see
-        DomainInfo.restore_config. Takes about a second; may block on file systems.
+        DomainInfo.restore_config. Call require_allowed() first. Takes about a second; may block on file systems.
         """
         ...
 
@@ -573,9 +594,9 @@ class Hypervisor(Protocol):
         """Return how the guest is connected to its clients on this host, or would be after a failover."""
         ...
 
-    def require_allowed(self, info: DomainInfo) -> None:
-        """Raise HypervisorError if starting this guest would make this host execute or write something that its
-        administrator has not allowed. Performs no I/O.
+    def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
+        """Raise HypervisorError if the guest names a program or a path outside the AllowLists. `resolve`: also check
+        what its paths lead to, which may block on file systems.
         """
         ...
 

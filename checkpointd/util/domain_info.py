@@ -32,8 +32,10 @@ _CANONICAL_UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"
 Uuid: TypeAlias = Annotated[str, Require(_CANONICAL_UUID.fullmatch, "is not a UUID in canonical form")]
 DomainName: TypeAlias = Annotated[str, FreeText(256)]  # toolstacks accept any text as a name
 Identifier: TypeAlias = Annotated[str, Length(1, 64), PRINTABLE]
+# It becomes part of the names of files, logical volumes and devices.
+DiskName: TypeAlias = Annotated[Identifier, Require(re.compile(r"\w[\w.-]*", re.ASCII).fullmatch, "is not a disk name")]
 Setting: TypeAlias = Annotated[str, Length(0, SETTING_MAX), PRINTABLE]
-DiskSizes: TypeAlias = Annotated[Mapping[Identifier, Positive], Length(0, DISKS_MAX)]
+DiskSizes: TypeAlias = Annotated[Mapping[DiskName, Positive], Length(0, DISKS_MAX)]
 _Settings: TypeAlias = Annotated[
     Mapping[Identifier, Setting | Annotated[int, Range(-(1 << 63), (1 << 63) - 1)] | bool], Length(0, 64)
 ]
@@ -45,9 +47,9 @@ class DiskLineage:
     """Which disks a guest has and has had, by their names (ha/ownership.py)."""
 
     # The disk ID of each attached disk.
-    attached: Annotated[Mapping[Identifier, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
+    attached: Annotated[Mapping[DiskName, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
     # The generation that the newest volume of each removed disk has, on whichever host it is.
-    removed: Annotated[Mapping[Identifier, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
+    removed: Annotated[Mapping[DiskName, Identifier], Length(0, DISK_NAMES_MAX)] = field(default_factory=dict)
 
 
 class ArbiterKind(StrEnum):

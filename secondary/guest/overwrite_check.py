@@ -120,7 +120,8 @@ class OverwriteCheck:
                 set_label(volume.source, self._uuid)
 
         self._records.check_versions(self._uuid)
-        paths = self._hypervisor.volume_paths(info)
+        with disks.calls.timing("the guest's volumes"):
+            paths = self._hypervisor.volume_paths(info)
         consents = [each for each in self._lease.confirm() if Path(each.path) == paths.get(each.disk)]
         before = self._records.load(self._uuid).with_volumes(consents)
         with disks.calls.timing("the guest's volumes"):

@@ -295,7 +295,7 @@ class ReadinessCheck:
 
     def results(self, guest: DomainInfo, *, colo: bool = False) -> list[CheckResult]:
         """Apply all rules. Takes about a second, and blocks while a file system does."""
-        facts = self._configured(guest)
+        facts = self._configured(guest, resolve=True)
         if first_refusal(assess(guest, replace(facts, is_guests_host=False))) is None:  # a probe runs guest settings
             try:
                 facts = self._measured(self._probed(guest, facts))
@@ -318,7 +318,7 @@ class ReadinessCheck:
         `admitted`: the guest has a replica here or has failed over, so also skip those on the host's capacity. Its
         primary must be able to reconnect, or be refused for its term, however little memory is left.
         """
-        facts = self._configured(guest)
+        facts = self._configured(guest, resolve=False)
         if not admitted:
             with suppress(HypervisorError):  # a refusal ends the primary, and problem() reports an error that lasts
                 facts = self._measured(facts)
@@ -349,12 +349,12 @@ class ReadinessCheck:
         replicas = [each for each in self._replicas() if each.reserved_bytes]
         return drill_shortage(guest, buffers, self._hypervisor.capacity(), replicas)
 
-    def _configured(self, guest: DomainInfo) -> HostFacts:
-        """Return the facts that do not change while this process runs."""
+    def _configured(self, guest: DomainInfo, *, resolve: bool) -> HostFacts:
+        """Return the facts that follow from the options. `resolve`: see Hypervisor.require_allowed()."""
         is_guests_host = guest.host.is_machine and is_this_boot(guest.host.boot_id)
         facts = HostFacts(self._options, self._hypervisor.name, self._memory_total, is_guests_host)
         try:
-            self._hypervisor.require_allowed(guest)
+            self._hypervisor.require_allowed(guest, resolve=resolve)
         except HypervisorError as error:
             return replace(facts, obstacle=Problem("guest-settings-denied", str(error)))
         return facts

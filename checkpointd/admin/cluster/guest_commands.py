@@ -107,7 +107,7 @@ class Operations(Procedure):
         occupied = self._occupied(wanted, info) if wanted and overwrite else []
         self._output.plan(f"protect {info.name}, which runs on {owner.name}")
         if wanted and overwrite and occupied:
-            overwrite.allow(wanted, info.uuid, occupied)
+            overwrite.allow(wanted, info, occupied)
         standby = self._admit(survey, spec, owner, wanted)
         guest = Guest(replace(spec, preferred_standby=standby.id), TermRecord(term, owner.id, None, Cause.PROTECT))
         store = self._client.store
@@ -149,7 +149,7 @@ class Operations(Procedure):
         differs = spec != guest.spec or needs_standby or prefers_other or occupied
         self._output.plan(f"change the options or the standby of {spec.name}" if differs else None)
         if wanted and overwrite and occupied:
-            overwrite.allow(wanted, uuid, occupied)
+            overwrite.allow(wanted, spec.info, occupied)
         if admits:
             chosen = self._admit(survey, spec, survey.owner(uuid), wanted)
             spec = replace(spec, preferred_standby=chosen.id, next_standby=None)

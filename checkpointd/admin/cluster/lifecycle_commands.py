@@ -227,9 +227,9 @@ class Lifecycle(Procedure):
             )
         with Overwrite(self._client.rpc, self._output) as leases:
             for host, consents in occupied.items():
-                leases.allow(survey.state.hosts[host], uuid, consents)
+                leases.allow(survey.state.hosts[host], new.info, consents)
             if added.replaced:
-                leases.allow(owner, uuid, ())
+                leases.allow(owner, new.info, ())
             self._change(survey, Change(new.info, owner.id, added.replaced), occupied)
 
     def _change(self, survey: Survey, new: Change, occupied: Collection[HostId]) -> None:

@@ -5,6 +5,7 @@ If etcd cannot be changed, the guest runs unprotected, and its owner cannot chan
 
 from __future__ import annotations
 
+import argparse
 import shlex
 import time
 from collections.abc import Mapping
@@ -22,13 +23,16 @@ from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.reports import DomainState, HostReport, ReplicaState
 from checkpointd.cluster.store import ClusterStore, read_copy
 from checkpointd.cluster.summary import host_name, newest_record
+from checkpointd.daemon import options
 from checkpointd.daemon.agent_wake import wake_agent
+from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import OVERRIDE_TERM_STEP, Copy, Ownership
 from checkpointd.ha.schema import ClusterState, Desired
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.ha.term import Cause, HostId, TermRecord
+from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import ClusterError, OwnershipError
@@ -50,7 +54,8 @@ def ensure_record(membership: Membership, run_dir: Path, name: str) -> None:
         info, record = guest.spec.info, guest.record
         if guest.spec.desired is Desired.UNMANAGED or name not in (uuid, info.name):
             continue
-        hypervisor = choose_hypervisor(info.hypervisor, run_dir, membership.name)
+        own = options.load(SecondaryOptions, argparse.Namespace())
+        hypervisor = choose_hypervisor(own.hypervisor, run_dir, membership.name, UnsafeOptions.of_host(own))
         records = hypervisor.records(membership.state_dir)
         if records.path(uuid).exists():
             continue

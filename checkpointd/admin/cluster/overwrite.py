@@ -12,6 +12,7 @@ from checkpointd.ha import consent, requests
 from checkpointd.ha.ownership import VolumeRecord
 from checkpointd.ha.schema import Host
 from checkpointd.util.closing import Closing
+from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import CheckpointdError
 
 
@@ -24,13 +25,13 @@ class Overwrite(Closing):
         self._threads: list[threading.Thread] = []
         self._leases = ExitStack()
 
-    def allow(self, host: Host, uuid: str, consents: Sequence[VolumeRecord]) -> None:
+    def allow(self, host: Host, info: DomainInfo, consents: Sequence[VolumeRecord]) -> None:
         """Let one session overwrite these volumes of `host`, until close(). On the owner, a lease without volumes
         keeps Change.replaces in effect. Raises CheckpointdError.
         """
-        self._rpc.call(host, requests.GrantConsent(uuid, tuple(consents)))
-        self._leases.callback(self._withdraw, host, uuid, consents)
-        renewal = requests.RenewConsent(uuid, tuple(consents))
+        self._rpc.call(host, requests.GrantConsent(info, tuple(consents)))
+        self._leases.callback(self._withdraw, host, info.uuid, consents)
+        renewal = requests.RenewConsent(info.uuid, tuple(consents))
         thread = threading.Thread(target=self._renew, args=(host, renewal), name="consent", daemon=True)
         thread.start()
         self._threads.append(thread)

@@ -46,6 +46,7 @@ from checkpointd.util.errors import (
     BUG_HINT,
     CheckpointdError,
     ClusterError,
+    HypervisorError,
     KeyFileError,
     StateError,
     WireError,
@@ -160,6 +161,7 @@ class Agent(Closing):
         self._errors: dict[str, str] = {}  # see _log_once()
         self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
         self._edited: Mapping[str, Problem] = {}  # see HostReport.edited_files
+        self._denied: Mapping[str, Problem] = {}  # by UUID: why the allow-lists would refuse its next boot here
         self._trusted: Mapping[HostId, Host] | None = None  # the hosts whose keys are in the key directory
 
         self._etcd = Poller("etcd", self._read, self._fail)
@@ -373,7 +375,7 @@ class Agent(Closing):
         for uuid, guest in observed.guests.items():
             problem = guest.problem
             if self._read_began:  # before the first read, "no quorum" would be a false alarm
-                problem = problem or self._reconciler.problem(uuid)
+                problem = problem or self._reconciler.problem(uuid) or self._denied.get(uuid)
                 self._events.problem(self._cache.state, uuid, problem)
             crashes = self._reconciler.recent_crashes(uuid)
             self._events.crashes(self._cache.state, uuid, crashes)
@@ -557,7 +559,7 @@ class Agent(Closing):
             if uuid in old.guests and guest.spec != old.guests[uuid].spec:
                 self._unobserved[uuid] = self._tick()  # an observation from before a request must not complete it
                 self._observer.wake()
-        if self._edited and state.guests != old.guests:
+        if (self._edited or self._denied) and state.guests != old.guests:
             self._files.wake()
         if state.hosts != old.hosts:
             self._update_peers()
@@ -630,13 +632,24 @@ class Agent(Closing):
         return POLL_INTERVAL
 
     def _check_files(self) -> float:
-        """Compare the guests' configuration files with their definitions, in their poller's thread."""
-        specs = (each.spec for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED)
-        self._post(self._on_files_checked, self._local.hypervisor.edited_files(map(lifecycle.to_boot, specs)))
+        """Compare the guests' definitions with their files and with the allow-lists, in their poller's thread."""
+        guests = [each for each in self._cache.state.guests.values() if each.spec.desired is not Desired.UNMANAGED]
+        hypervisor, denied = self._local.hypervisor, {}
+        for guest in guests:
+            record = guest.record
+            try:
+                # The secondary checks for the standby of a running guest.
+                if self._host.id == record.owner or (record.is_stopped and self._host.id == record.standby):
+                    hypervisor.require_allowed(lifecycle.to_boot(guest.spec), resolve=False)
+            except HypervisorError as error:
+                message = f"{self._host.name} could not boot the guest. {error}"
+                denied[guest.spec.info.uuid] = Problem("guest-settings-denied", message)
+        edited = hypervisor.edited_files(lifecycle.to_boot(each.spec) for each in guests)
+        self._post(self._on_files_checked, edited, denied)
         return FILES_INTERVAL
 
-    def _on_files_checked(self, edited: Mapping[str, Problem]) -> None:
-        self._edited = edited
+    def _on_files_checked(self, edited: Mapping[str, Problem], denied: Mapping[str, Problem]) -> None:
+        self._edited, self._denied = edited, denied
 
     def _on_observed(self, began: int, report: HostReport | None) -> None:
         old, self._observed = self._observed, report

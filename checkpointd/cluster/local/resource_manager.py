@@ -39,7 +39,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.daemon import options, paths, registry
 from checkpointd.daemon.agent_wake import wake_agent
-from checkpointd.daemon.config import PrimaryOptions, SecondaryOptions
+from checkpointd.daemon.config import PER_GUEST, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
 from checkpointd.daemon.dispatch import Request
 from checkpointd.daemon.failure import last_exit
@@ -70,6 +70,7 @@ from checkpointd.util.errors import (
     NoSuchDomainError,
     OwnershipError,
     StateError,
+    UsageError,
     problem_of,
 )
 from checkpointd.util.problem import Problem
@@ -194,8 +195,7 @@ class LocalHost:
         else:
             self._secondary_defaults = {"peer-timeout": PEER_TIMEOUT}
         secondary = self._secondary_configuration()
-        allow = UnsafeOptions(False, False, secondary.unsafe_untested_xen, secondary.allow_guest_settings or ())
-        self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, allow)
+        self.hypervisor = choose_hypervisor(secondary.hypervisor, run_dir, host.name, UnsafeOptions.of_host(secondary))
         self.records = self.hypervisor.records(state_dir)
         wake = partial(wake_agent, run_dir)
         self._services = choose_services(run_dir, state_dir, wake)
@@ -543,7 +543,7 @@ class LocalHost:
             case a.StartEngine(spec=spec):
                 self._start_engine(uuid, spec)
             case a.ReloadEngine(options=overrides):
-                self._reload_engine(uuid, overrides)
+                self._reload_engine(uuid, _per_guest(uuid, overrides))
             case a.StopEngine():
                 self._stop_engine(uuid)
             case a.StartLearner(spec=spec, host=host):
@@ -624,7 +624,7 @@ class LocalHost:
             return
         if self.hypervisor.guests().get(uuid, _NO_DOMAIN).state is DomainState.RUNNING:
             self._release_hold(uuid)  # left by a switchover that was interrupted
-        self._start(service, self._engine_options(), spec.options)
+        self._start(service, self._engine_options(), _per_guest(uuid, spec.options))
         deadline, seen = time.monotonic() + START_TIMEOUT * self._factor, not self._services.queues_starts
         while not self._daemon(service):
             exists, late = self._services.exists(service), time.monotonic() >= deadline
@@ -763,7 +763,7 @@ class LocalHost:
             if problem := readiness.problem_without_blocking(info):
                 return problem
             # Before the lock, so that a hung volume does not block the other guests.
-            if problem := self._volume_check.problem(info.uuid, self.hypervisor.volume_paths(info).values()):
+            if problem := self._volume_check.problem(self.hypervisor, info):
                 return problem
             with self._preparing:
                 checked, guest, volumes_then = self._prepared.pop(info.uuid, (0.0, None, None))
@@ -823,12 +823,14 @@ class LocalHost:
                     f"Stop it: `systemctl disable --now {Service(found.uuid).unit}`."
                 )
             admission.require_protectable(found, os.environ | variables(self._common))
-        return self._description(found)
+        info = self._description(found)
+        self.hypervisor.require_allowed(info)  # the next boot here is from the spec
+        return info
 
     def check_options(self, uuid: str, options: Mapping[str, str]) -> None:
         """Raise CheckpointdError if the guest has a primary here that would refuse these options of its spec."""
         if entry := self._daemon(Service(uuid)):
-            send_command(entry, requests.CheckReload(options), self._factor)
+            send_command(entry, requests.CheckReload(_per_guest(uuid, options)), self._factor)
 
     def sample_replica(self, uuid: str) -> Extents:
         """See purge.extents(). Also raises what _release_replica() does."""
@@ -863,6 +865,16 @@ class LocalHost:
             )
         if record.replicas and self._daemon(SECONDARY):
             self._command(requests.Evict(uuid, reason="The operator has purged the replica.", replica=False))
+
+
+def _per_guest(uuid: str, given: Mapping[str, str]) -> Mapping[str, str]:
+    """Return options from etcd or another host as a primary's overrides. Raises UsageError unless all are PER_GUEST."""
+    if refused := sorted(given.keys() - map(options.name_of, PER_GUEST)):
+        raise UsageError(
+            f"The guest's options were not applied, because only a host's own configuration may set {refused}. Find "
+            f"out what has written them to etcd, and remove them with `checkpointd protect {uuid}`."
+        )
+    return given
 
 
 def _with_overrides(settings: Mapping[str, str], overrides: Mapping[str, str]) -> Mapping[str, str]:

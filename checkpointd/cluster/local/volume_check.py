@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -11,6 +10,8 @@ from typing import Final
 
 from checkpointd.cluster.local.probes import Probes
 from checkpointd.devices.block.tracking.storage_probe import StorageProbe
+from checkpointd.hypervisor.base import DomainInfo, Hypervisor
+from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fitness import OK, Evidence
 from checkpointd.util.problem import Problem
 
@@ -28,16 +29,20 @@ class VolumeCheck:
         self._lock = threading.Lock()
         self._probes: dict[str, Probes[str, Evidence]] = {}  # by UUID
 
-    def problem(self, uuid: str, volumes: Collection[Path]) -> Problem | None:
-        """Return why the guest's I/O to these volumes would fail or hang."""
+    def problem(self, hypervisor: Hypervisor, info: DomainInfo) -> Problem | None:
+        """Return why the guest's I/O to its volumes here would fail or hang, or is not allowed."""
         with self._lock:
-            probes = self._probes.setdefault(uuid, Probes(self._timeout, lambda: None))
+            probes = self._probes.setdefault(info.uuid, Probes(self._timeout, lambda: None))
             probes.invalidate()  # the result of a test that has hung is out of date
-            evidence = probes.run({uuid: partial(_test, volumes)})[uuid]
+            evidence = probes.run({info.uuid: partial(_test, hypervisor, info)})[info.uuid]
         return evidence.problem if evidence else HUNG
 
 
-def _test(volumes: Collection[Path]) -> Evidence:
+def _test(hypervisor: Hypervisor, info: DomainInfo) -> Evidence:
+    try:
+        volumes = hypervisor.volume_paths(info).values()
+    except HypervisorError as error:
+        return Evidence.of(Problem("guest-settings-denied", str(error)))
     for path in volumes:
         with suppress(OSError):  # the test cannot run, which is no evidence
             if not _is_missing(path) and (problem := StorageProbe(str(path), path).test()):

@@ -24,7 +24,7 @@ _MAPPER: Final = re.compile(r"((?:[^-]|--)+)-((?:[^-]|--)+)")  # device-mapper d
 
 def sibling(path: Path, name: str) -> Path:
     """Return the path of a volume called `name` in the directory or volume group of `path`."""
-    lvm = _logical_volume(path)
+    lvm = logical_volume(path)
     return path.with_name(name) if lvm is None else Path("/dev", lvm[0], name)
 
 
@@ -34,7 +34,7 @@ def create(path: Path, size: int, *, thin: bool = False) -> None:
     `thin`: create a sparse file, or a thin volume if the volume group has a suitable pool. Otherwise all space is
     allocated, and a logical volume may contain the data of deleted ones.
     """
-    if lvm := _logical_volume(path):
+    if lvm := logical_volume(path):
         if thin and (pool := _thin_pool(lvm[0])):
             layout = ["--thinpool", pool, "--virtualsize", f"{size}b"]
         else:
@@ -88,7 +88,7 @@ def require_space(data: Mapping[Path, int]) -> None:
 def rename(old: Path, new: Path, proof: LossProof) -> None:
     """Rename a volume within its directory or volume group. Fails if `new` exists. Its identity does not change."""
     proof.require(old)
-    source, target = _logical_volume(old), _logical_volume(new)
+    source, target = logical_volume(old), logical_volume(new)
     if source and target:
         _lvm("lvrename", source[0], source[1], target[1])
         return
@@ -105,7 +105,7 @@ def remove(path: Path, proof: LossProof) -> None:
     if not path.exists():
         return
     proof.require(path)
-    if lvm := _logical_volume(path):
+    if lvm := logical_volume(path):
         # The first attribute of an origin is `o`, or `O` during a merge. A thin snapshot outlives its origin.
         if _lvm("lvs", "--noheadings", "--options", "lv_attr", "/".join(lvm)).strip().startswith(("o", "O")):
             raise VolumeError(
@@ -120,7 +120,7 @@ def remove(path: Path, proof: LossProof) -> None:
         raise VolumeError(f"Cannot remove {path}: {error.strerror}. Remove it manually.") from error
 
 
-def _logical_volume(path: Path) -> tuple[str, str] | None:
+def logical_volume(path: Path) -> tuple[str, str] | None:
     """Return the volume group and the name of a logical volume; None: the path is that of a file."""
     match path.parts:
         case ("/", "dev", "mapper", name) if names := _MAPPER.fullmatch(name):

@@ -429,7 +429,7 @@ class EmbeddedHypervisor:
         host = str(info.config.get("address", "")).rpartition(":")[0].strip("[]")
         return () if is_loopback(host or "localhost") else (Routed(address=host),)
 
-    def require_allowed(self, info: DomainInfo) -> None:
+    def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
         """Do nothing: an embedded guest names no programs and no paths."""
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:

@@ -101,11 +101,12 @@ class XenHypervisor:
         return OwnershipStore(state_dir)
 
     def volume_paths(self, info: DomainInfo) -> dict[str, Path]:
-        paths = disk_config.paths_of(str(info.config["xl"])) if info.disks else {}
-        return {disk: paths[disk] for disk in info.disks if disk in paths}
+        paths = _volumes_of(info)
+        permissions.require_volumes(paths.values(), self._allow.lists)
+        return paths
 
     def open_volumes(self, info: DomainInfo) -> AbstractContextManager[dict[str, OpenVolume]]:
-        return disk_config.open_volumes(info.uuid, self.volume_paths(info))
+        return disk_config.open_volumes(info.uuid, _volumes_of(info))
 
     def domains(self) -> list[DomainInfo]:
         """List the running domains except dom0 and shells, without their xl configurations (see find())."""
@@ -273,8 +274,7 @@ class XenHypervisor:
     def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
         if edit.xl_config is None:
             raise UsageError(f"{old.name} is a Xen guest. Edit its xl configuration, and pass that file.")
-        new = config_file.redefine(old, edit.xl_config)
-        self.require_allowed(new.info)  # first: missing() executes the device model
+        new = config_file.redefine(old, edit.xl_config, self._allow.lists)
         # The running domain itself occupies its interface names and its display's port.
         own = {each.name for each in requirements.requirements_of(old.restore_config) if each.exclusive}
         if absent := [name for name in requirements.missing(new.info.restore_config) if name not in own]:
@@ -325,6 +325,7 @@ class XenHypervisor:
 
     def boot(self, info: DomainInfo, state_dir: Path) -> None:
         """See Hypervisor. The hotplug scripts run the start gate, with this host's state directory."""
+        self.require_allowed(info)
         domains = self._xl_domains()
         # The paused domain of a dead secondary has the guest's name and UUID.
         UuidReservation(domains, IncomingFiles(self._run_dir / "xen"), info.uuid, XlTimeouts()).cancel()
@@ -368,7 +369,7 @@ class XenHypervisor:
         return requirements.device_model_version()
 
     def check_can_restore(self, config: str) -> Problem | None:
-        return requirements.check_can_restore(config, self._allow.settings)
+        return requirements.check_can_restore(config)
 
     def unverified(self, config: str) -> list[str]:
         return requirements.unverified(config)
@@ -377,12 +378,13 @@ class XenHypervisor:
         domid = info.domid if is_this_boot(info.host.boot_id) else None
         return requirements.attachments(info.restore_config, domid)
 
-    def require_allowed(self, info: DomainInfo) -> None:
+    def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
         config = with_name(str(info.config.get("xl", "")), info.name)
-        permissions.require_allowed(config, self._allow.settings, info.disks)
+        permissions.require_allowed(config, self._allow.lists, info.disks, resolve=resolve)
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         theirs = disk_config.parse(str(info.config.get(disk_config.VOLUMES, "{}")))
+        self.require_allowed(info)
         return disk_config.find_replica_volumes(str(info.config["xl"]), theirs) if theirs else {}
 
     def check_can_announce(self, config: str) -> Problem | None:
@@ -413,7 +415,7 @@ class XenHypervisor:
             self._xl_domains(),
             self._run_dir / "xen",
             failover_log,
-            allowed=self._allow.settings,
+            allowed=self._allow.lists,
             context_check=ContextCheck(self._libs),
             shell=ReplicaShell,
             disks=IncomingDisks(partial(Xenstore, self._libs), failover_log.records.state_dir, self._run_dir),
@@ -429,7 +431,7 @@ class XenHypervisor:
             return restorer.candidates(replace(info, uuid=directory.name))[0]
 
         state_of = partial(CopyState, self._libs)
-        return XenDrills(domains, self._run_dir / "xen" / "drills", self._allow.settings, new_domain, state_of)
+        return XenDrills(domains, self._run_dir / "xen" / "drills", self._allow.lists, new_domain, state_of)
 
     def _xl_domains(self) -> LocalXenDomains:
         """Return the LocalXenDomains that all restorers share. Connects to xenstored on first use."""
@@ -527,6 +529,11 @@ class XenHypervisor:
         state = ffi.new("struct xen_dominfo *")
         check(lib.xen_domain_state(self._libs, domid, state), f"Cannot query domain {domid}")
         return bool(lib.xen_is_suspended(state))
+
+
+def _volumes_of(info: DomainInfo) -> dict[str, Path]:
+    paths = disk_config.paths_of(str(info.config["xl"])) if info.disks else {}
+    return {disk: paths[disk] for disk in info.disks if disk in paths}
 
 
 def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverRecord
-from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+from checkpointd.hypervisor.base import DEFAULT_LISTS, AllowLists, DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore.disks import IncomingDisks
@@ -56,12 +56,12 @@ class XenRestorer:
         *,
         limits: XlTimeouts | None = None,
         clock: Callable[[], float] = time.monotonic,
-        allowed: Sequence[str] = (),
+        allowed: AllowLists = DEFAULT_LISTS,
         context_check: ContextCheck | None = None,
         shell: Callable[[ShellHost, str], PausedDomain] | None = None,
         disks: IncomingDisks | None = None,
     ) -> None:
-        """`incoming_files`: RUN_DIR/xen, which is emptied at boot. `allowed`: the secondary's allow-guest-settings.
+        """`incoming_files`: RUN_DIR/xen, which is emptied at boot.
         `context_check`: None accepts every context. `shell` gets the UUID of a guest that can have one; None: xl
         receives every guest. `disks`: None leaves them to the hotplug script.
         """

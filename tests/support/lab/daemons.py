@@ -13,6 +13,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 from tests.support.lab.console import Follower
+from tests.support.lab.guests import STORAGE_PATHS
 from tests.support.lab.image import VENV
 
 if TYPE_CHECKING:
@@ -66,7 +67,8 @@ class Daemon:
 
 def start(machine: Machine, name: str, *argv: str, environment: Mapping[str, str] | None = None) -> Daemon:
     """Run `checkpointd ARGV` in the background. Its output goes to LOGS/NAME.log, and its exit code to NAME.code."""
-    variables = "".join(f"{key}={shlex.quote(value)} " for key, value in (environment or {}).items())
+    environment = {"CHECKPOINTD_STORAGE_PATHS": STORAGE_PATHS, **(environment or {})}
+    variables = "".join(f"{key}={shlex.quote(value)} " for key, value in environment.items())
     inner = f"{variables}checkpointd {shlex.join(argv)} >>{LOGS}/{name}.log 2>&1 & echo $! >{LOGS}/{name}.pid; "
     inner += f"wait $!; echo $? >{LOGS}/{name}.code"
     machine.ssh(

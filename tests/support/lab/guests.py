@@ -13,6 +13,7 @@ ECHO_PORT = 7
 SERVICE_PORT = 7777  # TCP
 REBOOT_PORT = 7778  # TCP, of a guest without PV drivers
 MAC = "00:16:3e:00:00:02"
+STORAGE_PATHS = "/root /dev/nvme0n1"  # the guests' kernels and volumes, and database.DRIVE
 STORE = "/root/store.img"  # the volume of a guest with a replicated disk, on either host
 STORED_TO = 4  # MiB at its start that the guest writes to (store.c)
 BOOT = "/root/boot.img"  # the volume that an HVM guest boots from, on either host (bootdisk.py)

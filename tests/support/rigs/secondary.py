@@ -131,7 +131,7 @@ class FakeHypervisor:
     def attachments(self, info: DomainInfo) -> tuple[()]:
         return ()
 
-    def require_allowed(self, info: DomainInfo) -> None:
+    def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
         pass
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:

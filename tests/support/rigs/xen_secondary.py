@@ -16,7 +16,7 @@ from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import Capacity, DomainInfo, HostIdentity, Hypervisor
+from checkpointd.hypervisor.base import AllowLists, Capacity, DomainInfo, HostIdentity, Hypervisor
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
@@ -64,8 +64,8 @@ class FakeXen:
     def attachments(self, info: DomainInfo) -> tuple[()]:
         return ()
 
-    def require_allowed(self, info: DomainInfo) -> None:
-        permissions.require_allowed(str(info.config["xl"]), (), info.disks)
+    def require_allowed(self, info: DomainInfo, *, resolve: bool = True) -> None:
+        permissions.require_allowed(str(info.config["xl"]), AllowLists(), info.disks, resolve=resolve)
 
     def volumes(self, info: DomainInfo) -> dict[str, Path]:
         return {disk: self._folder / disk for disk in info.disks}

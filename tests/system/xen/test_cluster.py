@@ -29,7 +29,7 @@ from tests.support.lab.console import CONSOLES, Console
 from tests.support.lab.daemons import TIMEOUT_FACTOR
 from tests.support.lab.database import BOOTED, DATABASE, SIZE
 from tests.support.lab.disks import wait_disk_io
-from tests.support.lab.guests import ADDRESS, MAC, REBOOT_PORT, STORE, STORE_UUID, Guest
+from tests.support.lab.guests import ADDRESS, MAC, REBOOT_PORT, STORAGE_PATHS, STORE, STORE_UUID, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, ROOT, SUITES, Place
 from tests.support.lab.rig import (
@@ -67,6 +67,7 @@ CONFIGURATION: dict[str, Mapping[str, object]] = {
         "peer-timeout": PEER_TIMEOUT,
         "receive-buffer": EPOCH_MEMORY,
         "allow-guest-settings": f"serial=file:{CONSOLES}/*",
+        "storage-paths": STORAGE_PATHS,
     },
     "agent": {"timeout-factor": TIMEOUT_FACTOR},
 }

@@ -11,7 +11,7 @@ import pytest
 from tests.support.lab import daemons
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.disks import wait_disk_io
-from tests.support.lab.guests import Guest
+from tests.support.lab.guests import STORAGE_PATHS, Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT
@@ -30,6 +30,7 @@ SECONDARY_OPTIONS = {
     "fence-command": "lab-fence",
     "fence-timeout": "60s",
     "receive-buffer": "256MiB",
+    "storage-paths": STORAGE_PATHS,
 }
 TICKS_AFTER = 3
 # A drop-in that changes only the start timeout.
@@ -98,6 +99,7 @@ def test_primary_unit_recovers_from_a_kill_and_follows_a_reboot(
             # on a busy machine systemd may exceed the timeout of a real host
             "engine-restart-timeout": LONG_TIMEOUT,
             "fence-command": "lab-fence",
+            "storage-paths": STORAGE_PATHS,
         },
     )
     install(rig.a, "primary", {"secondary": rig.b.address, "interval": "500ms", **RELAXED_TIMEOUTS})

@@ -11,7 +11,7 @@ import contextlib
 import logging
 import select
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -20,7 +20,7 @@ from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net.isolated_port import IsolatedPort
 from checkpointd.devices.net.packets import Packet, parse_ethernet
 from checkpointd.devices.net.topology import LinkEvents
-from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+from checkpointd.hypervisor.base import AllowLists, DomainInfo, ReplicaView
 from checkpointd.hypervisor.xen.colo.rollback import DomainRollback
 from checkpointd.hypervisor.xen.core.lib import Xenstore
 from checkpointd.hypervisor.xen.core.migration_detect import SECONDARY_VM
@@ -52,7 +52,7 @@ class XenSecondaryVm:
         info: DomainInfo,
         static_records: bytes,
         overlay: DiskOverlay | None,
-        allowed: Sequence[str],
+        allowed: AllowLists,
         move_replica: Callable[[Callable[[], bool]], None],
     ) -> None:
         """Create nothing until rollback(). `allowed`: see permissions.require_allowed(). `move_replica` is called

@@ -20,6 +20,7 @@ from uuid import UUID
 
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net.isolated_network import IsolatedNetwork
+from checkpointd.hypervisor.base import AllowLists
 from checkpointd.hypervisor.drill import CopySpec, EpochState, ProbeAccess
 from checkpointd.hypervisor.xen.core import temporary
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
@@ -48,7 +49,7 @@ class XenDrills:
 
     domains: DomainControl
     directory: Path  # RUN_DIR/xen/drills; each copy has a subdirectory, whose name is its UUID
-    allowed: Sequence[str]  # the secondary's allow-guest-settings
+    allowed: AllowLists
     # Returns the kind of domain that a failover uses, for the guest and the copy's directory.
     new_domain: Callable[[DomainInfo, Path], PausedDomain]
     state_of: Callable[[int], CopyState]  # by domid

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from checkpointd.hypervisor.base import DomainInfo, ReplicaView
+from checkpointd.hypervisor.base import AllowLists, DomainInfo, ReplicaView
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore.memory import DOM0, MappedMemory
@@ -56,7 +56,7 @@ class ReplicaDomain:
         reservation: UuidReservation,
         description: Description,
         candidates: Callable[[DomainInfo], Sequence[PausedDomain]],
-        allowed: Sequence[str],
+        allowed: AllowLists,
         clock: Callable[[], float],
     ) -> None:
         """Create no domain yet. `candidates` returns the kinds of domain that suit a guest, in order of preference.

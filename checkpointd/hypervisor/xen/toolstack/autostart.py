@@ -32,7 +32,7 @@ def starts_at_boot(
             continue  # a file that root cannot read starts no guest
         if uuid_line.search(text) or (name and name_line.search(text)):
             return path
-    return saved / name if name and (saved / name).is_file() else None
+    return saved / name if "/" not in name and (saved / name).is_file() else None
 
 
 def _files(directory: Path) -> list[Path]:

@@ -14,8 +14,9 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.daemon.units import format_size
+from checkpointd.hypervisor.base import AllowLists
 from checkpointd.hypervisor.xen.devices import disk_config
-from checkpointd.hypervisor.xen.toolstack import config_diff, eligibility, recreate, requirements, xl
+from checkpointd.hypervisor.xen.toolstack import config_diff, eligibility, permissions, recreate, requirements, xl
 from checkpointd.util.definition import Definition
 from checkpointd.util.domain_info import DISKS_MAX, MAX_PAGES, DomainInfo
 from checkpointd.util.errors import HypervisorError, UnsupportedGuestError, UsageError, VolumeError
@@ -27,13 +28,14 @@ _LOW_PFNS: Final = 1 << 20  # 4 GiB: every guest has special pages just below
 _HOLE_PFNS: Final = 1 << 18  # 1 GiB: an allowance for the MMIO hole, above which the RAM continues
 
 
-def redefine(old: DomainInfo, text: str) -> Definition:
+def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
     """Return the definition of the guest `old` in the file with this `text`, with the sizes of this host's volumes.
     Raises UsageError, UnsupportedGuestError, VolumeError and HypervisorError.
     """
     stored = str(old.config["xl"])
     new = xl.XlConfig.of(config_diff.with_macs_of(stored, _parse(text, old.uuid)))
     _require_supported(old, new)
+    permissions.require_allowed(new.text, allowed)
     volumes = {}
     for disk, path in disk_config.paths_of(new.text).items():
         try:

@@ -1,9 +1,10 @@
-"""Decides whether a domain configuration from a primary may be passed to xl on the secondary. (Pure.)
+"""Decides whether a domain configuration from etcd or from another host may be passed to xl on this host.
 
-xl runs as root. A configuration names programs that it executes, files that QEMU opens for writing, and strings that
+xl runs as root. A configuration names programs that it executes, files that it or QEMU opens, and strings that
 libxl pastes into QEMU's options unescaped. So every string is validated: a known field by its rule, and any other
 field, such as one of a later Xen release, by _PLAIN. A value that fails is a *privileged setting*, written as
-NAME=VALUE, and needs a matching pattern in the secondary's allow-guest-settings.
+NAME=VALUE, and needs a matching pattern in this host's allow-guest-settings. A boot file, or a disk that is
+read-only or replicated, may instead be among its storage-paths.
 
 Field names are those of libxl's JSON (tools/libs/light/libxl_types.idl). Setting names are those of xl.cfg(5).
 """
@@ -15,20 +16,30 @@ import glob
 import json
 import re
 import shlex
-from collections.abc import Collection, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
+from checkpointd.hypervisor.base import AllowLists
 from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
+from checkpointd.hypervisor.xen.toolstack import storage_paths
 from checkpointd.util.errors import HypervisorError
 
 _PLAIN: Final = r"[^/,\x00-\x1f]*"  # neither a path nor a list of QEMU options
 _TEXT: Final = r"[^\x00]*"  # passed to the guest, or as a separate argument
-_READ_PATH: Final = r"/[^,\x00-\x1f]*|[\w.+-]*"  # opened read-only; a comma or a protocol prefix would be a QEMU option
+_PATH: Final = r"/[^,\x00-\x1f]*"  # a comma or a protocol prefix would be a QEMU option
 _INTERFACE: Final = r"\w[\w.:@+-]*"  # the hotplug scripts expand it without quotes
 _ADDRESS: Final = r"(?!unix:)[\w.:%\[\]-]*"  # QEMU creates a socket file for unix:PATH
 _XEN_BIN: Final = r"/usr/(local/)?lib(64|exec)?/xen[\w.-]*/bin"
 _QEMU: Final = rf"(/usr/libexec/xen-|/usr/bin/|{_XEN_BIN}/)qemu-system-(i386|x86_64)"
+# Kernels and firmware from packages. Not dom0's initramfs, which may contain its keys.
+_BOOT_DIRECTORY: Final = r"/usr/(local/)?(lib(64|exec)?/(xen[\w.-]*/boot|grub-xen)|share/(ovmf|OVMF|seabios|qemu))"
+_PACKAGED: Final = rf"(/boot/vmlinuz|{_BOOT_DIRECTORY}/\w)[\w.+-]*"
+_BOOT_FILES: Final = (
+    *("kernel", "ramdisk", "device_tree", "pvshim_path", "stubdomain_kernel", "stubdomain_ramdisk"),
+    *("firmware", "system_firmware", "smbios_firmware", "acpi_firmware"),
+)
 _SERIAL: Final = r"pty|null|none|vc|stdio"
 _USB: Final = r"tablet|mouse|keyboard|wacom-tablet"
 
@@ -57,20 +68,16 @@ _RULES: Final = {
     "vnc.listen": ("vnclisten", _ADDRESS),
     "spice.host": ("spicehost", _ADDRESS),
     "vnc.passwd": ("vncpasswd", _TEXT),  # sent by QMP
-    "pdev_path": ("disk", _READ_PATH),
+    "pdev_path": ("disk", ""),  # an empty CD drive
+    "disks.format": ("format", "raw|empty"),  # the header of another format can name any file as its backing file
     "bridge": ("bridge", _INTERFACE),
     "ifname": ("vifname", _INTERFACE),
     "gatewaydev": ("gatewaydev", _INTERFACE),
     "nics.ip": ("ip", r"[0-9A-Fa-f.:/ ]*"),
     "nics.vlan": ("vlan", r"[0-9pu/-]*"),
     **{field: (field, _TEXT) for field in ("cmdline", "pvshim_cmdline", "pvshim_extra")},
-    **{
-        field: (field, _READ_PATH)
-        for field in (
-            *("kernel", "ramdisk", "device_tree", "pvshim_path", "xauthority"),
-            *("firmware", "system_firmware", "smbios_firmware", "acpi_firmware"),
-        )
-    },
+    **{field: (field, f"|{_PACKAGED}") for field in _BOOT_FILES},
+    "firmware": ("firmware", rf"[\w.+-]*|{_PACKAGED}"),  # libxl finds a plain name in Xen's own directory
 }
 # Fields that need permission whenever they are set: arbitrary QEMU options, or access to this host's hardware.
 _PRIVILEGED: Final = {
@@ -83,34 +90,82 @@ _PRIVILEGED: Final = {
 _UNSET: Final[tuple[object, ...]] = (None, "False", "<default>", [], {})
 
 
-def require_allowed(config: str, allowed: Sequence[str], replicated: Collection[str] | None = None) -> None:
-    """Raise HypervisorError unless each privileged setting of `config` (libxl's JSON) matches a pattern in `allowed`.
+class Setting(NamedTuple):
+    """A privileged setting."""
+
+    name: str
+    value: str
+    is_storage: bool = False  # storage-paths can allow it
+
+    def __str__(self) -> str:
+        return f"{self.name}={self.value}"
+
+
+def require_allowed(
+    config: str, allowed: AllowLists, replicated: Collection[str] | None = None, *, resolve: bool = True
+) -> None:
+    """Raise HypervisorError unless each privileged setting of `config` (libxl's JSON) is `allowed`.
 
     `replicated`: the vdevs of the disks whose volumes this secondary has accepted. None: all that are configured for
-    replication.
+    replication. `resolve`: see Hypervisor.require_allowed(); without it, there is no I/O.
     """
     try:
         settings = dict.fromkeys(privileged_settings(config, replicated))
     except (ValueError, TypeError, AttributeError, RecursionError) as error:
         raise HypervisorError(
-            f"The guest's configuration is not valid libxl JSON ({error}), so the secondary does not pass it to xl. "
+            f"The guest's configuration is not valid libxl JSON ({error}), so it is not passed to xl. "
             "Check the output of `xl list -l` on the primary."
         ) from error
-    denied = [setting for setting in settings if not any(_matches(setting, pattern) for pattern in allowed)]
-    if denied:
-        raise HypervisorError(
-            "The guest's configuration would make the secondary execute or write something as root that is not "
-            "allowed there. Change the guest, or add these patterns to allow-guest-settings under [secondary] in its "
-            f"/etc/checkpointd.toml and restart it: {shlex.join(glob.escape(setting) for setting in denied)}"
-        )
+    _require(settings, allowed, resolve=resolve)
 
 
-def privileged_settings(config: str, replicated: Collection[str] | None = None) -> Iterator[str]:
-    """Yield the privileged settings of `config` as NAME=VALUE. Raises ValueError, TypeError, AttributeError or
-    RecursionError if it is malformed.
+def require_volumes(paths: Iterable[Path], allowed: AllowLists) -> None:
+    """Like require_allowed(), for the volumes of replicated disks alone."""
+    _require(_settings_in([*map(str, paths)], "disks", "pdev_path"), allowed, resolve=True)
+
+
+def _require(settings: Iterable[Setting], allowed: AllowLists, *, resolve: bool) -> None:
+    denied = {each: why for each in settings if (why := _objection(each, allowed, resolve=resolve))}
+    if not denied:
+        return
+    # A boot file gets a pattern, because a guest could write to an entry of storage-paths.
+    disks = [each for each in denied if each.is_storage and each.name == "disk"]
+    additions = (
+        ("storage-paths", allowed.storage, [each.value for each in disks]),
+        ("allow-guest-settings", allowed.settings, [glob.escape(str(each)) for each in denied if each not in disks]),
+    )
+    lines = (
+        f"`{key} = {json.dumps(shlex.join((*old, *new)), ensure_ascii=False)}`" for key, old, new in additions if new
+    )
+    causes = "; ".join(f"{str(each)!r} {why}" for each, why in denied.items())
+    raise HypervisorError(
+        f"The host refuses the guest's configuration: {causes}. If the guest should have this access to dom0, set "
+        f"{' and '.join(lines)} under [secondary] in that host's /etc/checkpointd.toml, and run `systemctl try-restart "
+        "checkpointd checkpointd-secondary` there."
+    )
+
+
+def _objection(setting: Setting, allowed: AllowLists, *, resolve: bool) -> str | None:
+    if any(_matches(str(setting), pattern) for pattern in allowed.settings):
+        return None
+    if not (setting.is_storage and storage_paths.is_listed(Path(setting.value), allowed.storage)):
+        return "is not allowed"
+    try:
+        return storage_paths.check_target(Path(setting.value), allowed.storage) if resolve else None
+    except OSError as error:
+        return f"cannot be checked ({error})"
+
+
+def privileged_settings(config: str, replicated: Collection[str] | None = None) -> Iterator[Setting]:
+    """Yield the privileged settings of `config`. Raises ValueError, TypeError, AttributeError or RecursionError if it
+    is malformed.
     """
     document = json.loads(config, object_pairs_hook=_unambiguous)
-    yield from _settings_in(document, "", "")
+    build = document.get("b_info", {})
+    # A boot loader reads these two from the guest's disk. libxl ignores it for an HVM guest, or if it is no string.
+    is_pvh = document.get("c_info", {}).get("type") == "pvh" and "type.hvm" not in build
+    if is_pvh and isinstance(build.get("bootloader"), str):
+        build |= {"kernel": "", "ramdisk": ""}
     disks = document.get("disks", ())
     vdevs = [disk.get("vdev") for disk in disks]
     for disk, vdev in zip(disks, vdevs, strict=True):
@@ -118,7 +173,8 @@ def privileged_settings(config: str, replicated: Collection[str] | None = None) 
             is_replicated(disk.get("script")) and vdevs.count(vdev) == 1 and (replicated is None or vdev in replicated)
         )
         if disk.get("readwrite") and not accepted:  # after a failover the guest writes to this path
-            yield f"disk={disk.get('pdev_path', '')}"
+            yield Setting("disk", str(disk.pop("pdev_path", "")))
+    yield from _settings_in(document, "", "")
 
 
 def _unambiguous(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -131,12 +187,12 @@ def _unambiguous(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return fields
 
 
-def _settings_in(value: object, parent: str, field: str) -> Iterator[str]:
+def _settings_in(value: object, parent: str, field: str) -> Iterator[Setting]:
     if field in _PRIVILEGED:
         if value not in _UNSET:
             parts = value if isinstance(value, list) else [value]
             text = " ".join(part if isinstance(part, str) else json.dumps(part) for part in parts)
-            yield f"{_PRIVILEGED[field]}={text}"
+            yield Setting(_PRIVILEGED[field], text)
     elif isinstance(value, dict):
         for key, inner in value.items():
             yield from _settings_in(inner, field, key)
@@ -146,7 +202,7 @@ def _settings_in(value: object, parent: str, field: str) -> Iterator[str]:
     elif isinstance(value, str):
         name, harmless = _RULES.get(f"{parent}.{field}") or _RULES.get(field) or (field, _PLAIN)
         if not re.fullmatch(harmless, value):
-            yield f"{name}={value}"
+            yield Setting(name, value, field in ("pdev_path", *_BOOT_FILES) and bool(re.fullmatch(_PATH, value)))
 
 
 def _matches(setting: str, pattern: str) -> bool:

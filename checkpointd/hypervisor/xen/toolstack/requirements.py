@@ -21,7 +21,7 @@ import re
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -30,7 +30,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.devices.net.uplink import Attachment, Bridged, Routed
 from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
-from checkpointd.hypervisor.xen.toolstack import permissions
 from checkpointd.hypervisor.xen.toolstack.installation import XenPaths, installed
 from checkpointd.hypervisor.xen.toolstack.xl import TIMEOUT, run, vif_script
 from checkpointd.util.errors import HypervisorError, UsageError
@@ -452,17 +451,11 @@ _SIZE: Final = r"-?\d+[bBkKmMgGtT]?"
 _DOM0_MEM: Final = re.compile(rf"(^| )dom0_mem=((min:|max:)?({_SIZE}|({_SIZE}\+)?\d{{1,2}}%),?)+($| )")
 
 
-def check_can_restore(
-    config: str, allowed: Sequence[str] = (), *, xl: str = "xl", timeout: float = TIMEOUT, root: str = "/"
-) -> Problem | None:
+def check_can_restore(config: str, *, xl: str = "xl", timeout: float = TIMEOUT, root: str = "/") -> Problem | None:
     """Check that xl can build the guest of `config` on this host. Runs `xl list 0` for at most `timeout` s, which
-    exercises xl's libraries, xenstored and Xen without side effects. `allowed`: see permissions.require_allowed(). An
-    empty `config` tests only xl.
+    exercises xl's libraries, xenstored and Xen without side effects. An empty `config` tests only xl. Any other must
+    have passed permissions.require_allowed().
     """
-    try:
-        permissions.require_allowed(config or "{}", allowed)  # first: missing() executes the device model
-    except HypervisorError as error:
-        return Problem("guest-settings-denied", str(error))
     if absent := missing(config, root):
         return Problem(
             "requirements-missing",

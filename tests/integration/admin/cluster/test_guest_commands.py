@@ -102,7 +102,7 @@ class FakeAgent:
             requests.CheckOptions: self.check_options,
             requests.ReadPairState: lambda uuid: pair_state(self.record),
             requests.OccupiedVolumes: lambda **_: self.occupied,
-            requests.GrantConsent: lambda uuid, volumes: self.lease.extend(volumes),
+            requests.GrantConsent: lambda info, volumes: self.lease.extend(volumes),
             requests.RenewConsent: lambda uuid, volumes: bool(self.lease),
             requests.WithdrawConsent: self.withdraw_consent,
             requests.SampleReplica: lambda uuid: {},

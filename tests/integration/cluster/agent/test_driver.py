@@ -13,7 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -34,7 +34,7 @@ from checkpointd.ha import requests
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.schema import ClusterState, Drain, Guest, Host
 from checkpointd.ha.term import Cause, TermRecord
-from checkpointd.util.errors import ClusterError
+from checkpointd.util.errors import ClusterError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
@@ -49,7 +49,7 @@ class RecordingHost(FakeLocalHost):
     """Records its actions. Those of the guest `hung` wait for `release`."""
 
     def __init__(self, host: Host, lost: set[str]) -> None:
-        self.hypervisor = SimpleNamespace(edited_files=lambda guests: {})
+        self.hypervisor = SimpleNamespace(edited_files=lambda guests: {}, require_allowed=Mock())
         self.records = None  # only for requests about disks, which these tests do not send
         super().__init__(host.id, lost.copy)
         self.actions: list[a.Action] = []
@@ -171,6 +171,14 @@ def cluster(server: EtcdCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     clear(server)
     with long_timeouts(), ExitStack() as stack:
         yield Cluster(server, tmp_path, stack)
+
+
+def test_owner_that_would_refuse_the_next_boot_reports_it(cluster: Cluster) -> None:
+    alpha, _, _ = cluster.start()
+    alpha.wait_protected(alpha.protect(1))
+    alpha.local.hypervisor.require_allowed.side_effect = HypervisorError("Set storage-paths.")
+    alpha.agent._files.wake()
+    until(lambda: "alpha could not boot the guest. Set storage-paths." in repr(alpha.agent.summary()), "the refusal")
 
 
 def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: Cluster) -> None:

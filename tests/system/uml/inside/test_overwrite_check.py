@@ -12,10 +12,11 @@ from typing import Any, cast
 import pytest
 
 from checkpointd.cli.main import main
-from checkpointd.devices.block import volume
 from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import AllowLists, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
+from checkpointd.hypervisor.xen.toolstack import storage_paths, volume
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import SplitBrainError, VolumeError
@@ -40,6 +41,7 @@ class SecondaryHost:
         config = json.dumps({"disks": [{"vdev": "xvda", "pdev_path": str(path), "script": "block-checkpointd"}]})
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {"xl": config}, disks={"xvda": 1024})
         hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
+        hypervisor._allow = UnsafeOptions(False, False, False, AllowLists(storage=(str(path),)))
         OverwriteCheck(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(
             info, Lineage(("a",)), None
         )
@@ -93,6 +95,19 @@ def test_assigned_volume_in_use_is_refused(secondary: SecondaryHost) -> None:
         secondary.check(LV)
     sh("dmsetup remove above")
     secondary.check(LV)
+
+
+def test_storage_paths_exclude_the_logical_volumes_of_the_host(secondary: SecondaryHost) -> None:
+    for begin, end, cause in (
+        (f"dmsetup create ckpt-era-x --table '0 8 linear {LV} 0'", "dmsetup remove ckpt-era-x", None),
+        (f"dmsetup create above --table '0 8 linear {LV} 0'", "dmsetup remove above", "is in use by the host"),
+        (f"mkfs.ext2 -q {LV} && mount {LV} /mnt", "umount /mnt", "is in use by the host"),
+    ):
+        assert storage_paths.check_target(LV, ["/dev/vg"]) is None
+        sh(begin)
+        found = storage_paths.check_target(LV, ["lvm"])
+        sh(end)
+        assert found == cause
 
 
 def test_mounted_volume_is_not_assigned(secondary: SecondaryHost, capsys: pytest.CaptureFixture[str]) -> None:

@@ -22,7 +22,7 @@ from checkpointd.hypervisor.xen.toolstack import autostart
 from checkpointd.hypervisor.xen.toolstack import xl as commands
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, RefusedError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, boot_id
-from tests.support.lab.guests import DISK, Guest
+from tests.support.lab.guests import DISK, STORAGE_PATHS, Guest
 
 NAME = "check-me"  # of the guest that most tests share
 OTHER = "check-me-too"  # of a second guest that a single test creates
@@ -125,7 +125,7 @@ def check_with_secondary(tmp_path: Path, domid: int, *options: str) -> tuple[int
     """Run check() with a secondary on this host. That is no real configuration, but runs all its checks on real Xen."""
     secondary = subprocess.Popen(
         [
-            *("checkpointd", "secondary", "--no-metrics", "--unsafe-no-fencing"),
+            *("checkpointd", "secondary", "--no-metrics", "--unsafe-no-fencing", "--storage-paths", STORAGE_PATHS),
             *("--receive-buffer", "64MiB"),  # the lab's dom0 has 1 GiB in all
             *("--run-dir", str(tmp_path / "run"), "--state-dir", str(tmp_path / "state")),
         ],

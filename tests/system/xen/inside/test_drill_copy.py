@@ -19,7 +19,7 @@ import pytest
 
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import DiskOverlay
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity, UnsafeOptions
+from checkpointd.hypervisor.base import AllowLists, DomainInfo, HostIdentity, UnsafeOptions
 from checkpointd.hypervisor.drill import CopySpec, DrillCopy, EpochState
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.native import Bitmap
@@ -64,7 +64,9 @@ def consoles() -> str:
 
 
 def hypervisor() -> XenHypervisor:
-    allow = UnsafeOptions(disk=False, output=False, untested=False, settings=("serial=*",))
+    allow = UnsafeOptions(
+        disk=False, output=False, untested=False, lists=AllowLists(("serial=*", "disk=*"), ("/root",))
+    )
     return XenHypervisor(Path("/run/checkpointd"), allow)
 
 

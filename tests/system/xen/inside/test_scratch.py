@@ -28,7 +28,7 @@ from checkpointd.hypervisor.xen.toolstack import installation
 from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
 from checkpointd.wire.stream.records import RecordType, split_records
 from checkpointd.wire.stream.writer import record
-from tests.support.lab.guests import Guest
+from tests.support.lab.guests import STORAGE_PATHS, Guest
 from tests.support.rigs.backends import Table
 from tests.system.xen.inside.test_check import POLL_INTERVAL, check, running
 
@@ -261,7 +261,8 @@ def daemon_options(directory: Path) -> tuple[str, ...]:
 def test_guest_is_protected_only_if_the_secondary_loads_its_context(tmp_path: Path) -> None:
     later_xen = tmp_path / "later-xen"
     serve = ("secondary", "--unsafe-no-fencing", "--receive-buffer", "64MiB", "--peer-timeout", "5m")
-    command = (sys.executable, "-c", SECONDARY, str(later_xen), *serve, *daemon_options(tmp_path))
+    storage = ("--storage-paths", STORAGE_PATHS)
+    command = (sys.executable, "-c", SECONDARY, str(later_xen), *serve, *storage, *daemon_options(tmp_path))
     config = f'{PVH}\nuuid="{uuid.uuid4()}"\n'
     with subprocess.Popen(command) as secondary:
         try:

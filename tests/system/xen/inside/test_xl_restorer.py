@@ -17,7 +17,7 @@ import pytest
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.hypervisor.base import AllowLists, DomainInfo, HostIdentity
 from checkpointd.hypervisor.xen.core.lib import open_libs
 from checkpointd.hypervisor.xen.restore.domains import LocalXenDomains
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainEntry
@@ -108,7 +108,9 @@ class Recorded:
         self.domains = LocalXenDomains(open_libs())
         self.activations = FailoverLog(OwnershipStore(notes.parent))
         kind = ReplicaShell if shell else None  # None: the path of HVM guests, with a guest that boots faster
-        self.restorer = XenRestorer(self.domains, notes, self.activations, limits=limits, shell=kind)
+        self.restorer = XenRestorer(
+            self.domains, notes, self.activations, limits=limits, allowed=AllowLists(storage=("/root",)), shell=kind
+        )
         self.replica = Replica(
             uuid, NR_PFNS, space_of(Budget(EPOCH_MEMORY)), self.restorer.open_memory(self.info, self.static)
         )

@@ -16,6 +16,7 @@ from checkpointd.devices.block import allocation
 from checkpointd.devices.block.capture.nbd_server import NbdServer, WriteLogClient
 from checkpointd.ha.ownership import WITH_LINEAGE, Copy, Lineage, VolumeContent
 from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.base import AllowLists, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
@@ -38,6 +39,7 @@ class Standby:
         self.a, self.b = self.images / "a", self.images / "b"
         self.records = OwnershipStore(directory / "state")
         self.hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
+        self.hypervisor._allow = UnsafeOptions(False, False, False, AllowLists(storage=(str(directory),)))
         disks = [
             {"vdev": path.name, "pdev_path": str(path), "script": "block-checkpointd"} for path in (self.a, self.b)
         ]

@@ -25,7 +25,7 @@ from checkpointd.devices.block.capture import resize
 from checkpointd.devices.net import state as output_state
 from checkpointd.ha.schema import ClusterState, GuestSpec, Host
 from checkpointd.ha.term import Cause, TermRecord
-from checkpointd.hypervisor.base import DomainState, EndReason, LocalGuest
+from checkpointd.hypervisor.base import AllowLists, DomainState, EndReason, LocalGuest
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import inspection, preflight
 from checkpointd.hypervisor.xen.core import lib as xen
@@ -73,7 +73,7 @@ def hypervisor(
     monkeypatch.setattr(lifecycle, "module_command", lambda _: (recreate,))
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.delenv("INVOCATION_ID", raising=False)
-    made = XenHypervisor(tmp_path, NOTHING)
+    made = XenHypervisor(tmp_path, replace(NOTHING, lists=AllowLists(storage=(str(tmp_path),))))
     yield made
     made._xl_domains().close()  # the fake xenstore has few connections
 

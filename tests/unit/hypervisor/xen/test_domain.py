@@ -16,7 +16,7 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.daemon.config import SecondaryOptions
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, EndReason, SuspendState
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, AllowLists, DomainInfo, EndReason, SuspendState
 from checkpointd.hypervisor.xen import domain as domains
 from checkpointd.hypervisor.xen import hypervisor as hypervisors
 from checkpointd.hypervisor.xen import inspection
@@ -638,9 +638,9 @@ def test_admission_privileged_setting_needs_the_secondary_option(
     config = {"xl": xl_config("pvh", {"nics/0/script": "/opt/vif"})}
     info = DomainInfo(UUID, 4, "db", 1, 1, "xen", HostIdentity("another boot", 0, 0), config, disks={"xvda": 1 << 20})
     check = ReadinessCheck(SecondaryOptions(), hypervisor, list)
-    assert str(check.problem_without_blocking(info)).endswith("restart it: script=/opt/vif")
+    assert 'allow-guest-settings = "script=/opt/vif"' in str(check.problem_without_blocking(info))
     assert check.problem(info) == check.problem_without_blocking(info)
-    allowing = hypervisors.XenHypervisor(tmp_path, replace(NOTHING, settings=("script=/opt/*",)))
+    allowing = hypervisors.XenHypervisor(tmp_path, replace(NOTHING, lists=AllowLists(("script=/opt/*",))))
     check = ReadinessCheck(SecondaryOptions(), allowing, list)
     assert check.problem_without_blocking(info) is None
     assert "name=../db" in str(check.problem_without_blocking(replace(info, name="../db")))

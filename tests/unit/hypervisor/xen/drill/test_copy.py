@@ -11,6 +11,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from checkpointd.hypervisor.base import AllowLists
 from checkpointd.hypervisor.drill import CopySpec, EpochState
 from checkpointd.hypervisor.xen.core import temporary
 from checkpointd.hypervisor.xen.drill import copy as module
@@ -47,7 +48,11 @@ def dom0(monkeypatch: pytest.MonkeyPatch) -> Iterator[MagicMock]:
 @pytest.fixture
 def drills(xen: FakeDomains, dom0: MagicMock) -> XenDrills:
     return XenDrills(
-        xen, xen.folder / "drills", (), lambda _, path: XlReceiver(xen, path.name, limits=PATIENT), lambda _: dom0
+        xen,
+        xen.folder / "drills",
+        AllowLists(),
+        lambda _, path: XlReceiver(xen, path.name, limits=PATIENT),
+        lambda _: dom0,
     )
 
 

@@ -41,7 +41,7 @@ def test_copy_keeps_the_hardware_and_overrides_the_defaults_of_libxl() -> None:
     copy = json.loads(copy_config(GUEST, "copy", COPY, 40000))
     hvm, (nic,) = copy["b_info"]["type.hvm"], copy["nics"]
     assert (nic["model"], nic["mac"], nic["script"]) == ("e1000", "00:16:3e:00:00:01", "/bin/true")
-    assert [disk["pdev_path"] for disk in copy["disks"]] == [f"/dev/mapper/ckpt-{COPY}-hda", "/srv/iso/debian.iso", ""]
+    assert [disk["pdev_path"] for disk in copy["disks"]] == [f"/dev/mapper/ckpt-{COPY}-hda", "/srv/xen/debian.iso", ""]
     assert (hvm["serial_list"], hvm["spice"]["enable"], hvm["vnc"]["enable"]) == (["none", "pty"], "True", "False")
     assert copy["on_poweroff"] == copy["on_watchdog"] == copy["on_soft_reset"] == "preserve"
 

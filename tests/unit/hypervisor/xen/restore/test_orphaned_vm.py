@@ -12,7 +12,7 @@ import pytest
 from checkpointd.devices.block import overlay_devices
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
-from checkpointd.hypervisor.base import EndReason, NoCompleteCheckpointError
+from checkpointd.hypervisor.base import AllowLists, EndReason, NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
@@ -93,7 +93,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
     xen: FakeDomains, host: ShellHost, restorer: XenRestorer, ended: EndReason | None
 ) -> None:
     info = mock.Mock(uuid=UUID)
-    vm = XenSecondaryVm(host, info, b"", None, (), lambda _: None)
+    vm = XenSecondaryVm(host, info, b"", None, AllowLists(), lambda _: None)
     vm._domid, vm._domain, vm._reservation.made = DOMID, mock.Mock(ended=lambda: ended), True
     xen.put(UUID, pauses=1)
     begin(host.failover_log, FailoverPhase.RESTORING, None)
@@ -110,7 +110,7 @@ def test_secondary_that_stops_after_a_failed_promotion_keeps_a_live_vm(
 
 
 def test_vm_whose_state_cannot_be_queried_has_not_ended(host: ShellHost) -> None:
-    with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, (), lambda _: None)) as vm:
+    with closing(XenSecondaryVm(host, mock.Mock(uuid=UUID), b"", None, AllowLists(), lambda _: None)) as vm:
         vm._domain = mock.Mock(ended=mock.Mock(side_effect=HypervisorError("Cannot allocate memory")))
         assert vm.ended() is None
 

@@ -16,7 +16,7 @@ from checkpointd.ha import consent, start_gate
 from checkpointd.ha.ownership import VolumeContent
 from checkpointd.ha.schema import GuestSpec
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import Capacity, UnsafeOptions
+from checkpointd.hypervisor.base import AllowLists, Capacity, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.toolstack import config_diff, config_file, requirements, xl
 from checkpointd.util.definition import Definition, Edit
@@ -40,7 +40,7 @@ class Owner:
         stored = json.dumps({**PVH["listed"], "disks": self.parsed["disks"]})
         self.info = DomainInfo(UUID, 3, "web", 1, 40960, "xen", HostIdentity("", 0, 0), {"xl": stored}, {"xvda": 4096})
         self.hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
-        self.hypervisor._allow = UnsafeOptions(False, False, False, ())
+        self.hypervisor._allow = UnsafeOptions(False, False, False, AllowLists(storage=("/root", str(directory))))
         patch.setattr(self.hypervisor, "domains", lambda: [self.info])
         patch.setattr(self.hypervisor, "capacity", lambda: Capacity(0, 100 << 20))
         patch.setattr(requirements, "missing", lambda _: self.missing)
@@ -107,7 +107,7 @@ REFUSED = {
     "Remove `maxmem`": lambda it: it.parsed["b_info"].update(max_memkb=1 << 20),
     "needs another 864": lambda it: it.parsed["b_info"].update(max_memkb=1 << 20, target_memkb=1 << 20),
     "model=virtio-net": lambda it: it.parsed["b_info"].update(device_model="/etc/xen/scripts/qemu-checkpointd"),
-    "as root": lambda it: it.parsed["b_info"].update(bootloader="/root/program"),
+    "allow-guest-settings": lambda it: it.parsed["b_info"].update(bootloader="/root/program"),
     "requires bridge guests": lambda it: it.missing.append("bridge guests"),
     "cannot be replicated": lambda it: it.parsed["disks"][0].pop("script"),
     "Create or activate": lambda it: it.parsed["disks"].append(it.disk("xvdb", "absent")),

@@ -26,17 +26,6 @@ def test_emulator_installed_returns_its_version(tmp_path: Path) -> None:
     assert requirements.device_model_version(str(tmp_path)) == "7.2.22"
 
 
-def test_readiness_device_model_not_allowed_is_not_executed(tmp_path: Path) -> None:
-    script(tmp_path / "qemu", f"touch {tmp_path}/executed")
-    config = json.dumps({"c_info": {"type": "hvm"}, "b_info": {"device_model": "/qemu"}})
-    assert "device_model_override=/qemu" in str(requirements.check_can_restore(config, root=str(tmp_path)))
-    assert not (tmp_path / "executed").exists()
-    assert "allow-guest-settings" not in str(
-        requirements.check_can_restore(config, ["device_model_override=/qemu"], root=str(tmp_path))
-    )
-    assert (tmp_path / "executed").exists()
-
-
 def test_kernel_found_by_bootloader_is_not_required(tmp_path: Path) -> None:
     build = {"kernel": "/boot/vmlinuz", "bootloader": "pygrub"}
     assert missing_on({**CONFIG, "b_info": build, "disks": [], "nics": []}, tmp_path) == []

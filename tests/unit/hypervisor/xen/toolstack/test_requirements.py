@@ -33,7 +33,7 @@ PROGRAMS = {
     "bin/ovs-vsctl": '[ "$2 $3" = "br-exists ovs0" ]',
 }
 FILES = {
-    **dict.fromkeys(("dev/vg/web", "dev/vg/db", "srv/iso/debian.iso", "usr/share/seabios/bios.bin"), ""),
+    **dict.fromkeys(("dev/vg/web", "dev/vg/db", "srv/xen/debian.iso", "usr/share/seabios/bios.bin"), ""),
     **dict.fromkeys(("var/log/xen/xl.log", "var/lib/xen/xenstored"), ""),
     **{f"sys/class/net/{name}/flags": "0x1003\n" for name in ("br0", "xenbr0", "eth0")},
     **{f"sys/class/net/{name}/bridge/stp_state": "0\n" for name in ("br0", "xenbr0")},
@@ -71,7 +71,7 @@ def test_complete_host_has_nothing_missing_or_unknown(host: Path, name: str) -> 
         ("pvh", "sys/class/net/xenbr0", "bridge xenbr0"),
         ("hvm", "sys/class/net/br0/bridge", "bridge br0"),
         ("pvh", "dev/vg/db", "/dev/vg/db"),
-        ("hvm", "srv", "/srv/iso/debian.iso"),
+        ("hvm", "srv", "/srv/xen/debian.iso"),
         ("pvh", "etc/xen/scripts/block-checkpointd", "executable hotplug script /etc/xen/scripts/block-checkpointd"),
         ("hvm", "etc/xen/scripts/block", "executable hotplug script /etc/xen/scripts/block"),
         ("pvh", "etc/xen/scripts/xen-hotplug-common.sh", "/etc/xen/scripts/xen-hotplug-common.sh"),

@@ -1,0 +1,86 @@
+"""Decides whether a path from etcd or from another host is among this host's storage-paths.
+
+An entry is a directory, a volume group as /dev/VG, ALL_GROUPS, or a single file or device. The last kind is always
+allowed. For the others, both the path and the target of its links must be listed, and the target must be a regular
+file, or a logical volume that this host does not use itself.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+from checkpointd.daemon.paths import ALL_GROUPS
+from checkpointd.devices.block.allocation import logical_volume
+from checkpointd.devices.block.volume import ROOT
+from checkpointd.util.errors import VolumeError
+from checkpointd.util.fs import text_or_empty
+
+_NAME: Final = re.compile(r"\w[\w .+@=~()-]*")  # neither .., an option, a hidden file, nor a hotplug script's TYPE:PATH
+_PUBLIC_VOLUME: Final = re.compile(r"LVM-[^-]{64}")  # the UUIDs of pools and other internal devices have a suffix
+
+
+def is_listed(path: Path, entries: Iterable[str]) -> bool:
+    """Return whether an entry covers the absolute `path` as it is written. Performs no I/O."""
+    try:
+        lvm = logical_volume(path)
+    except VolumeError:  # another kind of device
+        return path in map(Path, entries)
+
+    def covers(entry: Path) -> bool:
+        if lvm:
+            return entry in (Path(ALL_GROUPS), Path("/dev", lvm[0])) and all(map(_NAME.fullmatch, lvm))
+        return path.is_relative_to(entry) and all(map(_NAME.fullmatch, path.relative_to(entry).parts))
+
+    return any(entry == path or covers(entry) for entry in map(Path, entries))
+
+
+def check_target(path: Path, entries: Sequence[str], root: Path = ROOT) -> str | None:
+    """Return why a path that is_listed() is not allowed, such as "leads to /etc/shadow"; None: it is. It need not
+    exist, and is not opened. Blocks while its file system does. `root` contains etc, proc and sys. Raises OSError.
+    """
+    if path in map(Path, entries):
+        return None
+    target = Path(os.path.realpath(path))
+    try:
+        status = os.stat(target)
+    except OSError:  # whatever uses the volume creates it, or reports the error
+        status = None
+    if status and not stat.S_ISREG(status.st_mode):
+        device = root / "sys/dev/block" / _number(status)
+        if not (stat.S_ISBLK(status.st_mode) and _PUBLIC_VOLUME.fullmatch(text_or_empty(device / "dm/uuid"))):
+            return "is neither a regular file nor a logical volume"
+        if _has_foreign_holder(device) or device.name in _system_devices(root):
+            return "is in use by the host"
+        target = Path("/dev/mapper", text_or_empty(device / "dm/name"))
+    # Lazily, so that a hung file system of another entry does not block this path.
+    resolved = (os.path.realpath(entry) for entry in entries if entry != ALL_GROUPS)
+    return None if is_listed(target, chain(entries, resolved)) else f"leads to {target}"
+
+
+def _number(status: os.stat_result) -> str:
+    return f"{os.major(status.st_rdev)}:{os.minor(status.st_rdev)}"
+
+
+def _has_foreign_holder(device: Path) -> bool:
+    """Return whether a device other than a guest's (dm.device_name()) is stacked on this one, such as dm-crypt."""
+    holders = device.glob("holders/*")
+    return any(not text_or_empty(each / "dm/name").startswith("ckpt-") and each.exists() for each in holders)
+
+
+def _system_devices(root: Path) -> set[str]:
+    """Return MAJOR:MINOR of this host's file systems and swap. An exclusive open would also reveal them, but could make
+    a concurrent promotion fail.
+    """
+    found = {line.split()[2].decode() for line in (root / "proc/self/mountinfo").read_bytes().splitlines()}
+    for table in ("proc/self/mounts", "proc/swaps", "etc/fstab"):  # btrfs has an anonymous number in mountinfo
+        for source in re.findall(r"^\s*(/dev/\S+)", text_or_empty(root / table), re.MULTILINE):
+            with suppress(OSError):
+                found.add(_number(os.stat(source)))
+    return found
