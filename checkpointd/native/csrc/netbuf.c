@@ -95,7 +95,9 @@ static void read_tap(struct ck_netbuf *netbuf, struct tap *tap, int fd)
 
         if (n < 0 && errno == EAGAIN)
             return;
-        if (n < 0 ? errno != EINTR : !ck_packet_ring_put(netbuf->ring, (uint32_t)n, tap->number, tap->interface))
+        /* A frame that fills the buffer was truncated. */
+        if (n < 0 ? errno != EINTR
+                  : n >= FRAME_MAX || !ck_packet_ring_put(netbuf->ring, (uint32_t)n, tap->number, tap->interface))
             ADD(tap->dropped, 1);
     }
 }
@@ -326,6 +328,7 @@ void ck_netbuf_remove(struct ck_netbuf *netbuf, uint32_t number)
     ck_netbuf_set_capture(netbuf, number, -1);
     STORE(tap->fd, -1);
     await(netbuf, &netbuf->reader.started, 0);
+    STORE(tap->number, 0);  /* or write_frame() could match this number, and then load the next tap's descriptor */
     await(netbuf, &netbuf->transmitter.started, 0);
     close(fd);
 }
