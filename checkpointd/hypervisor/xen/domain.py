@@ -193,11 +193,14 @@ class XenDomain:
         rc = lib.xen_emulator_query(self._domain, b"query-migrate", answer, QMP_REPLY_MAX)
         if not check(rc, f"Cannot query the device model of domain {domid} for migration blockers"):
             return
-        reasons = json.loads(ffi.string(answer))["return"].get("blocked-reasons")
+        try:
+            reasons = "; ".join(json.loads(ffi.string(answer))["return"].get("blocked-reasons", ()))
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            raise HypervisorError(f"The QEMU of domain {domid} sent an invalid reply. Restart the guest.") from None
         if reasons:
             raise UnsupportedGuestError(
                 f"Cannot protect domain {domid} ({self._info.name}): its device model cannot save the state of "
-                f"some devices ({'; '.join(reasons)}). Recreate the guest without these devices."
+                f"some devices ({reasons}). Recreate the guest without these devices."
             )
         build = json.loads(str(self._info.config["xl"])).get("b_info", {})
         uses_disk = check(lib.xen_can_self_suspend(self._libs, domid), f"Cannot query domain {domid}") == 0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import socket
-from collections.abc import Mapping
-from io import BufferedRWPair
+import time
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
 
-QMP_TIMEOUT: Final = 60.0  # s for each reply; a resize waits for the disk's requests in flight
+QMP_TIMEOUT: Final = 60.0  # s for all replies; a resize waits for the disk's requests in flight
 _REPLY_MAX: Final = 1 << 20  # bytes; query-block returns about 1 KiB per disk
 
 
@@ -59,11 +59,7 @@ def set_disk_sizes(monitor: Path, sizes: Mapping[str, int]) -> None:
         with socket.socket(socket.AF_UNIX) as connection:
             connection.settimeout(QMP_TIMEOUT)
             connection.connect(str(monitor))
-            with connection.makefile("rwb") as stream:
-                _execute(stream, "qmp_capabilities")
-                for drive in _execute(stream, "query-block"):
-                    if size := sizes.get(drive.get("inserted", {}).get("file")):
-                        _execute(stream, "block_resize", device=drive["device"], size=size)
+            _resize(connection, sizes)
     except (OSError, ValueError) as error:
         raise HypervisorError(
             f"Cannot set the disk sizes in the guest's QEMU: {error}. The guest may still see the old sizes. Check "
@@ -71,14 +67,32 @@ def set_disk_sizes(monitor: Path, sizes: Mapping[str, int]) -> None:
         ) from error
 
 
-def _execute(stream: BufferedRWPair, command: str, **arguments: object) -> Any:
-    """Return the result of a QMP command. Skips the greeting and events. Raises OSError and ValueError."""
-    stream.write(json.dumps({"execute": command, "arguments": arguments}).encode())
-    stream.flush()
-    while line := stream.readline(_REPLY_MAX):
-        reply = json.loads(line)
+def _resize(connection: socket.socket, sizes: Mapping[str, int]) -> None:
+    """Raises OSError and ValueError."""
+    lines = _lines(connection, time.monotonic() + QMP_TIMEOUT)
+
+    def execute(command: str, **arguments: object) -> Any:
+        connection.sendall(json.dumps({"execute": command, "arguments": arguments}).encode())
+        reply = next(each for each in map(json.loads, lines) if "return" in each or "error" in each)  # not an event
         if "error" in reply:
             raise ValueError(reply["error"]["desc"])
-        if "return" in reply:
-            return reply["return"]
-    raise ConnectionResetError("QEMU has closed the connection")
+        return reply["return"]
+
+    try:
+        execute("qmp_capabilities")
+        for drive in execute("query-block"):
+            if size := sizes.get(drive.get("inserted", {}).get("file")):
+                execute("block_resize", device=drive["device"], size=size)
+    except (LookupError, TypeError, AttributeError, RecursionError):
+        raise ValueError("QEMU has sent an invalid reply") from None
+
+
+def _lines(connection: socket.socket, deadline: float) -> Iterator[bytes]:
+    """Yield lines, and then raise OSError. The socket's timeout is not enough: a guest can cause endless events."""
+    rest = b""
+    while time.monotonic() < deadline and len(rest) < _REPLY_MAX:
+        if not (data := connection.recv(_REPLY_MAX)):
+            raise ConnectionResetError("QEMU has closed the connection")
+        *lines, rest = (rest + data).split(b"\n")
+        yield from lines
+    raise TimeoutError("QEMU has not completed its reply")

@@ -47,6 +47,7 @@ class DomainState:
     uuid: str
     suspended: bool
     ended: EndReason | None
+    has_device_model: bool = False
 
 
 class IoreqServerError(HypervisorError):
@@ -126,9 +127,8 @@ class XenDomainOps:
         if rc == -errno.ESRCH:
             return None
         self._xen.check(rc, f"Cannot query domain {domid}")
-        return DomainState(
-            str(uuid.UUID(bytes=bytes(info.handle))), bool(lib.xen_is_suspended(info)), self._end_of(info.flags)
-        )
+        suspended, emulated = bool(lib.xen_is_suspended(info)), bool(lib.xen_has_emulator(info))
+        return DomainState(str(uuid.UUID(bytes=bytes(info.handle))), suspended, self._end_of(info.flags), emulated)
 
     def destroy_ioreq_server(self, domid: int, server: int) -> bool:
         rc = self._xen.lib.xen_ioreq_destroy(self._libs, domid, server)

@@ -44,6 +44,7 @@ END_TIMEOUT: Final = 5.0  # s for which END is repeated; an engine does the same
 FINAL_MESSAGE_TIMEOUT: Final = 600.0
 FINAL_MESSAGE_INTERVAL: Final = 1.0  # s
 SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd recover --force` resumes it)"
+AWAITS_DEVICE_MODEL: Final = "the guest is stalled, and its device model may hang"
 
 
 class SupervisorState(Enum):
@@ -66,6 +67,8 @@ class EngineHeartbeat:
 @dataclass(frozen=True, slots=True)
 class SessionStarted:
     """The engine has a session with a secondary, which the supervisor can notify from now on."""
+
+    fences: bool = True  # a failover powers off this host
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +138,7 @@ class DomainPolled:
     ended: EndReason | None
     suspended: bool  # and not for a save or migration by another tool
     io_error: bool = False  # it has ended, and may have received an error from a volume before
+    has_device_model: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +252,7 @@ class SupervisorMachine:
         self._tick = tick
         self._cpu_time = cpu_time
         self._missed = self._idle = 0  # ticks without a heartbeat; those of them in which the engine was not busy
-        self._has_peer = False
+        self._has_peer = self._peer_fences = False
         self._cause = f"engine {pid} died"  # for logs
         self._kill_at = 0.0  # AWAITING_EXIT: when to send the next SIGKILL
         self._last_reply = 0.0  # RECOVERING: when the secondary last replied
@@ -289,8 +293,8 @@ class SupervisorMachine:
         match event:
             case EngineHeartbeat():
                 self._missed = self._idle = 0
-            case SessionStarted():
-                self._has_peer = True
+            case SessionStarted(fences):
+                self._has_peer, self._peer_fences = True, fences
             case CleanExit(message):
                 self.state = SupervisorState.FINAL_MESSAGE if message else SupervisorState.DONE
                 self._final, self._final_until = message, now + FINAL_MESSAGE_TIMEOUT
@@ -414,6 +418,9 @@ class SupervisorMachine:
         by_engine = not self._cleaned or self._late_until is not None
         guest = GuestCondition.STRANDED if self._frozen or (suspended and by_engine) else GuestCondition.RUNNING
         remarks = [SELF_SUSPENDED] if suspended and not by_engine else []
+        # A guest can also make its device model block the cleanup, so that is no evidence against this host.
+        if guest is GuestCondition.STRANDED and domain.has_device_model and self._peer_fences:
+            guest, remarks = GuestCondition.RUNNING, [AWAITS_DEVICE_MODEL]
         return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 
     def _on_reply(self, message: Message) -> list[SupervisorInstruction]:

@@ -64,7 +64,7 @@ TICK: Final = 1.0
 # Checks per tick whether the engine was killed. Its pipe stays open until the kernel has unmapped the guest, which
 # takes seconds for a large one, but a secondary that receives nothing fences the host after one second.
 POLLS_PER_TICK: Final = 5
-EMULATOR_TIMEOUT: Final = 0.3  # s to wait for a device model per attempt; nothing is sent to the secondary meanwhile
+EMULATOR_TIMEOUT: Final = 0.1  # s to wait for a device model per attempt; nothing is sent to the secondary meanwhile
 SESSIONS_KEPT: Final = 2  # the secondary may not have received the latest HELLO yet
 STACK_BYTES: Final = 256 << 10  # per thread; small, because all stacks are locked into memory
 
@@ -207,7 +207,7 @@ class EngineMonitor:
                 self._arbiter = owner_arbiter(ArbiterKind(line["peer"]["arbiter"]), self._term)
                 while len(self._peers) > SESSIONS_KEPT:
                     self._peers.pop(0).close()
-                self._handle(m.SessionStarted())
+                self._handle(m.SessionStarted(fences=line["peer"]["arbiter"] == ArbiterKind.PAIR))
             if "exit" in line:
                 if self._lock is not None:
                     os.close(self._lock)  # otherwise it stays locked if the engine dies before it unlocks
@@ -314,7 +314,8 @@ class EngineMonitor:
         if domain is None or domain.uuid != self._uuid:
             return m.DomainPolled(EndReason.DESTROYED, suspended=False)
         suspended = domain.suspended and not self._is_being_saved()
-        return m.DomainPolled(domain.ended, suspended, io_error=domain.ended is not None and self._has_io_error())
+        io_error = domain.ended is not None and self._has_io_error()
+        return m.DomainPolled(domain.ended, suspended, io_error, domain.has_device_model)
 
     def _has_io_error(self) -> bool:
         with contextlib.suppress(OSError):  # the devices are being removed

@@ -387,6 +387,15 @@ def test_failed_cleanup_is_retried_and_reported(rig: Rig, host: PrimaryHost) -> 
     until(lambda: received(rig, EngineLost)[-1].guest is GuestCondition.RUNNING, "the guest runs")
 
 
+def test_guest_whose_device_model_blocks_the_cleanup_is_not_stranded(rig: Rig, host: PrimaryHost) -> None:
+    engine = host.engine(peer=rig)
+    host.domain.set("device-model")
+    host.domain.set(f"fail-ioreq-{SERVER}")
+    engine.kill()
+    until(lambda: any("device model" in message.detail for message in received(rig, EngineLost)), "the report")
+    assert received(rig, EngineLost)[-1].guest is GuestCondition.RUNNING
+
+
 def test_undestroyable_ioreq_server_is_reported_as_stranded(rig: Rig, host: PrimaryHost) -> None:
     """The guest's next change of the p2m waits for the dead engine's answer."""
     engine = host.engine(peer=rig)

@@ -409,6 +409,8 @@ def test_resume_with_hung_device_model_keeps_guest_suspended(
         with pytest.raises(HypervisorError, match="Cannot resume the device model"):
             ops.resume(DOMID)
         assert dom0.suspended
+    assert (domain := ops.query(DOMID))
+    assert domain.has_device_model
     model.cont()
     monkeypatch.setattr(ops, "_emulator_timeout", cleanup.EMULATOR_TIMEOUT)
     ops.resume(DOMID)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -34,3 +36,10 @@ def test_set_disk_sizes_changes_only_the_given_disks(tmp_path: Path) -> None:
         qemu.kill()
     with pytest.raises(HypervisorError, match="may still see the old sizes"):
         virtio.set_disk_sizes(monitor, {})
+
+
+@pytest.mark.parametrize("data", [b'{"event": "RTC_CHANGE"}\n', b" ", b"1\n", b'{"return": [1]}\n', b'{"error": {}}\n'])
+def test_resize_with_endless_or_invalid_replies_fails(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
+    monkeypatch.setattr(virtio, "time", Mock(monotonic=itertools.count(0, virtio.QMP_TIMEOUT / 10).__next__))
+    with pytest.raises((TimeoutError, ValueError), match="QEMU has"):
+        virtio._resize(Mock(recv=Mock(side_effect=[data] * 20)), {})

@@ -231,6 +231,19 @@ def test_self_suspended_guest_is_not_reported_stranded(late: float) -> None:
     assert m.SELF_SUSPENDED in message.detail
 
 
+@pytest.mark.parametrize("fences", [True, False])
+@pytest.mark.parametrize(
+    "result", [m.CleanupFailed(False), m.CleanupFailed(True), m.CleanupDone([], 45), m.RetryTick()]
+)
+def test_hung_device_model_causes_a_failover_only_without_fencing(result: m.SupervisorEvent, fences: bool) -> None:
+    """RetryTick: the cleanup has no result, because a new engine holds the lock while it waits for the device model."""
+    machine = monitoring(has_peer=False)
+    for event in (m.SessionStarted(fences), m.EngineDied(), m.RetryTick(), result):
+        machine.handle(event, 0)
+    (message,) = sent(machine.handle(m.DomainPolled(None, suspended=True, has_device_model=True), 1))
+    assert message.guest is (GuestCondition.RUNNING if fences else GuestCondition.STRANDED)
+
+
 def test_late_suspend_is_polled_until_its_window_ends() -> None:
     machine = recovering()
     complete_cleanup(machine, 0, late=5)
