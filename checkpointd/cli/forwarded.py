@@ -15,6 +15,7 @@ from checkpointd.cli.result import Result
 from checkpointd.ha.requests import CommandResult
 from checkpointd.util import codec
 from checkpointd.util.errors import WrongHostError
+from checkpointd.util.hardening import harden_process
 
 
 def run(words: Sequence[str]) -> CommandResult:
@@ -38,4 +39,5 @@ def main(argv: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
+    harden_process()
     main(sys.argv[1:])

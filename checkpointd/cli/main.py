@@ -24,6 +24,7 @@ from checkpointd.cli.declaration import Kind
 from checkpointd.cli.parser import InvalidArguments, Parser
 from checkpointd.cli.result import DryRunComplete, Result
 from checkpointd.util import errors
+from checkpointd.util.hardening import harden_process
 from checkpointd.util.later_effects import later_effects
 
 GROUPS = {
@@ -108,6 +109,8 @@ def build_parser(loaded: Container[str | None]) -> Parser:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code. Raises SystemExit after --help and for invalid arguments."""
+    if argv is None:  # otherwise the process belongs to the caller
+        harden_process()
     words = list(sys.argv[1:] if argv is None else argv)
     # Not from the parser, whose errors are JSON too.
     result = Result(as_json="--json" in takewhile(lambda word: word != "--", words))

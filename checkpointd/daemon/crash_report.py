@@ -5,6 +5,7 @@ from __future__ import annotations
 import faulthandler
 import json
 import logging
+import re
 import time
 import traceback
 from collections import deque
@@ -23,6 +24,11 @@ EVENTS_KEPT = 200
 EVENT_LIMIT = 400  # characters of an event or an instruction in the report
 
 
+def _redacted(value: object) -> str:
+    """Return the start of repr(value) without its byte strings, which may be guests' data or keys."""
+    return re.sub(r"""(?<=[ =(\[{])b(['"])(\\.|.)*?(\1|$)""", "<bytes>", repr(value)[:EVENT_LIMIT])
+
+
 class EventTrace:
     """Records the recent events of a state machine with their instructions. Events without effect are omitted."""
 
@@ -38,8 +44,8 @@ class EventTrace:
     def lines(self) -> list[str]:
         """Return the events as text, oldest first. Thread-safe."""
         return [
-            f"{utc(at)[:-1]}.{int(at % 1 * 1000):03d}Z {state}: {repr(event)[:EVENT_LIMIT]}"
-            + "".join(f"\n    {repr(step)[:EVENT_LIMIT]}" for step in instructions)
+            f"{utc(at)[:-1]}.{int(at % 1 * 1000):03d}Z {state}: {_redacted(event)}"
+            + "".join(f"\n    {_redacted(step)}" for step in instructions)
             for at, event, instructions, state in self._kept.copy()
         ]
 

@@ -13,6 +13,7 @@ from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.daemon.options import in_effect
 from checkpointd.daemon.registry import Registration
+from checkpointd.util.hardening import can_swap
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import DaemonOptions
@@ -63,6 +64,8 @@ def serve(
     HTTP is optional, and any local user can take its port. If `address` is unavailable, serve on a free port of the
     same host; if that fails too, run without HTTP. The agent reads the metrics through the control socket anyway.
     """
+    if can_swap():
+        log.info("Guests' data in child processes can reach swap. The systemd unit prevents that, with cgroup v2.")
     url = None
     for port in () if options.no_metrics else dict.fromkeys((address[1], 0)):
         try:

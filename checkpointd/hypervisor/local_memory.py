@@ -8,6 +8,7 @@ import threading
 
 from checkpointd import native
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError
+from checkpointd.util.fs import punch_hole
 
 
 class LocalMemory:
@@ -45,7 +46,7 @@ class LocalMemory:
 
     def free(self, first: int, count: int) -> None:
         """Free `count` pages from pfn `first`, which are then zero."""
-        self._map.madvise(mmap.MADV_REMOVE, first * PAGE_SIZE, count * PAGE_SIZE)
+        punch_hole(self.fd, first * PAGE_SIZE, count * PAGE_SIZE)  # madvise() refuses locked memory
 
     def reserve(self, extent: int) -> None:
         first = extent * EXTENT_PAGES
@@ -59,3 +60,4 @@ class LocalMemory:
             native.unmap_in_steps(self.address, len(self._map))
             self._map.close()
             os.close(self.fd)
+            self.fd = -1  # a late free() must not reach a file that has reused the number

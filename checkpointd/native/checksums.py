@@ -51,4 +51,5 @@ class PageChecksums:
 
     def close(self) -> None:
         """Free the memory. Idempotent."""
-        self._memory.madvise(mmap.MADV_DONTNEED)  # not unmapped, because C has its address
+        # The range stays mapped, because C has its address.
+        lib.ck_unmap_in_steps(ffi.from_buffer("uint8_t[]", self._memory), len(self._memory))

@@ -1,7 +1,8 @@
-"""File system helpers: private directories, descriptors, locks and Unix socket paths."""
+"""File system helpers: private directories, descriptors, locks, holes and Unix socket paths."""
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import socket
@@ -10,6 +11,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from checkpointd.util.errors import StateError
+
+_PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+_LIBC = ctypes.CDLL(None, use_errno=True)
 
 
 def make_private_directory(directory: Path) -> None:
@@ -75,3 +79,9 @@ def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
 def lock_failed(path: Path, error: OSError) -> StateError:
     """Return the error for a flock(2) that has failed although no other process holds the lock."""
     return StateError(f"Cannot lock {path}: {error.strerror}. Use a directory on a file system that supports locks.")
+
+
+def punch_hole(fd: int, offset: int, length: int) -> None:
+    """Free `length` bytes of a file, which then read as zeros. Raises OSError."""
+    if _LIBC.fallocate(fd, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

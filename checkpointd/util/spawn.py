@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from checkpointd.util.fs import make_private_directory
+from checkpointd.util.hardening import MCL_CURRENT, MCL_FUTURE, MCL_ONFAULT
 
 log = logging.getLogger(__name__)
 
@@ -100,14 +101,10 @@ def set_process_title(*words: str) -> None:
         ctypes.memmove(start, shown.ljust(end - start, b"\0"), end - start)
 
 
-# mlockall(2), of <sys/mman.h> on x86 and Arm.
-_MCL_CURRENT, _MCL_FUTURE, _MCL_ONFAULT = 1, 2, 4
-
-
 def lock_memory() -> None:
     """Lock this process's memory against swapping, and make it a last choice for the OOM killer."""
     libc = ctypes.CDLL(None, use_errno=True)
-    for flags in (_MCL_CURRENT, _MCL_FUTURE | _MCL_ONFAULT):
+    for flags in (MCL_CURRENT, MCL_FUTURE | MCL_ONFAULT):
         if libc.mlockall(flags):
             log.warning(
                 "Cannot lock memory: %s. This process may be swapped out. Run it as root, or raise its memlock limit.",

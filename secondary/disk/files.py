@@ -10,7 +10,6 @@ mirror copies the primary's holes as data.
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import fcntl
 import mmap
@@ -33,18 +32,17 @@ from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
+from checkpointd.util.fs import punch_hole
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import BytesLike
 
 STEP: Final = 1 << 20  # bytes per system call; larger calls are no faster
 # Bytes that a log leaves free in its file system. A failover has to write its records there.
 RESERVE: Final = 64 << 20
-_PUNCH_HOLE: Final = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
 _BLKDISCARD: Final = 0x1277  # <linux/fs.h>
 _FILE_HOLE: Final = 4 << 10  # bytes; the smallest hole of a raw file is one block of its file system
 _THIN_HOLE: Final = 64 << 10  # bytes; the smallest chunk that a thin pool can have
 _ZEROS: Final = bytes(_THIN_HOLE)
-_LIBC: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class File(Protocol):
@@ -203,7 +201,7 @@ class DirectFile:
         try:
             with self._calls.timing(self.name):
                 if self.is_raw_file:
-                    _punch_hole(self._fd, offset, length)
+                    punch_hole(self._fd, offset, length)
                     return True
                 with suppress(OSError):  # even in a pool without discards, zeros must not fill a hole
                     fcntl.ioctl(self._fd, _BLKDISCARD, struct.pack("=QQ", offset, length))
@@ -318,11 +316,6 @@ def _zero_blocks(offset: int, data: memoryview, block: int) -> Iterator[tuple[in
         yield start, end
 
 
-def _punch_hole(fd: int, offset: int, length: int) -> None:
-    if _LIBC.fallocate(fd, _PUNCH_HOLE, ctypes.c_int64(offset), ctypes.c_int64(length)):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-
 def has_log_space(file: int | Path, length: int = STEP) -> bool:
     """Return whether a log in the file system of `file` may grow by `length` bytes. Raises OSError."""
     space = os.statvfs(file)
@@ -388,7 +381,7 @@ class WriteSpillFile(_GrowingFile):
         super().__init__(journal, sys.maxsize, calls)
 
     def punch_hole(self, offset: int, length: int) -> None:
-        _punch_hole(self._fd, offset, length)
+        punch_hole(self._fd, offset, length)
 
 
 def make_journal(path: Path, area: int) -> None:

@@ -224,6 +224,7 @@ EnvironmentFile=$config/etcd.env
 Type=exec
 Restart=always
 RestartSec=2
+MemorySwapMax=0
 # etcd keeps any number of unauthenticated connections, and logs each. To allow a further machine, run:
 #   $allow=ADDRESS
 IPAddressDeny=any

@@ -282,6 +282,10 @@ void ck_unmap_in_steps(uint8_t *image, uint64_t length)
 {
     const uint64_t step = 64ull << 20; /* bytes; takes milliseconds in a PV dom0 */
 
-    for (uint64_t at = 0; at < length; at += step)
-        madvise(image + at, length - at < step ? length - at : step, MADV_DONTNEED);
+    for (uint64_t at = 0; at < length; at += step) {
+        uint64_t bytes = length - at < step ? length - at : step;
+
+        munlock(image + at, bytes); /* madvise() refuses locked memory */
+        madvise(image + at, bytes, MADV_DONTNEED);
+    }
 }

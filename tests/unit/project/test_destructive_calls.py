@@ -20,7 +20,8 @@ PRODUCT = ROOT / "checkpointd"
 # Any reference counts, so that a callback or an alias is found too.
 DESTRUCTIVE = re.compile(
     r"(.*\.)?(unlink|rename|rmtree|write_bytes|write_text|pwritev?|sendfile|copy_file_range|FileIO)"
-    r"|.*\.(f?truncate|fallocate|O_WRONLY|O_RDWR|O_TRUNC|MADV_REMOVE|extractall|unpack_archive|\w*FileHandler)"
+    r"|.*\.(f?truncate|fallocate|fs\.punch_hole|O_WRONLY|O_RDWR|O_TRUNC|MADV_REMOVE)"
+    r"|.*\.(extractall|unpack_archive|\w*FileHandler)"
     r"|os\.(remove|renames|replace|system)|(pathlib\.)?Path\.replace|shutil\.(move|copy\w*)"
     # The product's own functions that write to any path.
     r"|.*\.(atomic\.(put|remove)|file_io\.replacing|open_exclusively|write_journal|recovery\.recover)"
@@ -58,8 +59,9 @@ REVIEWED = {
         "secondary.disk.learner": "replace",
     },
     "Its callers are checked.": {
-        "secondary.disk.files": "DirectFile O_RDWR O_RDWR O_TRUNC fallocate ftruncate ftruncate open pwritev replace "
-        "unlink",
+        "secondary.disk.files": "DirectFile O_RDWR O_RDWR O_TRUNC ftruncate ftruncate open punch_hole punch_hole "
+        "pwritev replace unlink",
+        "util.fs": "fallocate",
         "util.atomic": "O_TRUNC O_WRONLY ftruncate unlink",
     },
     "The operator names the path, and the file must be new or of the kind that is written.": {
@@ -108,7 +110,7 @@ REVIEWED = {
         "hypervisor.embedded.retained_memory": "open",
         "hypervisor.embedded.secondary_host": "truncate",
         "hypervisor.embedded.secondary_vm": "truncate",
-        "hypervisor.local_memory": "MADV_REMOVE ftruncate",
+        "hypervisor.local_memory": "ftruncate punch_hole",
         "hypervisor.xen.devices.hotplug": "open write_text",
         "hypervisor.xen.devices.vifs": "unlink",
         "hypervisor.xen.drill.removal": "rmtree",

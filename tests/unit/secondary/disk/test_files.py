@@ -118,7 +118,7 @@ def test_write_of_data_and_zeros_at_any_sector_is_exact(
     path: Path, can_punch: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not can_punch:
-        monkeypatch.setattr(files, "_punch_hole", Mock(side_effect=OSError(errno.EOPNOTSUPP, "not supported")))
+        monkeypatch.setattr(files, "punch_hole", Mock(side_effect=OSError(errno.EOPNOTSUPP, "not supported")))
     random, slot = Random(0), 128 * SECTOR
     expected = bytearray(3 * slot)
     with closing(DirectFile(path)) as volume:
