@@ -1,17 +1,12 @@
 """Fuzz target for the packet parser and the comparator.
 
-    python -m tests.fuzz.fuzz_packets [ITERATIONS [SEED]]     seeded mutations, no dependency
-    python -m tests.fuzz.fuzz_packets --atheris [LIBFUZZER OPTIONS]
-
 For any frames, nothing may be raised, the comparator must stay within its limits, and it must not match a payload
 that the secondary VM has not sent.
 """
 
 from __future__ import annotations
 
-import importlib
 import random
-import sys
 from dataclasses import replace
 
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
@@ -130,19 +125,3 @@ def run(iterations: int, seed: int) -> int:
             error.add_note(f"seed {seed}, iteration {number}")
             raise
     return matched
-
-
-def main() -> None:
-    if "--atheris" in sys.argv:
-        atheris = importlib.import_module("atheris")  # optional; only needed for coverage-guided fuzzing
-        sys.argv.remove("--atheris")
-        atheris.instrument_all()
-        atheris.Setup(sys.argv, lambda data: check(data.split(b"\xfe\xed"), random.Random(len(data))))
-        atheris.Fuzz()
-    numbers = [int(text) for text in sys.argv[1:]] + [10_000, 1][len(sys.argv) - 1 :]
-    matched = run(*numbers[:2])
-    sys.stdout.write(f"{numbers[0]} iterations from seed {numbers[1]}, {matched} frames matched: nothing found\n")
-
-
-if __name__ == "__main__":
-    main()

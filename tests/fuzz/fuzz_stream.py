@@ -1,17 +1,12 @@
 """Fuzz target for the stream reader and verifier, and the sample streams that it and the tests use.
 
-    python tests/fuzz/fuzz_stream.py [ITERATIONS [SEED]]     seeded mutations, no dependency
-    python tests/fuzz/fuzz_stream.py --atheris [LIBFUZZER OPTIONS]
-
 For any input, only StreamError may be raised, the result must not depend on how the input is sliced, and a stream that
 the verifier accepts must survive decoding and encoding unchanged.
 """
 
 from __future__ import annotations
 
-import importlib
 import random
-import sys
 from collections.abc import Iterable, Iterator
 
 from checkpointd.util.errors import StreamError
@@ -168,8 +163,8 @@ def slices(data: bytes, rng: random.Random) -> Iterator[bytes]:
         at += size
 
 
-def check(data: bytes, rng: random.Random) -> None:
-    """Raise if the reader or the verifier misbehaves on `data`."""
+def check(data: bytes, rng: random.Random) -> bool:
+    """Return whether `data` is valid. Raises if the reader or the verifier misbehaves on it."""
     whole = read([data])
     assert whole == read(slices(data, rng)), "the slices matter"
     for event in whole[0]:
@@ -185,6 +180,7 @@ def check(data: bytes, rng: random.Random) -> None:
     if report.ok:
         encoded = b"".join(bytes(part) for event in whole[0] for part in encode(event.content))
         assert encoded == data, "accepted, but not the same after decoding and encoding"
+    return report.ok
 
 
 # -- mutations -------------------------------------------------------------------------------------
@@ -240,19 +236,3 @@ def run(iterations: int, seed: int) -> None:
         except BaseException as error:
             error.add_note(f"seed {seed}, iteration {number}, {len(data)} bytes")
             raise
-
-
-def main() -> None:
-    if "--atheris" in sys.argv:
-        atheris = importlib.import_module("atheris")  # optional; only needed for coverage-guided fuzzing
-        sys.argv.remove("--atheris")
-        atheris.instrument_all()
-        atheris.Setup(sys.argv, lambda data: check(data, random.Random(len(data))))
-        atheris.Fuzz()
-    numbers = [int(text) for text in sys.argv[1:]] + [10_000, 1][len(sys.argv) - 1 :]
-    run(*numbers[:2])
-    sys.stdout.write(f"{numbers[0]} iterations from seed {numbers[1]}: nothing found\n")
-
-
-if __name__ == "__main__":
-    main()
