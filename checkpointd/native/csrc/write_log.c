@@ -66,15 +66,6 @@ static uint64_t size_of(uint64_t nr_regions, uint64_t ring_bytes)
     return pages(sizeof(struct ck_write_log_state)) + pages(nr_regions * 16) + ring_bytes;
 }
 
-uint64_t ck_write_log_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
-{
-    uint64_t nr_regions = 0;
-
-    for (uint32_t i = 0; i < nr_disks; i++)
-        nr_regions += regions_of(disk_bytes[i]);
-    return size_of(nr_regions, ring_bytes);
-}
-
 int ck_write_log_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes)
 {
     struct ck_write_log *wlog;

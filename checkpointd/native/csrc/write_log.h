@@ -79,9 +79,8 @@ struct ck_write_log_state {
 
 struct ck_write_log;
 
-/* Return the size of the shared memory in bytes. `ring_bytes`: a power of two, at least 4 * CK_WRITE_MAX. */
-uint64_t ck_write_log_size(const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
-/* Format a new file as a stopped write log, with each region marked as written in epoch 1. 0 or a negative errno. */
+/* Format a new file as a stopped write log, with each region marked as written in epoch 1. 0 or a negative errno.
+ * `ring_bytes`: a power of two, at least 4 * CK_WRITE_MAX. */
 int ck_write_log_format(int fd, const uint64_t *disk_bytes, uint32_t nr_disks, uint64_t ring_bytes);
 /* Map a write log. `wanted`: an eventfd that requests a checkpoint, signalled once in each epoch in which the ring is
  * more than half full; -1: none. The caller keeps both descriptors. 0 or a negative errno. */
