@@ -191,13 +191,20 @@ def cpu_context(data: bytes) -> bool:
 # ---------------------------------------------------------------- from any host
 
 
+@cache
+def health_server() -> http.HealthServer:
+    """Return a server that has its pages, but does not listen."""
+    with closing(http.HealthServer("127.0.0.1", 0, metrics=str, live=list, ready=list)) as server:
+        return server
+
+
 @target([b"GET /metrics?a HTTP/1.1\r\nHost: a\r\n\r\n", b"HEAD http://[::1]/livez HTTP/1.0\r\n\r\n"])
 def http_request(data: bytes) -> bool:
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.sendall(data)
         theirs.shutdown(socket.SHUT_WR)
-        http._Handler(ours, ("", 0), Stub(health=Stub(answer=lambda _: (200, "text/plain", b""))))
+        http._Handler(ours, ("", 0), Stub(health=health_server()))
         ours.shutdown(socket.SHUT_WR)
         status = theirs.recv(12)[9:]
     assert status != b"500"
