@@ -30,7 +30,7 @@ HANG = 60  # s for one input, after which libFuzzer aborts it
 def prepare() -> dict[str, str]:
     """Install Atheris, and build an instrumented checkpointd._native. Return the environment that they need."""
     if not shutil.which("clang"):
-        sys.exit("Fuzzing needs clang. Run: apt install clang")
+        sys.exit("Fuzzing needs clang. Run: apt install clang libclang-rt-dev")
     packages = DIRECTORY / f"{ATHERIS}-{sys.implementation.cache_tag}"
     if not packages.exists():
         subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "--target", packages, ATHERIS], check=True)

@@ -214,6 +214,7 @@ def http_request(data: bytes) -> bool:
 # ---------------------------------------------------------------- from a peer or etcd
 
 MESSAGES = [SEPARATOR.join(map(bytes.fromhex, parts)) for parts in protocol_frames.frames(SUPPORTED.newest).values()]
+HEADERS = {header.kind: header for header in (frames.unpack(each.split(SEPARATOR)[0]) for each in MESSAGES)}
 
 
 @target(MESSAGES, FrameError)
@@ -233,7 +234,8 @@ def framed(data: bytes, kinds: Iterable[Kind]) -> tuple[frames.Header, bytes]:
     """Return a frame whose kind is the first byte. Few mutations would keep a whole header valid. Raises FrameError."""
     if not data or data[0] not in kinds:
         raise FrameError("kind", "is unknown")
-    header = frames.Header(Kind(data[0]), protocol_frames.SESSION, protocol_frames.TERM, length=len(data) - 1)
+    header = replace(HEADERS[Kind(data[0])], length=len(data) - 1)
+    frames.pack(header)  # checks the length
     return header, data[1:]
 
 
@@ -270,7 +272,6 @@ def image() -> memoryview:
 def epoch_content(data: bytes) -> bool:
     """Each section of an epoch is checked, and then applied."""
     header, payload = framed(data, (*SECTIONS, Kind.COMPRESSED))
-    frames.pack(replace(header, epoch=1))  # checks the length
     kind, payload = FrameCodec().unpack(payload) if header.kind is Kind.COMPRESSED else (header.kind, payload)
     if SECTIONS[kind].check(payload, INFO):
         return False

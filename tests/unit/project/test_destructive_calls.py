@@ -131,6 +131,7 @@ REVIEWED = {
         "secondary.replica.export": "replace replacing unlink unlink",
         "util.high_water": "O_WRONLY",
         "util.reserve": "open rename rename unlink",
+        "util.hardening": "write_bytes",
         "util.spawn": "open rename write_text",
         "wire.keys": "O_WRONLY open replace unlink unlink",
     },
