@@ -31,7 +31,7 @@ from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, decode_records
 from checkpointd.ha import requests
 from checkpointd.ha.schema import ClusterState
-from checkpointd.hypervisor.base import PAGE_SIZE
+from checkpointd.hypervisor.base import PAGE_SIZE, AllowLists
 from checkpointd.hypervisor.xen.colo.store_ring import StorePage
 from checkpointd.hypervisor.xen.core import context
 from checkpointd.hypervisor.xen.devices import virtio
@@ -181,7 +181,8 @@ def xenstore_ring(data: bytes) -> bool:
     return page.send(b"request") | page.ends_with_request()
 
 
-@target([struct.pack("<HHI1032xHHII20x8x", 2, 0, 1032, 20, 0, 24, 1)], HypervisorError)
+# A vCPU and its MSRs, and both with too short a body.
+@target([struct.pack(f"<HHI{a}xHHI{b}x8x", 2, 0, a, 20, 0, b) for a, b in ((1032, 24), (0, 9))], HypervisorError)
 def cpu_context(data: bytes) -> bool:
     with suppress(HypervisorError):
         is_in_user_mode(data)
@@ -312,7 +313,7 @@ def migration_stream(data: bytes) -> bool:
 
 @target((path.read_bytes() for path in sorted(ROOT.glob("tests/support/data/xl_configs/*.json"))), HypervisorError)
 def guest_config(data: bytes) -> bool:
-    require_allowed(data.decode(errors="replace"), ())
+    require_allowed(data.decode(errors="replace"), AllowLists(("*",), ("/",)))
     return True
 
 

@@ -62,6 +62,8 @@ def with_msrs_cleared(context: bytes, current: bytes) -> bytes:
     cleared = b""
     for kind, vcpu, body in entries(current):
         if kind == _MSRS:
+            if len(body[_MSR_COUNT.size :]) % _MSR.size:
+                raise _malformed("HVM_CONTEXT has an incomplete MSR")
             zeros = [_MSR.pack(index, 0) for index, _ in _MSR.iter_unpack(body[_MSR_COUNT.size :])]
             entry = _MSR_COUNT.pack(len(zeros)) + b"".join(zeros)
             cleared += _DESCRIPTOR.pack(_MSRS, vcpu, len(entry)) + entry

@@ -53,5 +53,5 @@ class Evidence:
 
 def is_in_user_mode(context: bytes) -> bool:
     """Return whether a vCPU of this HVM context runs a process. Raises HypervisorError if the context is malformed."""
-    vcpus = (body for kind, _, body in entries(context) if kind == CPU_RECORD)
+    vcpus = (body for kind, _, body in entries(context) if kind == CPU_RECORD and len(body) >= _CODE_SELECTOR.size)
     return any(_CODE_SELECTOR.unpack_from(body)[0] & _USER == _USER for body in vcpus)
