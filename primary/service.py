@@ -76,6 +76,7 @@ _PHASES = {state: number for number, state in enumerate(PrimaryState)}  # the en
 # the guest suspended.
 PAUSE_LIMIT = 15.0
 TICK_NS = 250_000_000  # the longest time between two ticks; a quarter of the default peer timeout
+TICK_REQUEUES_MAX = 3  # in a row; otherwise no timeout would expire while all events take long
 # The rate at which redundant links are probed. A failed one is replaced within four probes, so before either host
 # times out.
 HEARTBEATS_PER_PROBE = 2
@@ -231,6 +232,7 @@ class PrimaryService:
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._ticked_ns = clock()
         self._tick_queued_ns: int | None = None  # see _next_event()
+        self._tick_requeues = 0
         self._stats_read_ns = self._maintained_ns = 0
         self._has_changed = True  # this iteration of the loop has to publish a snapshot
         self._trace = EventTrace()
@@ -403,8 +405,9 @@ class PrimaryService:
             if (event := self._events.pop()) is not None:
                 return event
             queued_ns, self._tick_queued_ns = self._tick_queued_ns or 0, None
-            if now - queued_ns < TICK_NS:
+            if now - queued_ns < TICK_NS or self._tick_requeues >= TICK_REQUEUES_MAX:
                 return None
+            self._tick_requeues += 1
 
     def _tick_at(self, latest_ns: int) -> int:
         for deadline in (self._machine.deadline(), self._colo.deadline):
@@ -424,7 +427,7 @@ class PrimaryService:
         if (event := self._next_event()) is None:
             if self._scheduling.read_output():
                 return
-            self._ticked_ns = self._clock()
+            self._ticked_ns, self._tick_requeues = self._clock(), 0
             last_contact_ns, sent = self._control.last_received_ns or 0, self._sender.confirmed_bytes
             self._fencer.check_if_due(self._ticked_ns)
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns

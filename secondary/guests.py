@@ -32,7 +32,7 @@ from checkpointd.secondary.guest.liveness import PeerLiveness
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.quarantine import Backoff, Quarantine
 from checkpointd.secondary.guest.worker import ReplicaWorker
-from checkpointd.secondary.machine import SecondaryState, problems
+from checkpointd.secondary.machine import PROMOTED, SecondaryState, problems
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import ReceiveBuffer
 from checkpointd.secondary.replica.export import ImageExporter
@@ -214,6 +214,10 @@ class GuestTable:
         """Return the other guests that a fence of this one, which runs on `host`, would stop too."""
         scope = fence_scope(self._options, self._hypervisor, host)
         return self.each(lambda driver: None if driver.uuid == uuid else driver.liveness_in(scope))
+
+    def serves_others(self, uuid: str) -> bool:
+        """Return whether the replication or failover of another guest depends on the server thread."""
+        return any(each.uuid != uuid and not (each.is_idle or each.state in PROMOTED) for each in self.drivers.values())
 
     def check_vm_memory(self) -> str | None:
         """Return why the secondary VMs of all guests do not fit into this host's memory."""

@@ -32,6 +32,7 @@ from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.hypervisor.capacity import total_memory
 from checkpointd.secondary import preflight
+from checkpointd.secondary.colo.time_shares import TimeShares
 from checkpointd.secondary.commands import CommandHandler
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.drill.driver import DrillDriver
@@ -171,6 +172,7 @@ class SecondaryService:
             state_directory=self._state_probe.evidence,
             server=self._server,
             buffer=self._buffer,
+            shares=TimeShares(),
             syncs=self.syncs,
             make_fence=make_fence or partial(create_fence, options, hypervisor),
             identity=identify(),

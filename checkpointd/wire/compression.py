@@ -5,11 +5,12 @@ See docs/reference/wire-protocol.md, section 6. Pure. The only exception is Fram
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 import zstandard
 
-from checkpointd.wire.frames import BULK_PAYLOAD_MAX, BytesLike, FrameError, Kind
+from checkpointd.wire.frames import BULK_PAYLOAD_MAX, BulkFrames, BytesLike, FrameError, Kind
 
 _NAME: Final = "COMPRESSED"
 
@@ -19,6 +20,17 @@ LEVEL: Final = 1
 # The kinds that may be compressed, and their levels. That of WRITES finds only long matches, such as the unused part of
 # a block. Higher ones cost more than the encryption that they save (docs/reports/performance.md, "Disk writes").
 LEVELS: Final = {Kind.PAGES: LEVEL, Kind.DELTAS: LEVEL, Kind.WRITES: -20}
+
+
+def check_expansion(frames: BulkFrames) -> None:
+    """Raise FrameError if the frames of a message decompress to more than one frame may. That bounds its time."""
+    size = 0
+    for header, payload in frames:
+        if header.kind is Kind.COMPRESSED:
+            with suppress(zstandard.ZstdError):  # FrameCodec reports it
+                size += zstandard.get_frame_parameters(memoryview(payload)[1:]).content_size
+    if size > BULK_PAYLOAD_MAX:
+        raise FrameError(_NAME, f"decompresses to {size} bytes in one message, and the limit is {BULK_PAYLOAD_MAX}")
 
 
 class ZstdCodec:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from time import thread_time_ns
 from typing import TYPE_CHECKING, Final
 
 import zmq
@@ -16,6 +17,7 @@ import zmq
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.wake import Wake
 from checkpointd.wire import versions
+from checkpointd.wire.compression import check_expansion
 from checkpointd.wire.frames import (
     FLAG,
     HEADER_BYTES,
@@ -30,7 +32,7 @@ from checkpointd.wire.frames import (
     unpack_message,
 )
 from checkpointd.wire.listener import Listener
-from checkpointd.wire.messages import Ack, FromSecondary, Message, decode_payload, encode
+from checkpointd.wire.messages import Ack, FromSecondary, Heartbeat, Message, decode_payload, encode
 from checkpointd.wire.sockets import BULK, CONTROL, PROBE, Context, Socket, is_readable, receive_message, send_message
 from checkpointd.wire.zap import Authenticator
 
@@ -103,6 +105,8 @@ class ReplicationServer:
         self._posted: deque[Callable[[], object]] = deque()
         self._poller = zmq.Poller()
         self._watched: dict[int, Callable[[], None]] = {}  # by descriptor
+        # By route and session: the last of consecutive heartbeats. Their cost must not grow with a backlog.
+        self._heartbeats: dict[tuple[bytes, int], tuple[Peer, Header, Heartbeat]] = {}
         self._stopping = False
         self._failure: BaseException | None = None  # what ended the authenticator's thread
         # By route, the newest ACK or BULK_ACK that did not fit the send queue. Confirmations are cumulative.
@@ -186,7 +190,7 @@ class ReplicationServer:
             poller.register(source, zmq.POLLIN)
         tick_at = self._clock()
         while not self._stopping:
-            now = self._clock()
+            now, started_ns = self._clock(), thread_time_ns()
             if now >= tick_at:
                 self._on_tick()
                 for peer, ack in list(self._unsent.values()):
@@ -196,14 +200,28 @@ class ReplicationServer:
             # Control first: otherwise a posted call could time out a peer whose heartbeat is already queued.
             if self._control in ready:
                 self._receive(self._control, Channel.CONTROL_TO_SECONDARY, _CONTROL_BATCH)
+                self._deliver_heartbeats()
             if self._wake.fd in ready:
                 self._wake.clear()
                 self._run_posted()
             if self._bulk in ready:
-                self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_BATCH)
+                self._receive_bulk(started_ns)
             for source in ready:
                 if on_readable := self._watched.get(source):
                     on_readable()
+
+    def _receive_bulk(self, started_ns: int) -> None:
+        """Receive a batch, and further ones for as much CPU time as this iteration has taken since `started_ns`.
+        Otherwise a host that is short of CPU time would spend it all on ticks and heartbeats.
+        """
+        end_ns = 2 * thread_time_ns() - started_ns
+        while self._receive(self._bulk, Channel.BULK_TO_SECONDARY, _BULK_BATCH) and thread_time_ns() < end_ns:
+            pass
+
+    def _deliver_heartbeats(self) -> None:
+        heartbeats, self._heartbeats = self._heartbeats, {}
+        for each in heartbeats.values():
+            self._on_control(*each)
 
     def _run_posted(self) -> None:
         if self._failure is not None:
@@ -211,8 +229,8 @@ class ReplicationServer:
         for _ in range(len(self._posted)):  # calls that these calls post wait for the next iteration
             self._posted.popleft()()
 
-    def _receive(self, socket: Socket, channel: Channel, limit: int) -> None:
-        """Receive pending messages on one port until they have `limit` frames, and pass each to its callback."""
+    def _receive(self, socket: Socket, channel: Channel, limit: int) -> bool:
+        """Pass the pending messages of one port to their callback. Return True if that has ended at `limit` frames."""
         while limit > 0 and is_readable(socket):
             route, *parts = receive_message(socket)
             limit -= max(1, len(parts[0]) // HEADER_BYTES)  # even a small frame may decompress to 1 MiB
@@ -227,18 +245,25 @@ class ReplicationServer:
             try:
                 self._dispatch(peer, [part.buffer for part in parts], channel)
             except FrameError as error:
+                self._deliver_heartbeats()
                 self._report_malformed(peer, error)
+        return limit <= 0
 
     def _dispatch(self, peer: Peer, parts: Sequence[BytesLike], channel: Channel) -> None:
         """Pass one message to its callback. Raises FrameError."""
         if channel is Channel.CONTROL_TO_SECONDARY:
             header, payload = unpack_message(parts, channel)
-            self._on_control(peer, header, decode_payload(header, payload))
+            if isinstance(message := decode_payload(header, payload), Heartbeat):
+                self._heartbeats[peer.route, header.session] = peer, header, message
+            else:
+                self._deliver_heartbeats()
+                self._on_control(peer, header, message)
             return
         frames = unpack_frames(parts)
         last, _ = frames[-1]
         if last.flags:  # this only returns credit, and does not mean that the payloads are valid
             self._confirm(peer, Header(Kind.BULK_ACK, last.session, last.term, last.epoch, last.part, last.sequence))
+        check_expansion(frames)
         self._on_bulk(peer, frames)
 
     def _offer_versions(self, peer: Peer) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -22,6 +23,7 @@ from checkpointd.wire.messages import Divergence
 _CHECKPOINTS_KEPT: Final = 16  # a VM whose base is older is obsolete
 _REPLAYED_MAX: Final = 256  # segments; the slots of a Xen guest's receive ring
 _SEARCHED_MAX: Final = 256  # waiting frames that are searched for a next hop; limits the cost of an address request
+_MATCHED_MAX: Final = 64  # in one step; a single frame can complete the match of all that wait
 _UNPARSED: Final = Datagram(None, (b"",))  # stands for any unparsed frame of the secondary VM, and matches nothing
 
 _Connection = tuple[int, bytes, bytes, bytes]  # interface, VLAN, the guest's address and port, the peer's
@@ -78,6 +80,7 @@ class _Comparison:
         self.matched = 0
         self.divergence: Divergence | None = None
         self.accepting = True  # whether further frames of the primary VM can match
+        self.may_advance = False  # advance() has stopped at _MATCHED_MAX
         self._limits = limits
         self._history = history
         # The primary VM's unmatched frames, with flow, cost and interface. Link maintenance has no flow.
@@ -118,7 +121,7 @@ class _Comparison:
             self._size += cost
             self._pending.append((packet, flow, cost, record.interface))
             if self._pending[0][1] is flow:  # an earlier segment may wait for this FIN or reset
-                self._advance()
+                self.advance()
 
     def vm_output(self, interface: int, packet: Segment | Datagram, length: int) -> None:
         purpose = packet.purpose if isinstance(packet, Datagram) else Purpose.DATA
@@ -137,9 +140,11 @@ class _Comparison:
         if purpose is Purpose.DATA:
             self._ahead.setdefault(flow)
         if self._pending and self._pending[0][1] is flow:
-            self._advance()
+            self.advance()
 
     def tick(self, now_ns: int, interval_ns: int) -> None:
+        if not self.accepting:
+            return
         flows, self._ahead = self._ahead, {}
         for flow, mark in flows.items():
             if mark is not None and not flow.is_followed(mark[0]):
@@ -187,10 +192,10 @@ class _Comparison:
             self._size += length - sum(map(len, datagram.payloads))  # the key may contain all the rest of the frame
         return flow
 
-    def _advance(self) -> None:
+    def advance(self) -> None:
         """Count the oldest pending frames, as far as they match."""
-        pending = self._pending
-        while pending:
+        pending, self.may_advance = self._pending, False
+        for _ in range(min(len(pending), _MATCHED_MAX)):
             packet, flow, cost, _ = pending[0]
             verdict = Verdict.MATCH
             if flow is not None:
@@ -206,6 +211,7 @@ class _Comparison:
             pending.popleft()
             self._size -= cost
             self.matched += 1
+        self.may_advance = bool(pending)
 
 
 class Comparator:
@@ -214,16 +220,27 @@ class Comparator:
     Pass every record to record(). Between start() and stop(), also pass the VM's frames to vm_output(). After either,
     and after each tick(), call deliver(), and read `matched` and `divergence`. `parse` reads the backend's frames, and
     must not raise.
+
+    The methods queue their work as *steps* of one frame each, which run in order while `has_time` returns True.
+    resume() continues with the rest.
     """
 
-    def __init__(self, parse: Callable[[bytes], Packet], limits: ComparatorLimits | None = None) -> None:
+    def __init__(
+        self,
+        parse: Callable[[bytes], Packet],
+        limits: ComparatorLimits | None = None,
+        has_time: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._parse = parse
+        self._has_time = has_time
+        self._steps: deque[MirrorRecord | Callable[[], None]] = deque()
+        self.queued_output = 0  # the VM's frames among the steps; the caller has to bound them
         self._limits = limits or ComparatorLimits()
         self._closed: dict[int, int] = {}  # the output epoch that each recent checkpoint closed
 
         # Records are *processed* in order. Those of an output epoch wait while a VM could still start before it.
         self._waiting: deque[MirrorRecord] = deque()
-        self._waiting_size = 0
+        self._records_size = 0  # of those that wait, or are among the steps
         self._processed = -1  # the highest output epoch whose records do not wait
 
         # What the processed records have shown.
@@ -260,6 +277,7 @@ class Comparator:
         self._base = base
         if base in self._closed:
             self._begin(self._closed[base])
+        self.resume()
 
     def stop(self) -> None:
         """End the comparison, and drop the VM's input and output."""
@@ -270,41 +288,49 @@ class Comparator:
         self._input_size = 0
 
     def record(self, record: MirrorRecord) -> None:
-        """Process the next record of the packet mirror."""
+        """Process the next record of the packet mirror. It is lost if the unprocessed ones exceed their limit."""
         if record.kind is RecordKind.CHECKPOINT:
             self._checkpoint(record.number, record.output_epoch)
-        elif record.output_epoch <= self._processed:
-            self._process(record)
-        else:
-            self._waiting.append(record)
-            self._waiting_size += len(record.data) + ITEM_COST
-            while self._waiting_size > self._limits.size:
-                self._process_through(self._waiting[0].output_epoch)
+        elif self._records_size <= self._limits.size:
+            self._records_size += len(record.data) + ITEM_COST
+            (self._steps if record.output_epoch <= self._processed else self._waiting).append(record)
+        self.resume()
 
     def vm_output(self, interface: int, data: bytes) -> None:
         """Process a frame of the secondary VM."""
-        if self._comparison is None:
-            if self._base is not None and self._early_size < self._limits.size:
-                self._early_output.append((interface, data))
-                self._early_size += len(data) + ITEM_COST
-            return
-        packet = self._parse(data) or _UNPARSED
-        self._comparison.vm_output(interface, packet, len(data))
-        if receiver := packet.receiver:
-            self._neighbours.vm_output(interface, receiver)
-        elif isinstance(packet, Datagram) and packet.solicited and packet.binding:
-            self._neighbours.vm_request(interface, packet.binding, packet.solicited, self._comparison.waiting())
+        if self._comparison:
+            self._queue_output(self._comparison, interface, data)
+        elif self._base is not None and self._early_size < self._limits.size:
+            self._early_output.append((interface, data))
+            self._early_size += len(data) + ITEM_COST
+        self.resume()
 
     def tick(self, now_ns: int, interval_ns: int) -> None:
         """Diverge if the primary VM has not sent what the secondary VM had sent at a tick `interval_ns` ago."""
         # After the next checkpoint, the primary VM's output is no longer compared.
-        if self._comparison and self._comparison.accepting and self._base == max(self._closed):
-            self._comparison.tick(now_ns, interval_ns)
+        if self._comparison and self._base == max(self._closed):
+            self._steps.append(partial(self._comparison.tick, now_ns, interval_ns))
+        self.resume()
+
+    def resume(self) -> None:
+        """Run steps until there is none, or no time."""
+        while self._has_time():
+            if self._comparison and self._comparison.may_advance:
+                self._comparison.advance()
+            elif self._steps:
+                if isinstance(step := self._steps.popleft(), MirrorRecord):
+                    self._process(step)
+                else:
+                    step()
+            elif self._records_size > self._limits.size:
+                self._process_through(self._waiting[0].output_epoch)
+            else:
+                return
 
     def deliver(self, send: Callable[[int, bytes], bool]) -> None:
         """Pass the queued input to `send(interface, data)`, in order. If that returns False, the frame stays queued."""
         queue = self._input
-        while queue and send(*queue[0]):
+        while queue and self._has_time() and send(*queue[0]):
             self._input_size -= len(queue.popleft()[1]) + ITEM_COST
 
     def _checkpoint(self, epoch: int, closed: int) -> None:
@@ -325,17 +351,19 @@ class Comparator:
             if closed == max(self._closed.values()):  # otherwise the checkpoint that a divergence causes exists already
                 self._comparison.diverge(Divergence.RECORD_LOST)
             return
-        self._replay_unacknowledged(closed)
+        self._steps.append(partial(self._replay_unacknowledged, self._comparison, closed))
         self._process_through(closed + 1)
         early, self._early_output = self._early_output, []
         for interface, data in early:
-            self.vm_output(interface, data)
+            self._queue_output(self._comparison, interface, data)
 
-    def _replay_unacknowledged(self, closed: int) -> None:
+    def _replay_unacknowledged(self, comparison: _Comparison, closed: int) -> None:
         """Queue the TCP segments that may have been in the guest's receive ring, which a restored guest discards.
 
         An omission costs a checkpoint, but a wrong replay executes a request twice. So each needs the history's proof.
         """
+        if comparison is not self._comparison:
+            return
         recent = [each for each in self._recent_input if each[0].output_epoch >= closed - 1]
         latest = {connection: segment for _, connection, segment in recent}  # it has the peer's ack and window
         reset = {connection for _, connection, segment in recent if segment.flags & RST}
@@ -351,13 +379,25 @@ class Comparator:
         self._processed = output_epoch
         records, self._waiting = self._waiting, deque()
         for record in records:
-            if record.output_epoch <= output_epoch:
-                self._waiting_size -= len(record.data) + ITEM_COST
-                self._process(record)
-            else:
-                self._waiting.append(record)
+            (self._steps if record.output_epoch <= output_epoch else self._waiting).append(record)
+
+    def _queue_output(self, comparison: _Comparison, interface: int, data: bytes) -> None:
+        self.queued_output += 1
+        self._steps.append(partial(self._process_output, comparison, interface, data))
+
+    def _process_output(self, comparison: _Comparison, interface: int, data: bytes) -> None:
+        self.queued_output -= 1
+        if comparison is not self._comparison:  # that run of the VM has ended
+            return
+        packet = self._parse(data) or _UNPARSED
+        comparison.vm_output(interface, packet, len(data))
+        if receiver := packet.receiver:
+            self._neighbours.vm_output(interface, receiver)
+        elif isinstance(packet, Datagram) and packet.solicited and packet.binding:
+            self._neighbours.vm_request(interface, packet.binding, packet.solicited, comparison.waiting())
 
     def _process(self, record: MirrorRecord) -> None:
+        self._records_size -= len(record.data) + ITEM_COST
         comparison = self._comparison if record.output_epoch == self.output_epoch else None
         packet = self._parse(record.data)
         if record.kind is RecordKind.INPUT:

@@ -1,13 +1,14 @@
 """Runs one guest's secondary VM: executes the instructions of its state machine, and feeds the comparator.
 
 The driver runs on the server thread, so no OUTPUT_ACK can be sent after the guest's SecondaryMachine has stopped output
-acks. Each call handles one batch of frames. Calls that block run on the *rollback* thread, which starts with the first
-one.
+acks. The comparator works in short *turns*, and within the guest's share of that thread (time_shares.py). Calls that
+block run on the *rollback* thread, which starts with the first one.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, assert_never
 
@@ -36,6 +37,9 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 OVERLAY_LEVEL: Final = 0.5  # share of the disk overlay at which a checkpoint is requested; a full one blocks the VM
+# A turn compares for this long, and delivers input for as long again. It is the time of a few bulk frames.
+SLICE_NS: Final = 2_000_000
+OVERUSE: Final = "comparing its packets takes more than its share of the secondary's time, and delays other guests"
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,8 +52,36 @@ class VmReadable:
     """The VM that is being compared may have output."""
 
 
-ColoEvent = colo.VmEvent | VmCreated | VmReadable
+@dataclass(frozen=True, slots=True)
+class TurnDue:
+    """The comparator's last turn has left work, and the other guests have been served since."""
+
+
+ColoEvent = colo.VmEvent | VmCreated | VmReadable | TurnDue
 NextEvent = ColoEvent | ev.OutputMatched | ev.SecondaryVmEnded | None
+
+
+class TimeSlice:
+    """Limits a call that checks has_time() before each of its steps. Outside run() there is no time."""
+
+    def __init__(self, clock: Callable[[], int]) -> None:
+        self._clock = clock
+        self._end_ns = 0
+        self._is_open = False
+
+    def run(self, call: Callable[[], None]) -> bool:
+        """Return whether `call` has used all of SLICE_NS."""
+        self._end_ns, self._is_open = self._clock() + SLICE_NS, True
+        try:
+            call()
+            return not self._is_open
+        finally:
+            self._is_open = False
+
+    def has_time(self) -> bool:
+        """Return True once more after the end, so that even the slowest host makes progress."""
+        was_open, self._is_open = self._is_open, self._is_open and self._clock() < self._end_ns
+        return was_open
 
 
 class SecondaryVmDriver:
@@ -83,7 +115,10 @@ class SecondaryVmDriver:
         self._jobs = JobQueue(JobThread(f"rollback-{uuid[:8]}"), jobs.events)
         self._instance: VmInstance | None = None
         self._comparator: Comparator | None = None  # for all rollbacks of `_instance`
-        self._watched_fd: int | None = None  # the VM's, while it is compared
+        self._shares = host.shares
+        self._slice = TimeSlice(host.clock)
+        self._is_turn_queued = False
+        self._watched_fd: int | None = None  # the VM's, while it is compared and the comparator can take its output
         self._mirror: tuple[Peer, Header] | None = None  # the last MIRROR, to whose connection an OUTPUT_ACK goes
         self._acked_frames = 0  # the count of this comparison's last OUTPUT_ACK
         self._interval_ns = 0  # see on_request()
@@ -133,12 +168,12 @@ class SecondaryVmDriver:
         if self._comparator is None:
             return None
         self._mirror = peer, header
-        try:
+
+        def add_records(comparator: Comparator) -> None:
             for record in records:
-                self._comparator.record(record)
-            return self._compare()
-        except Exception as error:  # noqa: BLE001 - logged
-            return self._on_bug(error)
+                comparator.record(record)
+
+        return self._take_turn(add_records)
 
     def send_output_ack(self, step: ev.SendOutputAck) -> None:
         """Send an OUTPUT_ACK. If it is lost, the next one or a checkpoint releases its frames."""
@@ -152,13 +187,12 @@ class SecondaryVmDriver:
         failpoints.point("secondary.after-output-ack")
 
     def tick(self) -> NextEvent:
-        if self._comparator is None:
-            return None
-        try:
-            self._comparator.tick(self._clock(), self._interval_ns)
-            return self._check_end() or self._compare()  # the VM's input queue may have been full
-        except Exception as error:  # noqa: BLE001 - logged
-            return self._on_bug(error)
+        """Also continues after the VM's input queue was full, or the guest had exceeded its share."""
+        return self._take_turn(self._tick)
+
+    def _tick(self, comparator: Comparator) -> colo.VmFailed | None:
+        comparator.tick(self._clock(), self._interval_ns)
+        return self._check_end()
 
     def interrupt(self) -> None:
         """Pause the VM if it is the copy to promote. Otherwise make a rollback fail soon."""
@@ -177,31 +211,54 @@ class SecondaryVmDriver:
     # ------------------------------------------------------------ comparison
 
     def on_readable(self) -> NextEvent:
-        assert self._instance is not None and self._comparator is not None, "it is being compared"  # noqa: PT018
-        try:
-            for interface, data in self._instance.vm.receive():
-                self._comparator.vm_output(interface, data)
-            return self._check_end() or self._compare()
-        except Exception as error:  # noqa: BLE001 - logged
-            return self._on_bug(error)
+        return self._take_turn(self._read_output)
+
+    def on_turn_due(self) -> NextEvent:
+        self._is_turn_queued = False
+        return self._take_turn(lambda _: None)
+
+    def _read_output(self, comparator: Comparator) -> colo.VmFailed | None:
+        assert self._instance is not None, "it is being compared"
+        for interface, data in self._instance.vm.receive():
+            comparator.vm_output(interface, data)
+        return self._check_end()
 
     def _check_end(self) -> colo.VmFailed | None:
         if self._instance is not None and self.machine.is_watched and (reason := self._instance.vm.ended()):
             return colo.VmFailed(reason, ended=True)
         return None
 
-    def _compare(self) -> NextEvent:
-        """Pass input to the VM, and return the first result of the comparison."""
-        instance, comparator = self._instance, self._comparator
-        if self.machine.phase is not colo.VmPhase.COMPARING:
+    def _take_turn(self, add_work: Callable[[Comparator], colo.VmFailed | None]) -> NextEvent:
+        """Queue work in the comparator, run it unless the guest has to wait, and return the first result. All time for
+        the guest's frames is spent and charged here.
+        """
+        if self._instance is None or (comparator := self._comparator) is None:
             return None
-        assert instance is not None and comparator is not None  # noqa: PT018
-        if instance.vm.ready:
-            comparator.deliver(instance.vm.send)
-            if not self.machine.ready:
-                duration_ns = self._clock() - self._rollback_started_ns
-                self._metrics.rollback(duration_ns)
-                return colo.VmReady(duration_ns)
+        vm, start_ns = self._instance.vm, self._clock()
+        is_compared, is_ready = self.machine.phase is colo.VmPhase.COMPARING, False
+        may_run = self._shares.may_run(self._uuid, start_ns)
+        try:
+            if failure := add_work(comparator):
+                return failure
+            if may_run and not self._is_turn_queued:
+                is_unfinished = self._slice.run(comparator.resume)
+                if is_ready := is_compared and vm.ready:
+                    is_unfinished |= self._slice.run(lambda: comparator.deliver(vm.send))
+                if is_unfinished:
+                    self._is_turn_queued = True
+                    self._events.put(TurnDue())
+            self._watch(vm.fileno() if is_compared and may_run and not comparator.queued_output else None)
+        except Exception as error:  # noqa: BLE001 - the frames of a guest and its clients must not end its protection
+            log_bug(self._uuid)
+            self._reset_comparator()  # its state may be corrupt
+            return colo.VmFailed(repr(error))
+        end_ns = self._clock()
+        is_overuse = self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, end_ns - start_ns)
+        if is_overuse and not self.machine.failure:
+            return colo.VmFailed(OVERUSE)
+        if is_ready and not self.machine.ready:
+            self._metrics.rollback(end_ns - self._rollback_started_ns)
+            return colo.VmReady(end_ns - self._rollback_started_ns)
         return self._next_result()
 
     def _next_result(self) -> NextEvent:
@@ -224,28 +281,20 @@ class SecondaryVmDriver:
         cause = comparator.divergence or (Divergence.OVERLAY_FULL if full else None)
         return colo.Diverged(cause) if cause else None
 
-    def _on_bug(self, error: Exception) -> colo.VmFailed:
-        """End only the attempt, because the frames of a guest and its clients must not end its protection."""
-        log_bug(self._uuid)
-        if self._instance is not None:  # the comparator's state may be corrupt
-            self._comparator = Comparator(self._instance.vm.parse)
-        return colo.VmFailed(repr(error))
+    def _reset_comparator(self) -> None:
+        assert self._instance is not None, "it has been opened"
+        self._comparator = Comparator(self._instance.vm.parse, has_time=self._slice.has_time)
 
-    def _start_comparison(self, base: int) -> NextEvent:
-        assert self._instance is not None and self._comparator is not None, "it has been opened"  # noqa: PT018
-        self._acked_frames = 0
-        try:
-            self._comparator.start(base)
-            self._watched_fd = self._instance.vm.fileno()
-            self._events.watch(self._watched_fd, VmReadable())
-            return self._compare()
-        except Exception as error:  # noqa: BLE001 - logged
-            return self._on_bug(error)
+    def _watch(self, fd: int | None) -> None:
+        if fd != self._watched_fd:
+            if self._watched_fd is not None:
+                self._events.unwatch(self._watched_fd)
+            if fd is not None:
+                self._events.watch(fd, VmReadable())
+            self._watched_fd = fd
 
     def _stop_comparison(self) -> None:
-        if self._watched_fd is not None:
-            self._events.unwatch(self._watched_fd)
-            self._watched_fd = None
+        self._watch(None)
         if self._comparator is not None:
             self._comparator.stop()
 
@@ -284,7 +333,8 @@ class SecondaryVmDriver:
                 self._rollback_started_ns = self._clock()
                 self._jobs.submit(_roll_back, instance)
             case colo.StartComparison(base):
-                return self._start_comparison(base)
+                self._acked_frames = 0
+                return self._take_turn(lambda comparator: comparator.start(base))
             case colo.StopComparison():
                 self._stop_comparison()
             case colo.PauseVm():
@@ -312,7 +362,8 @@ class SecondaryVmDriver:
             return colo.VmFailed(repr(error))
 
     def on_created(self, instance: VmInstance) -> NextEvent:
-        self._instance, self._comparator = instance, Comparator(instance.vm.parse)
+        self._instance = instance
+        self._reset_comparator()
         return colo.VmOpened()
 
     def _pause(self, instance: VmInstance) -> None:

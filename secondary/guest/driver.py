@@ -30,7 +30,7 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
 from checkpointd.secondary.disk.monitor import VolumeMonitor, VolumesVerified
 from checkpointd.secondary.disk.quiesce import Quiesced, VolumeQuiescer
-from checkpointd.secondary.guest.colo_driver import SecondaryVmDriver, VmCreated, VmReadable
+from checkpointd.secondary.guest.colo_driver import SecondaryVmDriver, TurnDue, VmCreated, VmReadable
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.event_queue import EventQueue, GuestJobs
 from checkpointd.secondary.guest.events import ConflictStored, GuestEvent, JobsDone, PollDone, ReplyReady
@@ -136,7 +136,7 @@ class GuestDriver:
         self._digests: DigestSender | None = None  # answers the session's last DIGESTS_REQUEST
         self._next_poll_ns: int | None = 0  # of the promoted guest; None: a poll is in progress
         self._failover_cause = "peer-timeout"  # for the metrics
-        self.peer_connected = False  # at the last punctual tick
+        self.peer_connected = False  # at the last tick that had a result
         self._ready = False  # to fail over, according to the last status
         self._owner_ready = False  # according to its last heartbeat
         self._in_event = False  # see _run_event()
@@ -528,6 +528,8 @@ class GuestDriver:
                 self._raise_new_alarm(problem)
             case VmReadable():
                 result = self._colo.on_readable()
+            case TurnDue():
+                result = self._colo.on_turn_due()
             case VmCreated(instance):
                 result = self._colo.on_created(instance)
             case DisksSynced():

@@ -14,6 +14,7 @@ from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage
 from checkpointd.hypervisor.base import Hypervisor
+from checkpointd.secondary.colo.time_shares import TimeShares
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.admission import LocalDomains
 from checkpointd.secondary.guest.agent_contact import AgentContact
@@ -43,6 +44,7 @@ class Host:
     state_directory: EvidenceSource
     server: ReplicationServer
     buffer: ReceiveBuffer
+    shares: TimeShares
     syncs: SyncQueue
     make_fence: Callable[[DomainInfo, str], Fence]  # (guest, primary's address)
     identity: HostIdentity  # of this process
@@ -56,6 +58,7 @@ class Guests(Protocol):
     def publish(self, uuid: str) -> None: ...
     def report_change(self, change: StateChange) -> None: ...
     def neighbours(self, uuid: str, host: HostIdentity) -> list[PeerLiveness]: ...
+    def serves_others(self, uuid: str) -> bool: ...
     def check_vm_memory(self) -> str | None: ...
 
 

@@ -100,15 +100,13 @@ class PeerLiveness:
     def neighbours_ns(self) -> int | None:
         """Return when a neighbour's engine last sent a message; None: all have timed out."""
         now_ns = self._clock()
-        times = (each.last_message_ns for each in self._detectors() if now_ns - each.last_message_ns < each.timeout_ns)
+        times = (each.last_message_ns for each in self._detectors() if each.observed_age(now_ns) < each.timeout_ns)
         return max(times, default=None)
 
     def neighbour_age(self) -> Fraction | None:
         """Return the lowest age of a neighbour's last message, as a share of its timeout."""
         now_ns = self._clock()
-        return min(
-            (Fraction(now_ns - each.last_message_ns, each.timeout_ns) for each in self._detectors()), default=None
-        )
+        return min((Fraction(each.observed_age(now_ns), each.timeout_ns) for each in self._detectors()), default=None)
 
     def _neighbours(self) -> list[PeerLiveness]:
         return self._find_neighbours(self._host) if self._host else []

@@ -10,8 +10,7 @@ from collections import deque
 
 from checkpointd.daemon.config import HEARTBEATS_MISSED, ROUND_TRIPS_LOST
 
-# A tick may be late by a twentieth of the timeout. Otherwise a host whose ticks are always late would never detect a
-# failure, even with a long timeout.
+# A tick may be late by a twentieth of the timeout. So under steady load, a timeout takes about twenty ticks at most.
 SLACK_DIVISOR = 20
 
 
@@ -20,8 +19,9 @@ class FailureDetector:
 
     Invariant: a stall of this process never counts against the peer, and never makes a lost peer count as reachable.
 
-    The receiving thread calls tick() every `tick_ns`, after draining its queue. A late tick shows that the process was
-    stopped or starved. The stall is credited to the peer, and no timeout is reported before the next punctual tick.
+    The receiving thread calls tick() every `tick_ns`, and reads the control port between any two calls. The delay of a
+    late tick is credited to the peer. If the time between two ticks has more than doubled, that is a *stall*, and no
+    timeout is reported before the next tick. Otherwise it is load, which must only delay the result.
     """
 
     def __init__(self, timeout_ns: int, stuck_ns: int, tick_ns: int, now_ns: int) -> None:
@@ -34,6 +34,7 @@ class FailureDetector:
         self._tick_ns = tick_ns
         self._slack_ns = max(tick_ns, timeout_ns // SLACK_DIVISOR)  # ticks are some milliseconds late on a busy host
         self._last_tick_ns = now_ns
+        self._gap_ns = 0  # between the last two ticks, if the second was late
         self._credited_ns = now_ns  # last_message_ns plus the stalls since then
         self._timed_out = False  # a timeout was reported, and no message has arrived since
         self._progress: tuple[int, int] | None = None
@@ -75,18 +76,25 @@ class FailureDetector:
         """Return the time since the peer's last message, excluding stalls of this process."""
         return max(0, now_ns - self._credited_ns)
 
-    def tick(self, now_ns: int) -> int | None:
-        """Return message_age() if it exceeds the timeout and this tick is punctual, otherwise 0.
+    def observed_age(self, now_ns: int) -> int:
+        """Return message_age(), also excluding a delay that the next tick will credit."""
+        return self.message_age(min(now_ns, self._last_tick_ns + self._tick_ns + self._slack_ns))
 
-        A late tick after a timeout returns None, for unknown: the peer may have returned, with its messages unread.
+    def tick(self, now_ns: int) -> int | None:
+        """Return message_age() if it exceeds the timeout, otherwise 0.
+
+        A stall after a timeout returns None, for unknown: the peer may have returned, with its messages unread.
         """
-        late_ns = now_ns - self._last_tick_ns - self._tick_ns
-        self._last_tick_ns = now_ns
-        if late_ns > self._slack_ns:
+        gap_ns = now_ns - self._last_tick_ns
+        is_late, is_stall = gap_ns > self._tick_ns + self._slack_ns, gap_ns > 2 * self._gap_ns
+        self._last_tick_ns, self._gap_ns = now_ns, gap_ns if is_late else 0
+        if is_late:
             self.stalls += 1
-            self._credited_ns = min(now_ns, self._credited_ns + late_ns)
-            self._progress_ns = min(now_ns, self._progress_ns + late_ns)
-            return None if self._timed_out else 0
+            credit_ns = gap_ns - self._tick_ns - (0 if is_stall else self._slack_ns)
+            self._credited_ns = min(now_ns, self._credited_ns + credit_ns)
+            self._progress_ns = min(now_ns, self._progress_ns + credit_ns)
+            if is_stall:
+                return None if self._timed_out else 0
         age_ns = self.message_age(now_ns)
         self._timed_out = age_ns > self.timeout_ns
         return age_ns if self._timed_out else 0

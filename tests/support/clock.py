@@ -70,6 +70,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.problems.OUTPUT_BLOCKED_NS": ON_REQUEST_NS,
     "checkpointd.primary.machine.yield_policy.CONFIRMATION_NS": ON_REQUEST_NS // 4,  # below the peer timeout
     "checkpointd.secondary.colo.machine.SWITCHOVER_DELAY_NS": _DAY_NS,
+    "checkpointd.secondary.colo.time_shares.OVERUSE_NS": _DAY_NS,
     "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
     "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.machine.machine.MAX_UNREACHABLE_NS": _DAY_NS,

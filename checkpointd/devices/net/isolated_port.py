@@ -50,6 +50,7 @@ class IsolatedPort:
                 self._injector = opened.enter_context(packet_socket.open_injector(name, bpf_redirect.MARK))
                 tc.isolate(self._index, self._tap.index)
                 self._opened = opened.pop_all()
+                self.indexes = self._index, self._tap.index  # of the interfaces whose events require a check()
         except OSError as error:
             raise HypervisorError(
                 f"Cannot isolate the secondary VM's interface {name}: {error.strerror or error}. The VM is not "

@@ -9,7 +9,7 @@ import errno
 import re
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 from typing import Final
@@ -21,6 +21,7 @@ _IFLA_ADDRESS, _IFLA_IFNAME, _IFLA_LINK, _IFLA_QDISC, _IFLA_MASTER, _IFLA_OPERST
 _IFLA_LINKINFO, _IFLA_AF_SPEC, _IFLA_LINK_NETNSID = 18, 26, 37
 _IFLA_INFO_KIND, _IFLA_INFO_SLAVE_KIND, _IFLA_INFO_SLAVE_DATA = 1, 4, 5
 _IFLA_INET_CONF = 1  # an array of u32 that starts with IPV4_DEVCONF_FORWARDING
+_EVENT_INDEX = struct.Struct("20xi")  # the interface in a message with a struct ifinfomsg or tcmsg
 _PORT_STATE = 1  # IFLA_BRPORT_STATE and IFLA_BOND_SLAVE_STATE
 _ACTIVE = {"bridge": b"\3", "bond": b"\0"}  # BR_STATE_FORWARDING and BOND_STATE_ACTIVE
 _IF_OPER_DORMANT = b"\5"  # as while 802.1X has not authenticated the port
@@ -131,18 +132,21 @@ class LinkEvents:
     def fileno(self) -> int:
         return self._socket.fileno()
 
-    def clear(self) -> bool:
-        """Make the descriptor unreadable, and return whether anything has changed. Raises OSError."""
+    def clear(self, indexes: Container[int] | None = None) -> bool:
+        """Make the descriptor unreadable, and return whether one of these interfaces may have changed; None: anything.
+        Raises OSError.
+        """
         changed = False
         while True:
             try:
-                self._socket.recv(NETLINK_READ_SIZE)
+                event = self._socket.recv(NETLINK_READ_SIZE)
+                changed |= indexes is None or _EVENT_INDEX.unpack_from(event)[0] in indexes
             except BlockingIOError:
                 return changed
             except OSError as error:
                 if error.errno != errno.ENOBUFS:  # lost events are harmless, because the caller rescans
                     raise
-            changed = True
+                changed = True
 
     def close(self) -> None:
         self._socket.close()

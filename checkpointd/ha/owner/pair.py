@@ -10,6 +10,7 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import OwnershipError
 
 STALL_NS: Final = 1_500_000_000  # an engine without a tick for this long was stopped, or its host was overloaded
+STALL_COUNTED_NS: Final = 500_000_000  # of each repeated stall; two ticks of an engine without load
 RETRY_NS: Final = 1_000_000_000  # between two attempts to fence, because a power switch accepts few sessions
 # Reconnecting must fail for this long before a fence. Only the old connection may be dead, for example if a firewall
 # has dropped its state. A running secondary then replies on a new one within a few round trips.
@@ -27,7 +28,8 @@ class PairOwnerArbiter:
         self._fencing = False
         self._next_attempt_ns = 0
         self._tick_ns: int | None = None
-        self._running_since_ns = 0  # without a stall
+        self._running_since_ns = 0  # stalls move it forward
+        self._stalled_ns = -1  # the tick that has ended the last stall
 
     def set_fence_delay(self, fence_delay_ns: int | None) -> None:
         if fence_delay_ns != self._fence_delay_ns:
@@ -41,10 +43,8 @@ class PairOwnerArbiter:
         return record.arbiter is not ArbiterKind.PAIR
 
     def must_fence(self, report: OwnerReport, now: int) -> bool:
-        # A local stall restarts the delay, because the secondary's messages may still be in the socket.
-        if self._tick_ns is None or now - self._tick_ns > STALL_NS:
-            self._running_since_ns = now
-        self._tick_ns = now
+        if not self._tick(now, report.last_contact_ns):
+            return False
         if self._fence_delay_ns is None or self._fencing or not report.blocked:
             return False
         # Without a session, this host may have booted during a partition, and would power off the survivor.
@@ -54,6 +54,21 @@ class PairOwnerArbiter:
         if now < max(delay_ends_ns, report.lost_ns + RECONNECT_NS, self._next_attempt_ns):
             return False
         self._fencing, self._next_attempt_ns = True, now + RETRY_NS
+        return True
+
+    def _tick(self, now: int, last_contact_ns: int) -> bool:
+        """Credit a local stall. Return False after a sudden one: the secondary's messages may still be in the socket.
+
+        Only the first stall since the last contact restarts the delay, or an overloaded host would never fence.
+        """
+        previous, self._tick_ns = self._tick_ns, now
+        if previous is None:
+            self._running_since_ns = now
+        elif now - previous > STALL_NS:
+            last_stall, self._stalled_ns = self._stalled_ns, now
+            credited_ns = self._running_since_ns + now - previous - STALL_COUNTED_NS
+            self._running_since_ns = credited_ns if last_stall > last_contact_ns else now
+            return last_stall == previous
         return True
 
     def on_fence_done(self, term: int, *, fenced: bool) -> LaterTerm | None:

@@ -229,6 +229,18 @@ def test_output_of_only_secondary_vm_is_reported_as_divergence(pair: Pair) -> No
     pair.wait_report(state=State.DIVERGED, divergence="secondary-only")
 
 
+def test_overuse_ends_colo_only_with_a_neighbour_and_keeps_the_copy_to_promote(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.secondary.colo.time_shares.OVERUSE_NS", -1)
+    pair.ack_output()
+    pair.lab.engine(session=9, info=OTHER).protect()
+    pair.wait_report(state=State.FAILED, lost=False)
+    until(lambda: pair.vm.calls == ["pause"], "the pause")
+    pair.checkpoint()
+    until(lambda: pair.vm.calls == ["pause", "close"], "the end of the VM")
+
+
 def test_failover_after_output_ack_promotes_vm_with_its_writes_despite_failed_steps(pair: Pair) -> None:
     pair.ack_output()
     assert pair.secondary.domain()["copy_to_promote"] == "secondary-vm"

@@ -221,7 +221,10 @@ def test_digests_are_routed_to_requester(rig: Rig) -> None:
     [(MIB, 14, _BULK_BATCH), (16, 4 * MESSAGE_FRAMES_MAX, _BULK_BATCH + MESSAGE_FRAMES_MAX)],
     ids=["one frame per message", "several"],
 )
-def test_heartbeat_waits_for_at_most_one_bulk_batch(rig: Rig, size: int, count: int, most: int) -> None:
+def test_heartbeat_waits_for_at_most_one_bulk_batch(
+    rig: Rig, size: int, count: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("checkpointd.wire.server.thread_time_ns", lambda: 0)  # the rest of the loop takes no time
     secondary = rig.secondary
     waited = threading.Event()
 

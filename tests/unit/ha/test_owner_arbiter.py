@@ -66,6 +66,19 @@ def test_engine_stall_restarts_wait() -> None:
     assert engine.due(75 * S) == [75_000]
 
 
+@pytest.mark.parametrize("gaps", [[2 * S], [60 * S], [TICK, 2 * S], [S, S, S, 5 * S]], ids=str)
+def test_repeated_engine_stalls_only_delay_fencing(gaps: list[int]) -> None:
+    engine = Engine()
+    assert 10 <= [engine.tick(after=gap) for gap in gaps * 25].index(True) <= 40
+
+
+def test_sudden_stall_at_the_end_of_the_delay_defers_fencing_by_one_tick() -> None:
+    engine = Engine()
+    assert not engine.tick(after=2 * S)
+    assert engine.due(12 * S - TICK) == []
+    assert [engine.tick(after=60 * S), engine.tick()] == [False, True]
+
+
 def test_any_message_restarts_wait() -> None:
     assert Engine(last_contact_ns=4 * S).due(14 * S) == [14_000]
 

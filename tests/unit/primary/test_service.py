@@ -29,7 +29,7 @@ def handled_by_busy_loop(durations_ns: list[int], source: str) -> list[type]:
     """Run a loop in which each ack takes the next duration, and another ack arrives meanwhile."""
     now, handled = [0], list[type]()
     service = Mock(_clock=Clock(lambda: now[0]), _events=EventQueue(), _ticked_ns=0, _progress=0, _tick_queued_ns=None)
-    service._sender.deadline = NEVER
+    service._sender.deadline, service._tick_requeues = NEVER, 0
     service._storage, service._has_changed = None, False
     service._options.heartbeat = TICK_NS
     service._machine.deadline.return_value = service._colo.deadline = None
@@ -68,3 +68,8 @@ def test_queue_that_is_never_empty_does_not_suppress_ticks(source: str) -> None:
 @pytest.mark.parametrize("source", ["thread", "socket"])
 def test_tick_does_not_overtake_an_ack_that_has_arrived_during_a_long_pause(source: str) -> None:
     assert handled_by_busy_loop([TICK_NS, 100 * TICK_NS, 0, 0], source) == [e.Acked, e.Acked, e.Acked, e.Tick, e.Acked]
+
+
+@pytest.mark.parametrize("source", ["thread", "socket"])
+def test_events_that_all_take_long_do_not_suppress_ticks(source: str) -> None:
+    assert handled_by_busy_loop([2 * TICK_NS] * 100, source).count(e.Tick) >= 10

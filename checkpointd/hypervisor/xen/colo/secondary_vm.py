@@ -220,7 +220,9 @@ class XenSecondaryVm:
     def receive(self) -> list[tuple[int, bytes]]:
         if self._store is not None:
             self._store.fired()
-        if self._links is not None and self._links.clear():
+        # Only its own interfaces count. Otherwise a guest that keeps reconnecting a vif would use up this one's time.
+        indexes = [index for port in self._ports.values() for index in port.indexes]
+        if self._links is not None and self._links.clear(indexes):
             for port in self._ports.values():
                 self._tampered = port.check() or self._tampered
         return [

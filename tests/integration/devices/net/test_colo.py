@@ -17,6 +17,7 @@ from checkpointd.devices.net import isolated_port, packet_socket, state, tc
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.devices.net.isolated_port import IsolatedPort
 from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
+from checkpointd.devices.net.topology import LinkEvents
 from checkpointd.util.errors import HypervisorError
 from tests.support.processes import until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, KIND, Host, Network, frame, next_text
@@ -238,7 +239,9 @@ def test_send_without_carrier_or_with_full_queue_returns_false(
 def test_removed_filter_is_reported_and_restored(
     net: Network, port: IsolatedPort, guest: socket.socket, client: socket.socket, command: str
 ) -> None:
-    net.dom0.tc(command)
+    with closing(LinkEvents()) as own, closing(LinkEvents()) as other:
+        net.dom0.tc(command)
+        assert (own.clear(port.indexes), other.clear([max(port.indexes) + 1])) == (True, False)
     assert "removed the filters" in (port.check() or "")
     assert port.check() is None
     port.close()

@@ -339,3 +339,41 @@ def test_too_many_records_during_rollback_diverge_and_next_rollback_recovers() -
     rig.start(rig.checkpoint())
     rig.secondary(udp(b"a"))
     assert rig.primary(udp(b"a")) == 1
+
+
+def allow_steps(rig: Rig, count: int) -> None:
+    left = iter([True] * count)
+    rig._has_time = lambda: next(left, False)
+    rig.resume()
+
+
+def test_frame_that_completes_many_matches_takes_several_steps() -> None:
+    rig = Rig()
+    rig.primary(*[tcp(0, 9)] * 200)
+    allow_steps(rig, 0)
+    rig.secondary(tcp(0, 9))
+    for matched in (64, 128, 192, 200):
+        allow_steps(rig, 1)
+        assert rig.matched == matched
+
+
+def test_records_without_time_are_bounded_and_their_loss_is_a_divergence() -> None:
+    rig = Rig(limits=ComparatorLimits(size=10_000))
+    allow_steps(rig, 0)
+    rig.input(*[PEER.udp(b"a")] * 5)
+    rig.primary(*[udp(b"a")] * 100)
+    assert len(rig._steps) == 10
+    allow_steps(rig, 100)
+    rig.primary(udp(b"a"))
+    assert rig.divergence is Divergence.RECORD_LOST
+
+
+def test_tick_does_not_overtake_queued_output_of_the_primary_vm() -> None:
+    rig = Rig()
+    rig.secondary(udp(b"a"))
+    rig.tick(0, 10)
+    allow_steps(rig, 0)
+    rig.primary(udp(b"a"))
+    rig.tick(20, 10)
+    allow_steps(rig, 100)
+    assert (rig.matched, rig.divergence) == (1, None)

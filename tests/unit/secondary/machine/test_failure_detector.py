@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
+from checkpointd.ha.standby.pair import NEIGHBOUR_PROOF_AGE
+from checkpointd.secondary.guest.liveness import PeerLiveness, PeerTimeouts
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 
 MS = 1_000_000
@@ -90,14 +94,51 @@ def test_local_stall_at_limit_defers_timeout_by_one_tick(listener: Listener) -> 
 
 def test_local_stall_after_timeout_gives_no_result_until_next_message(listener: Listener) -> None:
     assert listener.run(2000) > 0
-    assert [listener.stall(3000), listener.stall(3000)] == [None, None]
+    assert [listener.stall(3000), listener.stall(9000)] == [None, None]
     assert listener.run(50) > 2000 * MS
     listener.detector.on_message(listener.now)
     assert listener.stall(3000) == 0
 
 
-def test_repeated_local_stalls_never_time_out(listener: Listener) -> None:
-    assert not any(listener.stall(700) for _ in range(100))
+LOADS = pytest.mark.parametrize("gaps", [[110], [700], [60_000], [50, 900], [110, 300, 900, 2700]], ids=str)  # ms
+
+
+@LOADS
+def test_dead_peer_times_out_under_any_load(listener: Listener, gaps: list[int]) -> None:
+    results = [bool(listener.stall(gap)) for gap in gaps * 30]
+    assert 10 <= results.index(True) <= 20
+    assert any(results[-len(gaps) :]), "a failed fence is retried only at such a tick"
+
+
+@LOADS
+def test_live_peer_never_times_out_under_any_load(listener: Listener, gaps: list[int]) -> None:
+    for number, gap in enumerate(gaps * 30):
+        assert listener.stall(gap) == 0
+        if number % 8 == 0:  # libzmq's thread is short of CPU time too
+            listener.detector.on_message(listener.now)
+
+
+@LOADS
+@pytest.mark.parametrize("alive", [False, True])
+def test_only_live_neighbour_prevents_fence_under_any_load(listener: Listener, gaps: list[int], alive: bool) -> None:
+    neighbour = Mock(detector=listener.detector, ignored=False)
+    liveness = PeerLiveness(Mock(), PeerTimeouts(LIMIT, STUCK, TICK, 0), lambda: listener.now, lambda _: [neighbour])
+    liveness.start_session(Mock())
+    for gap in gaps * 30:
+        listener.detector.tick(listener.now)
+        if alive:
+            listener.detector.on_message(listener.now)
+        listener.now += gap * MS
+    age = liveness.neighbour_age()
+    assert age is not None
+    assert (age < NEIGHBOUR_PROOF_AGE, liveness.neighbours_ns() is not None) == (alive, alive)
+
+
+def test_stall_under_load_defers_timeout_by_one_tick(listener: Listener) -> None:
+    listener.run(50)
+    assert not any(listener.stall(200) for _ in range(10))
+    assert listener.stall(60_000) == 0
+    assert listener.stall(200)
 
 
 def test_slightly_late_ticks_are_no_stall(listener: Listener) -> None:

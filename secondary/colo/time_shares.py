@@ -1,0 +1,49 @@
+"""Divides the server thread's time among the guests' comparisons (docs/design/secondary.md, "Time"). Pure; times are
+nanoseconds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+# All comparisons together get half of the time. They hold the interpreter lock, which commits and failovers need too.
+SHARE_DIVISOR: Final = 2
+# The size of a bucket. It leaks for at least two ticks, and so does not empty while its guest waits for one.
+BURST_NS: Final = 50_000_000
+# Used without the bucket ever being empty. The largest backlog of a rollback takes about a second.
+OVERUSE_NS: Final = 3_000_000_000
+
+
+@dataclass(slots=True)
+class _Bucket:
+    level_ns: int = 0
+    used_ns: int = 0  # since it was last empty
+
+
+class TimeShares:
+    """A leaky bucket for each guest. All that are not empty leak at the same rate."""
+
+    def __init__(self) -> None:
+        self._buckets: dict[str, _Bucket] = {}  # by UUID; none is empty
+        self._leaked_ns = 0  # until when
+
+    def may_run(self, uuid: str, now_ns: int) -> bool:
+        """Return whether the guest is within its share. Call this at the start of each turn."""
+        left_ns, self._leaked_ns = (now_ns - self._leaked_ns) // SHARE_DIVISOR, now_ns
+        buckets = sorted(self._buckets.items(), key=lambda item: item[1].level_ns)
+        for position, (each, bucket) in enumerate(buckets):  # the fuller ones get what this one does not need
+            part_ns = min(bucket.level_ns, left_ns // (len(buckets) - position))
+            bucket.level_ns -= part_ns
+            left_ns -= part_ns
+            if not bucket.level_ns:
+                del self._buckets[each]
+        return uuid not in self._buckets or self._buckets[uuid].level_ns <= BURST_NS
+
+    def charge(self, uuid: str, turn_ns: int) -> bool:
+        """Record the duration of a turn. Return whether the guest keeps exceeding its share."""
+        bucket = self._buckets.setdefault(uuid, _Bucket())
+        turn_ns = min(turn_ns, BURST_NS)  # a longer one includes a stall of this process
+        bucket.level_ns += turn_ns
+        bucket.used_ns += turn_ns
+        return bucket.used_ns > OVERUSE_NS
