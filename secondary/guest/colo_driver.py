@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 OVERLAY_LEVEL: Final = 0.5  # share of the disk overlay at which a checkpoint is requested; a full one blocks the VM
 # A turn compares for this long, and delivers input for as long again. It is the time of a few bulk frames.
 SLICE_NS: Final = 2_000_000
-OVERUSE: Final = "comparing its packets takes more than its share of the secondary's time, and delays other guests"
+OVERUSE: Final = "its packets or disk requests exceed its share of the secondary's time, and delay other guests"
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,6 +116,7 @@ class SecondaryVmDriver:
         self._instance: VmInstance | None = None
         self._comparator: Comparator | None = None  # for all rollbacks of `_instance`
         self._shares = host.shares
+        self._disk_ns = 0  # the overlay's CPU time at the last turn
         self._slice = TimeSlice(host.clock)
         self._is_turn_queued = False
         self._watched_fd: int | None = None  # the VM's, while it is compared and the comparator can take its output
@@ -253,13 +254,20 @@ class SecondaryVmDriver:
             self._reset_comparator()  # its state may be corrupt
             return colo.VmFailed(repr(error))
         end_ns = self._clock()
-        is_overuse = self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, end_ns - start_ns)
-        if is_overuse and not self.machine.failure:
+        if self._charge(self._instance, end_ns - start_ns) and not self.machine.failure:
             return colo.VmFailed(OVERUSE)
         if is_ready and not self.machine.ready:
             self._metrics.rollback(end_ns - self._rollback_started_ns)
             return colo.VmReady(end_ns - self._rollback_started_ns)
         return self._next_result()
+
+    def _charge(self, instance: VmInstance, turn_ns: int) -> bool:
+        """Charge a turn, and the VM's disk requests since the last one, whose threads compete for the interpreter lock.
+        Return whether the guest keeps delaying others.
+        """
+        before_ns, self._disk_ns = self._disk_ns, overlay.cpu_ns if (overlay := instance.overlay) else self._disk_ns
+        used_ns = turn_ns + self._disk_ns - before_ns
+        return self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, used_ns)
 
     def _next_result(self) -> NextEvent:
         """Return one result of the comparison that the machines do not have yet. handle() returns the next."""
@@ -362,7 +370,7 @@ class SecondaryVmDriver:
             return colo.VmFailed(repr(error))
 
     def on_created(self, instance: VmInstance) -> NextEvent:
-        self._instance = instance
+        self._instance, self._disk_ns = instance, 0
         self._reset_comparator()
         return colo.VmOpened()
 

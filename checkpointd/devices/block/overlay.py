@@ -14,8 +14,10 @@ import errno
 import logging
 import socket
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from time import thread_time_ns
 from typing import Final, Protocol
 
 from checkpointd.devices.block import nbd_transmission
@@ -48,6 +50,7 @@ class DiskOverlay:
         self._changed = threading.Condition()  # guards all of the following; never held during I/O
         self._layers = [WriteSet()]  # oldest first; writes go to the last
         self._unlogged: WriteSet | None = None  # see take_unlogged(); None: all of the first layer
+        self.cpu_ns = 0  # of all requests on its connections; may be read without the lock
         self._unblocked = False
         self._blocked = 0  # requests that wait for unblock() or drop()
         self._closed = False
@@ -94,6 +97,14 @@ class DiskOverlay:
             with self._changed:
                 del self._connections[connection]
                 connection.close()
+
+    @contextmanager
+    def measuring(self) -> Iterator[None]:
+        """Add the CPU time of a request to `cpu_ns`."""
+        start_ns = thread_time_ns()
+        yield
+        with self._changed:
+            self.cpu_ns += thread_time_ns() - start_ns
 
     def read(self, disk: str, offset: int, length: int) -> bytearray:
         """Read whole sectors. If the volume fails, this blocks until unblock(), and raises OSError if it still does."""
@@ -200,10 +211,12 @@ class _Export:
     geometry: Geometry
 
     def read(self, offset: int, length: int) -> bytearray:
-        return self.overlay.read(self.disk, offset, length)
+        with self.overlay.measuring():
+            return self.overlay.read(self.disk, offset, length)
 
     def write(self, offset: int, length: int, data: bytes | None) -> None:
-        self.overlay.write(self.disk, offset, length, data)
+        with self.overlay.measuring():
+            self.overlay.write(self.disk, offset, length, data)
 
 
 def _bytes_of(layer: WriteSet) -> int:

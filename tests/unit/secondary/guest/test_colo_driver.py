@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 from collections import deque
 from collections.abc import Callable
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.devices.block import nbd_transmission as nbd
+from checkpointd.devices.block.geometry import Geometry
+from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.devices.net.packets import Datagram, Purpose
 from checkpointd.secondary.colo import machine as colo
@@ -56,7 +61,7 @@ class Guest:
         self.failure: str | None = None
         self._watched: dict[int, object] = {}
         queue = SimpleNamespace(put=self.events.append, watch=self._watched.__setitem__, unwatch=self._watched.pop)
-        worker, replica = Mock(disks=Mock(overlay_log_error="")), Mock(is_promoting_vm=False)
+        worker, replica = Mock(disks=Mock(overlay_log_error="", overlay_log_full=False)), Mock(is_promoting_vm=False)
         self.driver = SecondaryVmDriver(uuid, thread.host, thread.table, replica, worker, Mock(events=queue), ANY, ANY)
         self.driver.on_request(1, 60 * SECOND)
         self.driver.on_created(Mock(vm=self, overlay=None))
@@ -168,6 +173,26 @@ def test_flood_without_neighbour_gets_all_the_time_in_short_turns(flood: str) ->
     thread.run(3 * SECOND, lambda: FLOODS[flood](guest))
     assert (guest.failure, guest.used_ns) == (None, thread.now)
     assert thread.longest_ns <= TURN_MAX_NS
+
+
+@pytest.mark.parametrize("command", [nbd.READ, nbd.WRITE_ZEROES])
+@pytest.mark.parametrize(("cpu_ns", "failure"), [(TICK_NS // 3, None), (TICK_NS, OVERUSE)])
+def test_disk_requests_count_toward_the_share(
+    monkeypatch: pytest.MonkeyPatch, command: int, cpu_ns: int, failure: str | None
+) -> None:
+    monkeypatch.setattr("checkpointd.devices.block.overlay.thread_time_ns", itertools.count(0, cpu_ns).__next__)
+    thread = Thread()
+    (guest,) = thread.guests
+    disks = Mock(geometry=lambda _: Geometry(512, 512), read_committed=lambda *_: bytearray(512))
+    with closing(DiskOverlay(disks, 1 << 20)) as overlay, overlay.connect("xvda") as client:
+        guest.driver.on_created(Mock(vm=guest, overlay=overlay))
+
+        def request() -> None:
+            client.sendall(nbd.REQUEST.pack(nbd.REQUEST_MAGIC, 0, command, 0, 0, 512))
+            client.recv(1024)
+
+        thread.run(4 * SECOND, request)
+    assert guest.failure == failure
 
 
 def test_backlogs_of_rollbacks_are_compared_completely_in_short_turns() -> None:
