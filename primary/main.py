@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, assert_never
 
@@ -45,7 +46,8 @@ from checkpointd.util.errors import (
     problem_of,
 )
 from checkpointd.util.problem import Problem
-from checkpointd.wire.keys import KeyStore
+from checkpointd.util.threads import Poller
+from checkpointd.wire.keys import RECHECK_INTERVAL, KeyStore
 from checkpointd.wire.sockets import Context, Endpoint, is_loopback, new_context
 
 if TYPE_CHECKING:
@@ -267,6 +269,8 @@ def _protect(
         options = replace(
             options, secondary=SecondaryAddress(standby.host, standby.port, standby.bulk_port, standby.fallbacks)
         )
+    trust = KeyStore(options.state_dir / "keys")
+    trust.withdrawn()  # reads the keys, so that a removal during the attachment counts
     keys, endpoint = client_keys(options, standby.key if standby else "")
     secondary = standby or PeerAddress(
         endpoint.host, endpoint.control_port, endpoint.key.decode(), fallbacks=endpoint.fallbacks
@@ -320,6 +324,9 @@ def _protect(
             replicated=replicated,
             unprotected=unprotected,
         )
+        key_check = Poller("keys", partial(_check_key, trust, endpoint, service))
+        key_check.start()
+        stack.callback(key_check.stop)
         status = _run_engine(stack, options, reloader, info, service, metrics, stop, history)
         used = service.disks_accepted or status.replicated or status.split_brain
         if info.disks and secondary != before.peer and not used:
@@ -331,6 +338,14 @@ def _protect(
                 retain_memory(options.run_dir, domain.info, lambda: stop.requested)
             _destroy_obsolete(hypervisor, domain)
         return status
+
+
+def _check_key(trust: KeyStore, secondary: Endpoint, engine: PrimaryService) -> float:
+    """End the replication if the secondary's key was removed. Runs in its own thread, because the disk may hang."""
+    if secondary.key in trust.withdrawn():
+        message = f"This host no longer trusts the key of the secondary at {secondary.host}."
+        engine.abort(Problem("key-denied", message, "Protect the guest with another host."))
+    return RECHECK_INTERVAL
 
 
 @dataclass

@@ -262,6 +262,10 @@ class PrimaryService:
         """Stop protection cleanly. run() returns once the replica is invalidated, or that request has timed out."""
         self._events.put(e.StopRequested())
 
+    def abort(self, cause: Problem) -> None:
+        """Stop like stop(), but with an alarm and an error."""
+        self._events.put(e.Unprotectable(cause))
+
     def detach(self) -> None:
         """Make run() return at once, without a message to the secondary. Blocked output stays blocked. Raises
         OwnershipError unless the arbiter allows that.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import subprocess
+from contextlib import suppress
 from os import environ, geteuid
 from pathlib import Path
 from typing import Final
@@ -23,7 +24,7 @@ from checkpointd.daemon import paths, registry
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT, timeout_factor
 from checkpointd.daemon.units import parse_duration
 from checkpointd.ha.schema import Desired
-from checkpointd.util.errors import ClusterError, DaemonError
+from checkpointd.util.errors import ClusterError, DaemonError, UsageError
 
 DESCRIPTION = """\
 Manage the hosts of a cluster, and its etcd. A new cluster takes three steps:
@@ -45,7 +46,9 @@ Keep DIR/ca. With it, a later run adds the missing bundles, and changes no exist
 members.
 
 --renew extends the authority, and writes new certificates for the listed machines. The old ones stay valid until they
-expire, so the machines can be updated one at a time."""
+expire, so the machines can be updated one at a time.
+
+--revoke adds all certificates of a machine to DIR/ca/revoked.crl, which then has to be installed on each member."""
 
 _JOIN: Final = """\
 Add this host to the cluster: publish its key and address in etcd, store the certificates, and enable and start
@@ -63,7 +66,10 @@ memory are lost. On a clone, the command replaces the copied key, and does not a
 
 _REMOVE: Final = """\
 Take another host out of the cluster, normally one that is lost for good. Refused while it owns a guest, or is a standby
-and is up. If it returns, it starts no guest. Its etcd member and its client certificate are not affected."""
+and is up. If it returns, it starts no guest, and its key is never accepted again. Its etcd member and its certificates
+are not affected: see "Expel a stolen host" in docs/guide/etcd.md.
+
+With --force, a guest that it owns fails over if its standby has a replica, and otherwise needs `failover --force`."""
 
 _REBUILD: Final = """\
 Rebuild the content of etcd from the hosts' records, and unfreeze the cluster. Run it on one host, after etcd was
@@ -83,6 +89,11 @@ keeps its host and its standby, so only changed disk regions are copied. Run thi
 After --host-timeout, a guest starts without its standby. A guest whose own host is down stays stopped, and the command
 fails: repeat it when that host is back."""
 
+_INSTALL_LIST: Final = """\
+Copy DIR/ca/revoked.crl into the bundle on each etcd member. On one member at a time, run:
+  sh BUNDLE/setup-etcd --renew
+For a stolen host or an etcd member, follow "Expel a stolen host" in docs/guide/etcd.md."""
+
 _HOST_TIMEOUT: Final = "5m"  # the firmware of one server may take minutes longer than that of another
 _SYSTEMD: Final = Path("/run/systemd/system")  # exists if systemd is running: sd_booted(3)
 
@@ -95,12 +106,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     certificates.add_argument(
         "machines",
-        nargs="+",
+        nargs="*",
         metavar="NAME[=ADDRESS]",
         help="an etcd member with its IP address, or a host that runs no member",
     )
     certificates.add_argument("--out", type=Path, required=True, metavar="DIR", help="the directory of the bundles")
     certificates.add_argument("--renew", action="store_true", help="renew the authority's and these certificates")
+    certificates.add_argument(
+        "--revoke", action="append", default=[], metavar="NAME", help="revoke this machine's certificates"
+    )
 
     join = commands.add_parser("join", help="add this host to a cluster", description=_JOIN)
     join.add_argument("--etcd", required=True, metavar="URLS", help="the URLs of all etcd members, separated by commas")
@@ -128,6 +142,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_run_dir(leave)
     remove = commands.add_parser("remove", help="take another host out of the cluster", description=_REMOVE)
     remove.add_argument("host", metavar="HOST", help="the host's name, as in `checkpointd status`")
+    remove.add_argument("--force", action="store_true", help="remove a host that has a role, such as an intruder")
+    arguments.add_yes(remove)
     rebuild = commands.add_parser("rebuild", help="rebuild etcd's content from the hosts", description=_REBUILD)
     for each in (certificates, join, leave, remove, rebuild):
         declare(each, Kind.CHANGE)
@@ -168,16 +184,32 @@ def run(args: argparse.Namespace) -> int:
     if args.cluster_command == "leave":
         return _leave(args)
     with ClusterClient(Membership.require(args.state_dir), patience=COMMAND_PATIENCE) as client:
-        cluster = client.store
         if args.cluster_command == "rebuild":
-            return _report_rebuild(args, rebuild.rebuild(cluster, client.rpc))
-        args.result.changed = hosts.remove(cluster, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])))
-        if args.result.changed:
-            args.result.line(f"{args.host} was removed from the cluster.")
-        else:
-            names = ", ".join(sorted(host.name for host in client.hosts()))
-            args.result.line(f"The cluster has no host {args.host}. Nothing was changed. Its hosts are {names}.")
-        return 0
+            return _report_rebuild(args, rebuild.rebuild(client.store, client.rpc))
+        return _remove(args, client)
+
+
+def _remove(args: argparse.Namespace, client: ClusterClient) -> int:
+    if args.force:
+        state = client.store.read()
+        ids = {id_ for id_, host in state.hosts.items() if host.name == args.host}
+        lost = sorted(
+            each.spec.name for each in state.guests.values() if ids & {each.record.owner, each.record.standby}
+        )
+        args.result.line(printable(f"Guests that lose their copy on {args.host}: {', '.join(lost) or 'none'}."))
+        arguments.confirm(args, args.host, "Nothing was changed")
+    args.result.changed = hosts.remove(
+        client.store, args.host, lambda host: bool(rpc.fetch_reports(client.rpc, [host])), force=args.force
+    )
+    if args.result.changed:
+        with suppress(etcd.EtcdError):  # the agents also poll
+            client.wake(client.store.read().hosts.values())
+        args.result.line(f"{args.host} was removed from the cluster. Its certificate can add a host until you run:")
+        args.result.line(f"  checkpointd cluster certificates --revoke {args.host} --out DIR\n{_INSTALL_LIST}")
+    else:
+        names = ", ".join(sorted(host.name for host in client.hosts()))
+        args.result.line(f"The cluster has no host {args.host}. Nothing was changed. Its hosts are {names}.")
+    return 0
 
 
 def _leave(args: argparse.Namespace) -> int:
@@ -232,6 +264,15 @@ def _certificates(args: argparse.Namespace) -> int:
     from checkpointd.admin.cluster import bundles  # imported late, because only this command needs cryptography
 
     machines = [bundles.Machine.parse(text) for text in args.machines]
+    if not machines and (args.renew or not args.revoke):
+        raise UsageError("No machine is given. Nothing was written. List them as NAME or NAME=ADDRESS.")
+    if both := {machine.name for machine in machines}.intersection(args.revoke):
+        raise UsageError(f"{min(both)} is both listed and revoked. Nothing was written. Use a separate command.")
+    for name in args.revoke:
+        args.result.changed |= bundles.revoke(args.out, name)
+        args.result.line(f"The certificates of {name} are on the revocation list. Back up DIR/ca.\n{_INSTALL_LIST}")
+    if not machines:
+        return 0
     if args.renew:
         bundles.renew(args.out, machines)
         args.result.changed = True
@@ -244,7 +285,7 @@ def _certificates(args: argparse.Namespace) -> int:
         )
         return 0
     written = bundles.write(args.out, machines)
-    args.result.changed = bool(written)
+    args.result.changed |= bool(written)
     for machine in machines:
         bundle, script = args.out / machine.name, f"{machine.name}/{bundles.SCRIPT}"
         if machine not in written:
@@ -310,6 +351,8 @@ def _report_rebuild(args: argparse.Namespace, plan: rebuild.Plan | None) -> int:
                     f"{name}: owner {names.get(record.owner, record.owner)}, standby {standby}, term {record.term}"
                 )
             )
+    for name in plan.omitted:
+        args.result.line(printable(f"{name} is no longer a member. To keep it, run `checkpointd cluster join` there."))
     frozen = sum(guest.frozen is not None for guest in plan.guests.values())
     args.result.line(f"etcd was rebuilt. Hosts: {len(plan.hosts)}. Guests that stay frozen: {frozen}.")
     return 1 if frozen else 0

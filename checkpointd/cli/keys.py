@@ -36,7 +36,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     trust.add_argument("name", metavar="NAME", help="the peer's name or address, as given to --secondary")
     trust.add_argument("key", metavar="PUBLICKEY", help="the peer's public key, or a file that contains it")
     _command(commands, "list", "list the trusted peers", Kind.QUERY)
-    remove = _command(commands, "remove", "stop trusting a peer", Kind.CHANGE)
+    remove = _command(commands, "remove", "stop trusting a peer; if it runs a primary, it is fenced", Kind.CHANGE)
     remove.add_argument("name", metavar="NAME", help="the peer, as shown by `keys list`")
 
 
@@ -68,9 +68,7 @@ def run(args: argparse.Namespace) -> int:
         case "remove":
             result.changed = store.remove(args.name)
             if result.changed:
-                result.line(
-                    f"{args.name} is no longer trusted. Restart the secondary to close its existing connections."
-                )
+                result.line(f"{args.name} is no longer trusted, also on established connections.")
             else:
                 result.line(f"No peer {args.name} is trusted. Trusted peers: {', '.join(store.trusted()) or 'none'}.")
     return 0

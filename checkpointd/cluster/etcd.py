@@ -368,7 +368,8 @@ class Endpoint:
                 socket.create_connection(self._address, self._timeout) as plain,
                 context.wrap_socket(plain, server_hostname=self._address[0]) as connection,
             ):
-                connection.recv(1)
+                if not connection.recv(1):
+                    return "it closed the connection after the handshake, so this host's certificate may be revoked"
         except ssl.SSLCertVerificationError as error:
             return f"its certificate is not trusted: {error.verify_message.rstrip('.')}"
         except ssl.SSLError as error:

@@ -3,12 +3,14 @@
     membership.json                 Membership. The host is a member if this file exists
     ca.crt, client.crt, client.key  for TLS connections to etcd
     state.json                      the last content of etcd that this host has read (store.py)
+    removed/ID                      empty; a removed host, which no restore of etcd may bring back
 
 This module imports no optional library, so any command can check whether the host is a member.
 """
 
 from __future__ import annotations
 
+import os
 import shutil
 from contextlib import suppress
 from dataclasses import dataclass
@@ -28,6 +30,7 @@ CLIENT_FILES: Final = (CA_CERTIFICATE, CLIENT_CERTIFICATE, CLIENT_KEY)
 
 _DIRECTORY: Final = "cluster"
 _FILE: Final = "membership.json"
+_REMOVED: Final = "removed"
 _LOADED: Final = "agent.membership"  # in the run directory
 
 
@@ -114,6 +117,18 @@ class Membership:
             f"If it is a clone, run `checkpointd cluster leave`, which does not affect {self.name}. If {self.name} has "
             f"new hardware, run `checkpointd cluster join --etcd {','.join(self.endpoints)} --replace`.",
         )
+
+    def removed_hosts(self) -> set[HostId]:
+        """Return the hosts from record_removal(); none after an error, because etcd and other hosts list them too."""
+        with suppress(OSError):
+            return set(os.listdir(self.directory / _REMOVED))
+        return set()
+
+    def record_removal(self, host: HostId) -> None:
+        """Store durably that a host was removed. Raises OSError."""
+        atomic.make_directory(self.directory / _REMOVED)
+        (self.directory / _REMOVED / host).touch(0o600)
+        atomic.fsync_directory(self.directory / _REMOVED)
 
     def save(self) -> None:
         """Store the membership durably. Raises OSError."""

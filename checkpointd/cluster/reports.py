@@ -259,6 +259,7 @@ class HostReport:
     other_guests: tuple[str, ...] = ()  # the names of the domains that run here outside the cluster, without a primary
     edited_files: Mapping[str, Problem] = field(default_factory=dict)  # as from Hypervisor.edited_files()
     peers: tuple[HostId, ...] = ()  # the hosts whose reports this agent receives
+    removed: tuple[HostId, ...] = ()  # as in its copy of etcd
     etcd_problem: Problem | None = None  # why its last write to etcd has failed
     etcd_members: Mapping[str, MemberReport] = field(default_factory=dict)  # by ID; empty without a recent probe
     addresses: tuple[str, ...] = ()  # all IP addresses of this host at that probe

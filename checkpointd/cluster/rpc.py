@@ -73,6 +73,9 @@ class _ClusterKeys:
     def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]:
         return self.keys
 
+    def withdrawn(self) -> frozenset[bytes]:
+        return frozenset()  # the server checks each request against `keys`
+
 
 class RpcServer(Closing):
     """Serves `handlers` to this host and to the hosts given to set_hosts(), from listen() until close().

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import secrets
 import tempfile
 import threading
@@ -37,6 +38,9 @@ COMMAND_PATIENCE: Final = 5.0  # s for which an operator's command waits for etc
 
 ROOT: Final = "/checkpointd/"
 HOSTS: Final = f"{ROOT}hosts/"
+REMOVED: Final = f"{ROOT}removed/"
+JOINED: Final = f"{ROOT}joined/"
+NEW_CA: Final = "new-ca"  # in place of a host in joined_key()
 GUESTS: Final = f"{ROOT}guests/"
 HEARTBEATS: Final = f"{ROOT}heartbeats/"
 FORCED_STOPS: Final = f"{ROOT}forced-stops/"
@@ -44,12 +48,22 @@ FROZEN: Final = f"{ROOT}frozen"
 IDENTITY: Final = f"{ROOT}identity"
 LAST_WRITE: Final = f"{ROOT}last-write"
 
+_REMOVED_KEY: Final = re.compile(REMOVED + "([0-9a-f]{16})")  # the ID becomes a file name
 _COPY: Final = "state.json"
 _DECODED_MAX: Final = 2048  # cached values: two per guest and one per host, for the largest clusters
 
 
 def host_key(host: HostId) -> str:
     return HOSTS + host
+
+
+def joined_key(cluster_id: str, host: HostId) -> str:
+    return f"{JOINED}{cluster_id}/{host}"
+
+
+def removal(host: HostId) -> list[Clause]:
+    """Return the changes that remove a host for good."""
+    return [etcd.delete(host_key(host)), etcd.put(REMOVED + host, b"")]
 
 
 def spec_key(uuid: str) -> str:
@@ -117,7 +131,7 @@ def decode_state(values: Mapping[str, bytes]) -> ClusterState:
         frozen_guests=frozen_guests,
         heartbeats=tuple(key.removeprefix(HEARTBEATS) for key in sorted(values) if key.startswith(HEARTBEATS)),
         forced_stops=tuple(key.removeprefix(FORCED_STOPS) for key in sorted(values) if key.startswith(FORCED_STOPS)),
-    )
+    ).without(match[1] for key in values if (match := _REMOVED_KEY.fullmatch(key)))
 
 
 def updated(raw: bytes, old: object, new: object) -> bytes:
@@ -193,7 +207,8 @@ def write(
 
 def read_copy(membership: Membership) -> ClusterState | None:
     """Return the last state that this host has read from etcd, or None if there is no valid copy."""
-    return codec.load_if_valid(ClusterState, membership.directory / _COPY, lenient=True)
+    copy = codec.load_if_valid(ClusterState, membership.directory / _COPY, lenient=True)
+    return copy.without(membership.removed_hosts()) if copy else None
 
 
 # -------------------------------------------------------------------- the store
@@ -208,7 +223,7 @@ class ClusterStore(Closing):
     def __init__(
         self, membership: Membership, *, patience: float = 0.0, timeout: float = etcd.TIMEOUT, saves_copy: bool = True
     ) -> None:
-        """`saves_copy`: whether read() updates the copy on disk."""
+        """`saves_copy`: whether read() updates the copy on disk, and repeats removals that etcd has lost."""
         self.membership = membership
         self._saves_copy = saves_copy
         self.client = EtcdClient(membership.endpoints, membership.directory, patience=patience, timeout=timeout)
@@ -247,10 +262,14 @@ class ClusterStore(Closing):
             if snapshot.cluster_id != pinned:
                 self._pin(snapshot.cluster_id)
             if not self._state or not self._snapshot or snapshot.values != self._snapshot.values:
-                self._state = decode_state(snapshot.values)
+                self._state = decode_state(snapshot.values).without(self.membership.removed_hosts())
                 if self._saves_copy:
                     self._save_copy(self._state)
             self._snapshot = snapshot
+            for host in self._state.removed if self._saves_copy else ():
+                if REMOVED + host not in snapshot.values or host_key(host) in snapshot.values:
+                    with suppress(EtcdError):  # the next read retries
+                        self.remove_host(host)
             return self._state
 
     def probe(self) -> tuple[ClusterState | None, Problem | None]:
@@ -306,6 +325,10 @@ class ClusterStore(Closing):
     def update_host(self, old: Host, new: Host) -> Host:
         """Replace a host's entry if it equals `old`. Return the entry that is now in etcd."""
         return self._replace(host_key(old.id), old, new)
+
+    def remove_host(self, host: HostId) -> None:
+        """Remove a host for good. This has no condition, so that the host cannot prevent it."""
+        self._write((), removal(host))
 
     def add_guest(self, uuid: str, guest: Guest) -> Guest:
         """Add a guest unless its UUID is known. Return the guest that is now in etcd. Raises EtcdError also if the
@@ -373,7 +396,7 @@ class ClusterStore(Closing):
             or Problem(
                 "host-removed",
                 "The guest's record was not changed, because it would name a host that is not a member of the cluster.",
-                "Run `checkpointd cluster join` on that host.",
+                "Run `checkpointd cluster leave` on that host, which can then join again.",
             )
         )
 
@@ -387,10 +410,12 @@ class ClusterStore(Closing):
 
     def _save_copy(self, state: ClusterState) -> None:
         """Replace the copy on disk. It is not synced, because a failover waits for this, and the copy is only a cache.
-        Commands write it too, so the temporary file has a unique name.
+        Commands write it too, so the temporary file has a unique name. Only a new removal is synced.
         """
         directory = self.membership.directory
         try:
+            for host in set(state.removed) - self.membership.removed_hosts():
+                self.membership.record_removal(host)
             with tempfile.TemporaryDirectory(dir=directory) as temporary:
                 with open(f"{temporary}/{_COPY}", "wb") as file:
                     file.write(codec.dumps(state))

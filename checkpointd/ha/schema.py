@@ -1,6 +1,9 @@
 """What the cluster keeps in etcd.
 
     /checkpointd/hosts/ID            Host
+    /checkpointd/removed/ID          empty; this host was removed or replaced, which is final
+    /checkpointd/joined/ETCD/ID      Host; it has joined the etcd with this cluster ID, which awaits `cluster rebuild`
+    /checkpointd/joined/ETCD/new-ca  empty; one of those hosts has brought another CA certificate
     /checkpointd/heartbeats/ID       a boot ID; exists while that agent renews its lease (cluster/agent/heartbeat.py)
     /checkpointd/guests/UUID/spec    GuestSpec
     /checkpointd/guests/UUID/record  TermRecord (term.py)
@@ -15,7 +18,7 @@ Hosts of adjacent releases share these values, so decoding is lenient and a new 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
@@ -157,12 +160,23 @@ class ClusterState:
     """The content of etcd at one revision."""
 
     hosts: Mapping[HostId, Host] = field(default_factory=dict)
+    removed: tuple[HostId, ...] = ()  # sorted; never in `hosts`
     guests: Mapping[str, Guest] = field(default_factory=dict)  # by UUID
     frozen: Problem | None = None
     # Guests whose record may not change, by UUID. One whose spec or record cannot be decoded is missing from `guests`.
     frozen_guests: Mapping[str, Problem] = field(default_factory=dict)
     heartbeats: tuple[HostId, ...] = ()  # the hosts whose agents have recently reached etcd; meaningless in an old copy
     forced_stops: tuple[str, ...] = ()  # the UUIDs of the guests for which `stop --force` is running; likewise
+
+    def without(self, removed: Iterable[HostId]) -> ClusterState:
+        """Return the state after the removal of these hosts."""
+        gone = {*self.removed, *removed}
+        return replace(
+            self,
+            hosts={id_: host for id_, host in self.hosts.items() if id_ not in gone},
+            removed=tuple(sorted(gone)),
+            heartbeats=tuple(id_ for id_ in self.heartbeats if id_ not in gone),
+        )
 
 
 @serializable

@@ -266,6 +266,8 @@ def _query_link(
     context = new_context()
     try:
         keys = KeyStore(records.state_dir / "keys")
+        if peer.key.encode() not in keys.accepted(lambda _: None):
+            return _unreachable(f"This host no longer trusts the key of {peer.host}.")
         endpoint = Endpoint(peer.host, peer.key.encode(), peer.port)
         with one_shot_client.connect(context, endpoint, keys.own(), CONNECT_TIMEOUT) as connection:
             request = StartRequest(

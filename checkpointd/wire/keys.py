@@ -18,7 +18,7 @@ import re
 import secrets
 import stat
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -29,6 +29,8 @@ from zmq.utils import z85
 from checkpointd.util.atomic import fsync_directory
 from checkpointd.util.errors import KeyFileError
 from checkpointd.util.fs import make_private_directory
+
+RECHECK_INTERVAL: Final = 1.0  # s for which a removed key may stay in use; a check lists two directories
 
 _TITLE: Final = "checkpointd key file 1"
 _FILE_MAX: Final = 4096  # bytes; a pair has under 200
@@ -108,6 +110,9 @@ class KeyStore:
         self._own = directory / "own.key"
         self._trusted = directory / "trusted"
         self._cluster = directory / "cluster"
+        self._files: dict[Path, bytes] = {}  # the last valid key of each peer's file that this object has read
+        self._known: set[bytes] = set()  # all keys that were ever in `_files`
+        self._checked: object = None  # the stamp() at the last withdrawn()
 
     def own(self) -> KeyPair:
         """Return this host's pair, and generate it if there is none. Concurrent callers get the same pair."""
@@ -138,13 +143,34 @@ class KeyStore:
         """Return the keys that may connect: this host's own, the trusted ones, and the cluster's. The error of an
         invalid file is passed to `on_fault`, and only that peer is omitted.
         """
-        peers = [_read_directory(directory, on_fault) for directory in (self._trusted, self._cluster)]
+        peers = self._read_peers(on_fault)
         try:
             own = [self.own().public]
         except KeyFileError as error:
             on_fault(error)
             own = []
-        return frozenset([*own, *(key for keys in peers for key in keys.values())])
+        return frozenset([*own, *peers])
+
+    def withdrawn(self) -> frozenset[bytes]:
+        """Return the peers' keys that this method or accepted() has read, and whose files were removed or replaced
+        since. Not thread-safe. An error or a missing directory withdraws no key, because that can get a host fenced.
+        """
+        with contextlib.suppress(KeyFileError):
+            if (stamp := self.stamp()) != self._checked:
+                self._files = {path: key for path, key in self._files.items() if not _is_deleted(path)}
+                self._read_peers(lambda _: None)
+                self._checked = stamp
+        return frozenset(self._known.difference(self._files.values()))
+
+    def _read_peers(self, on_fault: Callable[[KeyFileError], object]) -> Iterable[bytes]:
+        found = {
+            _path(directory, name): key
+            for directory in (self._trusted, self._cluster)
+            for name, key in _read_directory(directory, on_fault).items()
+        }
+        self._files |= found
+        self._known.update(found.values())
+        return found.values()
 
     def names(self) -> list[str]:
         """Return the names of the peers' keys. Those that are IP addresses can connect during a flood."""
@@ -154,11 +180,11 @@ class KeyStore:
         """Make `keys`, by name, the keys of the cluster. Writes only differences, and repairs invalid files."""
         valid = _read_directory(self._cluster, lambda _: None)
         for path in self._cluster.glob("*.key"):
-            if path.stem not in valid or valid[path.stem] != keys.get(path.stem):
+            if path.stem not in keys:
                 _remove(path)
         for name, key in keys.items():
             if valid.get(name) != key:
-                _write_new(_path(self._cluster, name), parse_public(key.decode("ascii", "replace")))
+                _write_new(_path(self._cluster, name), parse_public(key.decode("ascii", "replace")), replace=True)
 
     def trust(self, name: str, public: bytes) -> bool:
         """Trust a peer with this key, and return whether it is new. Raises KeyFileError if the name has another key."""
@@ -171,8 +197,14 @@ class KeyStore:
         return is_new
 
     def remove(self, name: str) -> bool:
-        """Stop trusting this peer, from its next handshake on. Return whether it was trusted."""
+        """Stop trusting this peer. Return whether it was trusted."""
         return _remove(_path(self._trusted, name))
+
+    def remove_if(self, condition: Callable[[bytes], bool]) -> None:
+        """Call remove() for each peer whose key meets the condition."""
+        for name, key in _read_directory(self._trusted, lambda _: None).items():
+            if condition(key):
+                self.remove(name)
 
     def stamp(self) -> object:
         """Return a value that changes whenever a peer is added, removed or changed. Cheap enough for each handshake."""
@@ -204,6 +236,12 @@ def _read_directory(directory: Path, on_fault: Callable[[KeyFileError], object] 
                 raise
             on_fault(error)
     return found
+
+
+def _is_deleted(path: Path) -> bool:
+    with contextlib.suppress(OSError):
+        return path.name not in os.listdir(path.parent)
+    return False
 
 
 def _stamp(directory: Path) -> frozenset[tuple[str, int, int]]:

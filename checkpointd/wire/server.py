@@ -234,10 +234,12 @@ class ReplicationServer:
         while limit > 0 and is_readable(socket):
             route, *parts = receive_message(socket)
             limit -= max(1, len(parts[0]) // HEADER_BYTES)  # even a small frame may decompress to 1 MiB
+            peer = _peer(route, parts)
+            if peer.key in self.authenticator.withdrawn:
+                continue
             if parts[0].bytes == PROBE:
                 _send(socket, [route.bytes, PROBE])
                 continue
-            peer = _peer(route, parts)
             unsupported = peer.version is not None and not versions.SUPPORTED.includes(peer.version)
             if unsupported and channel is Channel.CONTROL_TO_SECONDARY:
                 self._offer_versions(peer)

@@ -12,6 +12,7 @@ from zmq.utils import z85
 
 from checkpointd.util.errors import KeyFileError
 from checkpointd.util.wake import Wake
+from checkpointd.wire.keys import RECHECK_INTERVAL
 from checkpointd.wire.rate_limit import LOOPBACK, source_of
 from checkpointd.wire.sockets import ZAP_DOMAIN, Context, Socket
 
@@ -31,6 +32,7 @@ class KeySource(Protocol):
     def accepted(self, on_fault: Callable[[KeyFileError], object]) -> frozenset[bytes]: ...
 
     def names(self) -> Iterable[str]: ...
+    def withdrawn(self) -> frozenset[bytes]: ...
 
 
 class Authenticator:
@@ -56,6 +58,7 @@ class Authenticator:
         self._error = ""  # why the keys cannot be read
         self.accepted = 0  # handshakes since the start
         self.denied = 0
+        self.withdrawn: frozenset[bytes] = frozenset()  # removed keys; libzmq cannot close their connections
         self._stopping = False
         self._wake = Wake()
         self._socket = _reply_socket(context)
@@ -79,7 +82,9 @@ class Authenticator:
             poller.register(self._wake.fd, zmq.POLLIN)
             poller.register(self._socket, zmq.POLLIN)
             while not self._stopping:
-                if self._socket in dict(poller.poll()):
+                ready = dict(poller.poll(round(RECHECK_INTERVAL * 1000)))
+                self.withdrawn = self._keys.withdrawn()
+                if self._socket in ready:
                     self._handle_request()
                 elif not self._stopping:
                     self._wake.clear()

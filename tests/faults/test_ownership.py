@@ -17,6 +17,7 @@ import pytest
 
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
+from checkpointd.wire.keys import KeyStore
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.resources import get, url_of
 from tests.support.processes import state_of, until, wait_stopped
@@ -416,3 +417,21 @@ def test_planted_bug_is_caught(hosts: Hosts, bug: str) -> None:
         host.patch(code)
     with pytest.raises(AssertionError, match=finding):
         scenario(*hosts)
+
+
+@pytest.mark.slow
+def test_primary_stops_when_the_key_of_its_secondary_is_removed(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    (beta.directory / "state/keys").unlink()
+    own, other = (KeyStore(each.directory / "state/keys") for each in hosts)
+    own.trust("127.0.0.1", other.own().public)
+    other.trust("alpha", own.own().public)
+    beta.start_secondary()
+    guest = alpha.boot()
+    primary = alpha.protect(beta)
+    alpha.do("keys", "remove", "127.0.0.1")
+    assert primary.wait() != 0
+    assert "no longer trusts" in primary.tail()
+    alpha.write("confidential")
+    assert not beta.has("confidential")
+    alpha.shut_down(guest)

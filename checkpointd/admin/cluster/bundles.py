@@ -1,6 +1,8 @@
 """Writes one directory per machine with all that it needs to run an etcd member, or to connect to etcd.
 
 OUT/ca/ca.crt, ca.key                     the certificate authority, which is kept for later hosts
+OUT/ca/revoked.crl                        its revocation list, of which each member's bundle has a copy
+OUT/ca/NAME.serials                       the serial numbers of all certificates that it has issued to NAME
 OUT/NAME/ca.crt, client.crt, client.key   for `cluster join --certificates`
 OUT/NAME/member.crt, member.key           only for a member, as are the following
 OUT/NAME/etcd.env                         its name and URLs
@@ -30,6 +32,7 @@ PEER_PORT: Final = 2380
 AUTHORITY: Final = "ca"  # the directory of the CA
 SCRIPT: Final = "setup-etcd"
 BOOTSTRAP_FILE: Final = "token"
+REVOKED: Final = "revoked.crl"
 _CA_KEY: Final = "ca.key"
 
 
@@ -72,10 +75,10 @@ def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
     members = [machine for machine in machines if machine.address]
     if len({each.name for each in machines}) < len(machines) or len({each.address for each in members}) < len(members):
         raise UsageError("A name or an address is given twice. Nothing was written. List each machine once.")
-    bundles: dict[str, Mapping[str, bytes]] = {}
+    bundles: dict[str, dict[str, bytes]] = {}
     token = None
     if (out / AUTHORITY).exists():
-        authority = _read_authority(out)
+        authority, revoked = _read_authority(out), (out / AUTHORITY / REVOKED).read_bytes()
     elif not members:
         raise UsageError(
             f"{out} has no certificate authority. Pass the directory of the first run as --out, or list the members of "
@@ -85,15 +88,18 @@ def write(out: Path, machines: Sequence[Machine]) -> list[Machine]:
         raise UsageError(f"{out / taken[0]} exists, but {out / AUTHORITY} does not. Choose an empty directory.")
     else:
         authority, token = certificates.create_authority(), secrets.token_hex(16)
-        bundles[AUTHORITY] = {CA_CERTIFICATE: authority.certificate, _CA_KEY: authority.key}
+        revoked = certificates.revoke(authority, ())
+        bundles[AUTHORITY] = {CA_CERTIFICATE: authority.certificate, _CA_KEY: authority.key, REVOKED: revoked}
     new = [machine for machine in machines if not (out / machine.name).exists()]
-    bundles |= {machine.name: _bundle(authority, machine, members, token) for machine in new}
+    bundles |= {machine.name: _bundle(authority, revoked, machine, members, token) for machine in new}
     atomic.make_directory(out)
     with tempfile.TemporaryDirectory(dir=out) as staging:  # so that a full disk leaves no partial bundle
         for name, files in bundles.items():
             atomic.make_directory(Path(staging, name))
             for file, content in files.items():
                 atomic.put(Path(staging, name), file, content)
+        for machine in new:
+            _record_serials(Path(staging if token else out, AUTHORITY), machine.name, bundles[machine.name])
         for name in bundles:
             Path(staging, name).rename(out / name)
     atomic.fsync_directory(out)
@@ -109,8 +115,38 @@ def renew(out: Path, machines: Sequence[Machine]) -> None:
     members = [machine for machine in machines if machine.address]
     for machine in machines:
         atomic.make_directory(out / machine.name)
-        for file, content in _bundle(authority, machine, members, None).items():
+        files = _bundle(authority, (out / AUTHORITY / REVOKED).read_bytes(), machine, members, None)
+        _record_serials(out / AUTHORITY, machine.name, files)
+        for file, content in files.items():
             atomic.put(out / machine.name, file, content)
+
+
+def revoke(out: Path, name: str) -> bool:
+    """Revoke all certificates that were ever issued to a machine, and rename its bundle. Update the list in the other
+    bundles, and return whether it has grown. Can be repeated. Raises UsageError and OSError.
+    """
+    try:
+        serials = [int(each, 16) for each in (out / AUTHORITY / f"{check_name(name)}.serials").read_bytes().split()]
+    except (FileNotFoundError, ValueError) as error:
+        raise UsageError(
+            f"{out / AUTHORITY} has no valid record of certificates for {name}. Nothing was revoked. Pass the name of "
+            "the machine's bundle, and use the latest backup of that directory."
+        ) from error
+    earlier = (out / AUTHORITY / REVOKED).read_bytes()
+    revoked = certificates.revoke(_read_authority(out), serials, earlier)
+    for directory in (out / AUTHORITY, *(script.parent for script in out.glob(f"*/{SCRIPT}"))):
+        atomic.put(directory, REVOKED, revoked)
+    if (out / name).exists():
+        (out / name).rename(tempfile.mkdtemp(prefix=f"{name}.revoked.", dir=out))
+    return revoked != earlier
+
+
+def _record_serials(directory: Path, name: str, bundle: Mapping[str, bytes]) -> None:
+    """Call this before a bundle can be used, so that each certificate can be revoked."""
+    path = directory / f"{name}.serials"
+    issued = (bundle[file] for file in (CLIENT_CERTIFICATE, "member.crt") if file in bundle)
+    lines = b"".join(b"%x\n" % certificates.serial_of(each) for each in issued)
+    atomic.put(directory, path.name, (path.read_bytes() if path.exists() else b"") + lines)
 
 
 def _read_authority(out: Path) -> certificates.Credential:
@@ -118,7 +154,7 @@ def _read_authority(out: Path) -> certificates.Credential:
 
 
 def _bundle(
-    authority: certificates.Credential, machine: Machine, members: Sequence[Machine], token: str | None
+    authority: certificates.Credential, revoked: bytes, machine: Machine, members: Sequence[Machine], token: str | None
 ) -> dict[str, bytes]:
     client = certificates.issue(authority, machine.name)
     files = {CA_CERTIFICATE: authority.certificate, CLIENT_CERTIFICATE: client.certificate, CLIENT_KEY: client.key}
@@ -137,6 +173,7 @@ def _bundle(
     return files | {
         "member.crt": member.certificate,
         "member.key": member.key,
+        REVOKED: revoked,
         "etcd.env": "".join(f"ETCD_{name}={value}\n" for name, value in settings.items()).encode(),
         SCRIPT: resources.files("checkpointd.admin.cluster").joinpath(f"{SCRIPT}.sh").read_bytes(),
         **({BOOTSTRAP_FILE: f"{token}\n".encode()} if token else {}),

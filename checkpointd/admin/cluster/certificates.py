@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -73,6 +73,29 @@ def issue(authority: Credential, name: str, addresses: Sequence[str] = ()) -> Cr
         names = [_alternative_name(address) for address in dict.fromkeys(addresses)]
         builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
     return _credential(builder.sign(issuer_key, hashes.SHA256()), key)
+
+
+def serial_of(certificate: bytes) -> int:
+    return x509.load_pem_x509_certificate(certificate).serial_number
+
+
+def revoke(authority: Credential, serials: Iterable[int], earlier: bytes | None = None) -> bytes:
+    """Return a revocation list with these serial numbers and those of an `earlier` list, which is returned if it has
+    them all. Lists are DER, because etcd 3.6 reads no other format. Raises UsageError if an argument is invalid.
+    """
+    issuer, key = _load(authority)
+    try:
+        old = set() if earlier is None else {each.serial_number for each in x509.load_der_x509_crl(earlier)}
+    except ValueError as error:
+        raise UsageError("The CA's revocation list is corrupt. Copy it from /etc/etcd/checkpointd.") from error
+    if (revoked := old.union(serials)) == old and earlier:
+        return earlier
+    builder = x509.CertificateRevocationListBuilder().issuer_name(issuer.subject)
+    builder = builder.last_update(_VALID_FROM).next_update(datetime.now(UTC) + LIFETIME)
+    for serial in sorted(revoked):
+        entry = x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(_VALID_FROM)
+        builder = builder.add_revoked_certificate(entry.build())
+    return builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.DER)
 
 
 _PUBLIC: Final = (serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)

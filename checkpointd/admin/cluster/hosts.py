@@ -2,7 +2,7 @@
 
 Each change is one transaction, conditional on all that was checked. A compare-and-swap is conditional on the hosts that
 it names (store.py), so a removed host can become neither an owner nor a standby. `join --replace` removes the old
-host too, and uses a new key. The old machine is thus harmless if it returns.
+host too, and uses a new key. The old machine is thus harmless if it returns. Unlike `leave`, a removal is final.
 """
 
 from __future__ import annotations
@@ -23,7 +23,13 @@ from uuid import uuid4
 from checkpointd.cluster import etcd, store
 from checkpointd.cluster.agent import heartbeat
 from checkpointd.cluster.etcd import EtcdClient, EtcdError
-from checkpointd.cluster.membership import CLIENT_FILES, CorruptMembershipError, Membership, directory_of
+from checkpointd.cluster.membership import (
+    CA_CERTIFICATE,
+    CLIENT_FILES,
+    CorruptMembershipError,
+    Membership,
+    directory_of,
+)
 from checkpointd.cluster.store import ClusterStore
 from checkpointd.cluster.summary import owner_replaced
 from checkpointd.daemon.config import AGENT_PORT, BULK_PORT, CONTROL_PORT
@@ -103,9 +109,10 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
             if earlier and (problem := store.foreign_problem(snapshot, earlier)):
                 raise EtcdError(problem)
             if earlier and store.restore_problem(snapshot, earlier.cluster_id):
+                _announce(client, snapshot, earlier, files)
                 return _install(replace(earlier, endpoints=request.endpoints), files), (
-                    "This etcd was restored or rebuilt, so only its URLs and certificates were stored. Do the same on "
-                    "the other hosts, then run `checkpointd cluster rebuild` on one."
+                    "This etcd was restored or rebuilt, and its URLs and certificates were stored. Do the same on all "
+                    "other hosts, then run `checkpointd cluster rebuild` on one."
                 )
             if snapshot.values and (problem := store.restore_problem(snapshot, snapshot.cluster_id)):
                 raise EtcdError(problem)
@@ -116,7 +123,7 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
                 name = old.name
             if old and not request.replace:
                 _require_same_host(old, name, snapshot)
-            host = replace(_entry(request, name, key, old), fingerprint=fingerprint)
+            host = replace(_entry(request, name, key, old or _last_entry(earlier)), fingerprint=fingerprint)
             _require_unique(host, [each for each in state.hosts.values() if each is not old])
             if old and request.replace:
                 _require_down(client, old, timeout_factor)
@@ -153,6 +160,21 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
     return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), with the address {','.join(host.addresses)}."
 
 
+def _last_entry(membership: Membership | None) -> Host | None:
+    """Return this host's entry in its copy of etcd."""
+    return copy.hosts.get(membership.host) if membership and (copy := store.read_copy(membership)) else None
+
+
+def _announce(client: EtcdClient, snapshot: store.Snapshot, membership: Membership, files: Mapping[str, bytes]) -> None:
+    """Prove to `cluster rebuild` that this host has a certificate for the new etcd."""
+    values = {entry.id: codec.dumps(entry)} if (entry := _last_entry(membership)) else {}
+    former = membership.directory / CA_CERTIFICATE
+    if files and not (former.exists() and former.read_bytes() == files[CA_CERTIFICATE]):
+        values[store.NEW_CA] = b""
+    changes = [etcd.put(store.joined_key(snapshot.cluster_id, name), value) for name, value in values.items()]
+    store.write(client, snapshot.cluster_id, (), changes)
+
+
 def _named(state: ClusterState, name: str) -> Host:
     for host in state.hosts.values():
         if host.name == name:
@@ -162,13 +184,12 @@ def _named(state: ClusterState, name: str) -> Host:
 
 
 def _own_entry(state: ClusterState, key: str, fingerprint: Fingerprint) -> Host | None:
-    """Return the entry with this host's key. Raises ClusterError if it is another machine's, or was replaced."""
-    for host in state.hosts.values():
-        if host_id(key) in host.replaces:
-            raise ClusterError(
-                f"This host has a former key of {host.name}, which was replaced. Nothing was changed. Run `checkpointd "
-                "cluster leave` if it was a member, and `checkpointd keys renew --force`. Then join with a new name."
-            )
+    """Return the entry with this host's key. Raises ClusterError if it is another machine's, or was removed."""
+    if host_id(key) in state.removed:
+        raise ClusterError(
+            "This host's key was removed from the cluster, which is final. Nothing was changed. Run `checkpointd "
+            "cluster leave` and `checkpointd keys renew --force`, then repeat this command."
+        )
     entry = state.hosts.get(host_id(key))
     if entry and entry.fingerprint and (difference := entry.fingerprint.difference(fingerprint)):
         raise ClusterError(
@@ -300,7 +321,7 @@ def _publish(client: EtcdClient, snapshot: store.Snapshot, identity: Identity, h
     key, values = store.host_key(host.id), snapshot.values
     old = store.decode(Host, key, values)
     changes = [etcd.put(key, store.updated(values[key], old, host) if old else codec.dumps(host))]
-    changes += [etcd.delete(store.host_key(each)) for each in host.replaces]
+    changes += store.removal(host.replaces[-1]) if host.replaces else []
     if not values:
         changes.append(etcd.put(store.IDENTITY, codec.dumps(identity)))
     conditions = [
@@ -361,7 +382,7 @@ def withdraw(cluster: ClusterStore) -> bool:
         return False
     if heartbeat.is_foreign(cluster.heartbeat(), machine_boot()):
         raise ClusterError(f"Nothing was changed. {heartbeat.HEARTBEAT_HELD}")
-    _delete(cluster, membership.host, check)
+    _delete(cluster, [etcd.delete(store.host_key(membership.host))], check)
     return True
 
 
@@ -377,19 +398,19 @@ def leave(membership: Membership, run_dir: Path, *, was_member: bool) -> None:
         permits.update(records, run_dir, record.uuid, change)
     keys = KeyStore(membership.state_dir / "keys")
     keys.set_cluster_keys({})
-    if membership.clone_problem():
+    if membership.clone_problem() or membership.host in membership.removed_hosts():
         keys.renew()
     membership.delete()
 
 
-def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> bool:
+def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool], *, force: bool = False) -> bool:
     """Take another host out of the cluster, and return whether it was a member. `is_up` returns whether its agent
-    replies. Raises a CheckpointdError.
+    replies. `force`: whatever its roles, and also in a frozen cluster. Raises a CheckpointdError.
     """
     if name == cluster.membership.name:
         raise UsageError(f"{name} is this host. Run `checkpointd cluster leave`.")
     known = cluster.read()
-    if known.frozen:
+    if known.frozen and not force:
         raise EtcdError(known.frozen)
     if all(host.name != name for host in known.hosts.values()):
         return False
@@ -398,11 +419,14 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool]) -> b
     def check(state: ClusterState) -> None:
         _require_no_role(state, host.id, name, is_up=lambda: host.id in state.heartbeats or is_up(host))
 
-    _delete(cluster, host.id, check)
+    if force:
+        cluster.remove_host(host.id)
+    else:
+        _delete(cluster, store.removal(host.id), check)
     return True
 
 
-def _delete(cluster: ClusterStore, host: HostId, check: Callable[[ClusterState], None]) -> None:
+def _delete(cluster: ClusterStore, changes: Sequence[etcd.Clause], check: Callable[[ClusterState], None]) -> None:
     """Delete a host unless `check` raises, provided that no guest has changed since the state that it has checked."""
     while True:
         if frozen := cluster.read().frozen:
@@ -410,7 +434,7 @@ def _delete(cluster: ClusterStore, host: HostId, check: Callable[[ClusterState],
         snapshot = store.read_snapshot(cluster.client, cluster.membership.cluster_id)
         check(store.decode_state(snapshot.values))
         conditions = [etcd.unmodified(store.GUESTS, snapshot.revision), etcd.equals(store.FROZEN, None)]
-        if store.write(cluster.client, snapshot.cluster_id, conditions, [etcd.delete(store.host_key(host))]).succeeded:
+        if store.write(cluster.client, snapshot.cluster_id, conditions, changes).succeeded:
             return
 
 

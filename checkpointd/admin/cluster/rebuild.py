@@ -5,12 +5,13 @@ the latest record that any host reports is current, provided that both hosts tha
 which that cannot be shown stays frozen.
 
 The records in a restored etcd are no evidence: a compare-and-swap that has reached it may have lost in the former etcd.
+Nor are its hosts, which may have been removed since.
 """
 
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -35,6 +36,7 @@ class Evidence:
 
     reports: Mapping[HostId, HostReport]  # of the hosts that have replied
     copies: Mapping[HostId, ClusterState]  # their copies of etcd
+    own: HostId  # the host that runs the command
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,31 +52,48 @@ class Plan:
 
     hosts: Mapping[HostId, Host]
     guests: Mapping[str, GuestPlan]  # by UUID; other guests are not changed
+    removed: frozenset[HostId] = frozenset()
+    omitted: tuple[str, ...] = ()  # the names of former hosts that were not removed, and have to join again
 
 
 # -------------------------------------------------------------------- the decision, which is pure
 
 
-def plan(found: ClusterState, evidence: Evidence, *, restored: bool) -> Plan:
+def plan(
+    found: ClusterState, evidence: Evidence, *, restored: bool, admitted: Mapping[HostId, Host] | None = None
+) -> Plan:
     """Decide what to write. `found`: the content of etcd. Unless it was `restored`, it is trusted, and only frozen
-    guests and overrides are decided.
+    guests and overrides are decided. `admitted`: the only possible hosts; None: the copies decide.
     """
-    hosts = _hosts(found, evidence) if restored else found.hosts
+    hosts = _hosts(found, evidence, admitted) if restored else found.hosts
     reports = {host: report for host, report in evidence.reports.items() if host in hosts}
+    copies = {host: copy for host, copy in evidence.copies.items() if host in hosts}
+    states = (found, *copies.values())
+    removed = frozenset(host for state in states for host in state.removed)
+    known = {id_: host.name for state in states for id_, host in state.hosts.items()}
     uuids = {*found.guests, *found.frozen_guests}
     uuids.update(uuid for report in reports.values() for uuid, guest in report.guests.items() if guest.stored)
     if restored:
-        uuids.update(uuid for copy in evidence.copies.values() for uuid in copy.guests)
-    decisions = [_Decision(uuid, found, replace(evidence, reports=reports), hosts, restored) for uuid in sorted(uuids)]
-    return Plan(hosts, {each.uuid: each.decide() for each in decisions if each.is_needed()})
+        uuids.update(uuid for copy in copies.values() for uuid in copy.guests)
+    found, evidence = found.without(removed), replace(evidence, reports=reports, copies=copies)
+    decisions = [_Decision(uuid, found, evidence, known, restored) for uuid in sorted(uuids)]
+    omitted = tuple(sorted(known[id_] for id_ in known.keys() - hosts.keys() - removed))
+    return Plan(hosts, {each.uuid: each.decide() for each in decisions if each.is_needed()}, removed, omitted)
 
 
-def _hosts(found: ClusterState, evidence: Evidence) -> dict[HostId, Host]:
-    """Return the hosts. One that is only in the backup, and has not replied, was removed after the backup."""
-    hosts = {key: host for key, host in found.hosts.items() if key in evidence.reports}
-    for copy in evidence.copies.values():
-        hosts |= copy.hosts
-    hosts |= {key: copy.hosts[key] for key, copy in evidence.copies.items() if key in copy.hosts}
+def _hosts(found: ClusterState, evidence: Evidence, admitted: Mapping[HostId, Host] | None) -> dict[HostId, Host]:
+    """Return the admitted hosts, or else those in this host's copy, in their copies, and so on. A host is skipped if
+    any copy has its removal, so it can name neither itself nor another.
+    """
+    copies = evidence.copies
+    removed = {host for state in (found, *copies.values()) for host in state.removed}
+    hosts: dict[HostId, Host] = {}
+    pending = list((copies[evidence.own].hosts if admitted is None else admitted).values())
+    while pending:
+        if (host := pending.pop(0)).id not in {*hosts, *removed}:
+            named = copies[host.id].hosts if host.id in copies else {}
+            hosts[host.id] = next((each for each in named.values() if each.key == host.key), host)
+            pending += named.values() if admitted is None else ()
     names = {host.name for key, host in hosts.items() if key in evidence.reports}  # of reinstalled hosts, too
     return {key: host for key, host in hosts.items() if key in evidence.reports or host.name not in names}
 
@@ -83,9 +102,9 @@ class _Decision:
     """The plan for one guest."""
 
     def __init__(
-        self, uuid: str, found: ClusterState, evidence: Evidence, hosts: Mapping[HostId, Host], restored: bool
+        self, uuid: str, found: ClusterState, evidence: Evidence, names: Mapping[HostId, str], restored: bool
     ) -> None:
-        self.uuid, self._found, self._hosts, self._restored = uuid, found, hosts, restored
+        self.uuid, self._found, self._host_names, self._restored = uuid, found, names, restored
         self._up = evidence.reports.keys()
         self._in_etcd = found.guests.get(uuid)
         self._copies = {host: copy.guests[uuid] for host, copy in evidence.copies.items() if uuid in copy.guests}
@@ -140,7 +159,7 @@ class _Decision:
     def _parties(self, record: TermRecord) -> set[HostId]:
         """Return the hosts that may have adopted a successor of `record` as its owner."""
         parties = {record.owner}
-        if record.standby and record.standby in self._hosts:  # a removed host could not change the record
+        if record.standby and record.standby not in self._found.removed:  # a removed host could not change the record
             parties.add(record.standby)
         owner = self._reports.get(record.owner)
         if record.previous and owner and owner.never_ran and self._has_intent(record.owner, record):
@@ -196,15 +215,15 @@ class _Decision:
         return GuestSpec(info=info) if info else None
 
     def _names(self, hosts: Iterable[HostId]) -> str:
-        return " and ".join(sorted(self._hosts[host].name if host in self._hosts else host for host in hosts))
+        return " and ".join(sorted(self._host_names.get(host, host) for host in hosts))
 
 
 def _unverified(name: str, hosts: str) -> Problem:
     return Problem(
         "rebuild-incomplete",
         f"The owner of {name} is unknown without the records of {hosts}, so it cannot change.",
-        f"Start the agent on {hosts}. {_RETRY} If a host or its state is lost for good, run `checkpointd failover "
-        f"{shlex.quote(name)} --force` on the host that has the current copy.",
+        f"Start the agent on {hosts}, and join it if it is no member. {_RETRY} If a host or its state is lost for "
+        f"good, run `checkpointd failover {shlex.quote(name)} --force` on the host that has the current copy.",
     )
 
 
@@ -228,13 +247,21 @@ def _no_spec(uuid: str) -> Problem:
 # -------------------------------------------------------------------- the driver
 
 
-def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float | None = None) -> Evidence:
-    """Query these hosts, and all further ones that their copies name."""
+def gather(
+    client: rpc.RpcClient,
+    own: HostId,
+    hosts: Iterable[Host],
+    is_eligible: Callable[[HostId], bool],
+    timeout: float | None,
+) -> Evidence:
+    """Query these hosts, and all further ones that their copies name, provided that they are eligible."""
     reports: dict[HostId, HostReport] = {}
     copies: dict[HostId, ClusterState] = {}
     asked: set[Host] = set()
     pending = list(hosts)
-    while batch := {host.id: host for host in pending if host not in asked and host.id not in reports}:
+    while batch := {
+        host.id: host for host in pending if host not in asked and host.id not in reports and is_eligible(host.id)
+    }:
         asked.update(batch.values())
         replied = rpc.fetch_reports(client, batch.values(), timeout)
         for host, reply in client.call_all([batch[host] for host in replied], requests.CachedState(), timeout).items():
@@ -242,7 +269,14 @@ def gather(client: rpc.RpcClient, hosts: Iterable[Host], timeout: float | None =
                 copies[host] = reply or ClusterState()
                 reports[host] = replied[host]
                 pending += copies[host].hosts.values()
-    return Evidence(reports=reports, copies=copies)
+    return Evidence(reports=reports, copies=copies, own=own)
+
+
+def _admitted(snapshot: store.Snapshot) -> dict[HostId, Host] | None:
+    """Return the hosts that have joined a restored etcd, if it has a new CA: it may serve to expel the others."""
+    prefix, values = store.joined_key(snapshot.cluster_id, ""), snapshot.values
+    joined = (store.decode(Host, key, values) for key in values if key.startswith(prefix) and values[key])
+    return {host.id: host for host in joined if host} if prefix + store.NEW_CA in values else None
 
 
 def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None = None) -> Plan | None:
@@ -264,12 +298,25 @@ def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None 
     restored = not consistent or found.frozen is not None or (untrusted and membership.host not in found.hosts)
 
     own = cluster.cached() or ClusterState()
-    evidence = gather(client, [*found.hosts.values(), *own.hosts.values()], timeout)
+    found, admitted = found.without(own.removed), None if consistent else _admitted(snapshot)
+    if consistent and not found.frozen:  # an old copy adds only its own host
+        admitted = {id_: host for id_, host in own.hosts.items() if id_ == membership.host} | dict(found.hosts)
+
+    def is_eligible(host: HostId) -> bool:
+        return host == membership.host or (host not in found.removed and (admitted is None or host in admitted))
+
+    hosts = [*(admitted or {}).values(), *(own.hosts or found.hosts).values()]
+    evidence = gather(client, membership.host, hosts, is_eligible, timeout)
     if membership.host not in evidence.reports:
         raise ClusterError(
             "This host's agent does not reply. Nothing was changed. Start checkpointd.service, and retry."
         )
-    result = plan(found, evidence, restored=restored)
+    result = plan(found, evidence, restored=restored, admitted=admitted)
+    if membership.host not in result.hosts:
+        raise ClusterError(
+            "This host was removed, or has not joined the new etcd. Nothing was changed. Run this command on another "
+            "host, or `checkpointd cluster join` here."
+        )
     if not (restored or untrusted or result.guests):
         return None
 
@@ -280,11 +327,14 @@ def rebuild(cluster: ClusterStore, client: rpc.RpcClient, timeout: float | None 
             snapshot,
             {key: value for key, value in values.items() if value} | {store.frozen_key(uuid): guest.frozen},
         )
-    for host in {*found.hosts, *result.hosts} if restored else ():
+    for host in result.removed:
+        store.write(cluster.client, snapshot.cluster_id, (), store.removal(host))
+    for host in {*found.hosts, *result.hosts} - result.removed if restored else ():
         _write(cluster, snapshot, {store.host_key(host): result.hosts.get(host)})
     earlier = {membership.cluster_id, *((identity.cluster_id, *identity.predecessors) if identity else ())}
     identity = Identity(snapshot.cluster_id, tuple(sorted(earlier - {snapshot.cluster_id})), membership.cluster_uuid)
     _write(cluster, snapshot, {store.IDENTITY: identity, store.FROZEN: None})
+    store.write(cluster.client, snapshot.cluster_id, (), [etcd.delete(store.JOINED)])
     cluster.read()  # pins the new ID here; each agent does so at its next read
     client.call_all([host for host in result.hosts.values() if host.id in evidence.reports], requests.Wake(), timeout)
     return result

@@ -5,7 +5,7 @@
 #   sh setup-etcd                      the first start; or a further member, after `etcdctl member add`
 #   sh setup-etcd --in-place-of NAME   remove the lost member NAME from etcd, and add this one
 #   sh setup-etcd --restore FILE       replace the member's data by a backup from `etcdctl snapshot save`
-#   sh setup-etcd --renew              install renewed certificates, and restart the member
+#   sh setup-etcd --renew              install the certificates and the revocation list, and restart the member
 #
 # Add --replace if etcd.service is already in use on this machine.
 # No data is deleted. DESTDIR is prepended to all paths.
@@ -113,8 +113,25 @@ take_place() {
     is_added || change_members add "$(setting NAME)" --peer-urls="$peer"
 }
 
+# Fails if the bundle's revocation list is invalid, or would make a revoked certificate of the same CA valid again.
+check_revocations() {
+    if ! [ -e "$config/revoked.crl" ] || cmp -s "$config/revoked.crl" "$bundle/revoked.crl"; then
+        return 0
+    fi
+    command -v openssl >/dev/null || fail "openssl is not installed. Run \`apt install openssl\`."
+    offered=$(openssl crl -inform DER -noout -text -in "$bundle/revoked.crl") ||
+        fail "$bundle/revoked.crl is invalid. Nothing was changed. Copy it from the CA's directory."
+    installed=$(openssl crl -inform DER -noout -text -in "$config/revoked.crl") || return 0
+    [ "$(echo "$installed" | grep Issuer:)" = "$(echo "$offered" | grep Issuer:)" ] || return 0
+    for serial in $(echo "$installed" | sed -n 's/^ *Serial Number: //p'); do
+        echo "$offered" | grep -qw "$serial" ||
+            fail "This bundle would make a revoked certificate valid again. Nothing was changed. Copy" \
+                "$config/revoked.crl to the bundle and to the CA's directory, and repeat any later --revoke."
+    done
+}
+
 install_certificates() {
-    install -m 644 "$bundle/ca.crt" "$bundle/member.crt" "$bundle/client.crt" "$config"
+    install -m 644 "$bundle/ca.crt" "$bundle/member.crt" "$bundle/client.crt" "$bundle/revoked.crl" "$config"
     install -m 600 "$bundle/member.key" "$bundle/client.key" "$config"
     chown etcd "$config/member.key"
 }
@@ -125,6 +142,9 @@ configure() {
         cat "$bundle/etcd.env"
         echo "ETCD_DATA_DIR=$data"
         echo ETCD_AUTO_COMPACTION_RETENTION=24h
+        echo "ETCD_CLIENT_CRL_FILE=$config/revoked.crl"
+        echo "ETCD_PEER_CRL_FILE=$config/revoked.crl"
+        echo ETCD_PEER_CERT_ALLOWED_HOSTNAME=127.0.0.1 # each member's certificate has this address, and no client's
         for side in '' PEER_; do
             echo "ETCD_${side}CLIENT_CERT_AUTH=true"
             echo "ETCD_${side}TRUSTED_CA_FILE=$config/ca.crt"
@@ -150,9 +170,10 @@ if command -v ip >/dev/null && ! ip route get "$address" 2>/dev/null | grep -q '
     fail "This bundle is for $(setting NAME) at $address, and this machine does not have that address. Nothing was" \
         "changed. Run the script of this machine's bundle."
 fi
+check_revocations
 if [ "$*" = --renew ]; then
     has_data || fail "This machine has no member yet. Nothing was changed. Omit --renew."
-    systemctl stop etcd # it reads the CA's certificate only at its start
+    systemctl stop etcd # it reads the CA's certificate only at its start, and the list only for new connections
     install_certificates
     systemctl start etcd
     tries=10 # of up to 5 s each; the next member must not be stopped before this one is back

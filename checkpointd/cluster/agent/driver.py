@@ -38,7 +38,7 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.ha import requests
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.schema import ClusterState, Desired, Host
-from checkpointd.ha.term import HostId, TermRecord
+from checkpointd.ha.term import HostId, TermRecord, host_id
 from checkpointd.util import codec
 from checkpointd.util.clock import Clock
 from checkpointd.util.closing import Closing
@@ -162,7 +162,7 @@ class Agent(Closing):
         self._expiries: Mapping[str, int] = {}  # see HostReport.certificates
         self._edited: Mapping[str, Problem] = {}  # see HostReport.edited_files
         self._denied: Mapping[str, Problem] = {}  # by UUID: why the allow-lists would refuse its next boot here
-        self._trusted: Mapping[HostId, Host] | None = None  # the hosts whose keys are in the key directory
+        self._trusted: object = None  # the hosts and the removals that the key directory reflects
 
         self._etcd = Poller("etcd", self._read, self._fail)
         self._lease = Poller("lease", self._keep_alive, self._fail)
@@ -270,7 +270,6 @@ class Agent(Closing):
 
     def run(self, wakeups: WakeListener) -> None:
         """Reconcile until stop(), or until this host has left the cluster."""
-        self._trust(self._cache.state.hosts)
         self._update_peers()
         self._etcd.start()
         self._lease.start()
@@ -396,6 +395,7 @@ class Agent(Closing):
             certificates=self._expiries,
             edited_files=self._edited,
             peers=tuple(sorted(self._reports)),
+            removed=self._cache.state.removed,
             etcd_problem=self._etcd_problem,
             etcd_members=self._recent_members,
             addresses=self._addresses,
@@ -446,10 +446,10 @@ class Agent(Closing):
             if conflict is Conflict.CONFIRMED and not (self._options.run_dir / _STARTED).exists():
                 self._exit_as_clone()
             state, problem = None, HEARTBEAT_HELD
+        self._trust(state)  # before the agent adopts a record that names a new host
         if state is None:
             self._post(self._on_read, began, None, problem)
             return ETCD_RETRY
-        self._trust(state.hosts)  # before the agent adopts a record that names a new host
         if self._end_shutdown_drain(state):
             return 0
         self._post(self._on_read, began, state, problem)
@@ -512,18 +512,26 @@ class Agent(Closing):
     def _on_expiries(self, found: Mapping[str, int]) -> None:
         self._expiries = {**self._expiries, **found}
 
-    def _trust(self, hosts: Mapping[HostId, Host]) -> None:
-        """Have this agent and the secondary accept these hosts."""
-        if hosts == self._trusted:
+    def _trust(self, state: ClusterState | None) -> None:
+        """Have this host's daemons accept only the hosts of the cluster. `state`: from etcd; None: the read has failed.
+
+        This host may have missed a removal, so it serves no peer before its first read. Without a current state it also
+        follows its peers. Their reports are not stored, because one may be from the removed host.
+        """
+        known = state or self._cache.state
+        reports = self._reports.values() if state is None or state.frozen else ()
+        hosts = known.without(host for report in reports for host in report.removed).hosts
+        if (hosts, known.removed) == self._trusted:
             return
         self._server.set_hosts(hosts.values())
         names = ((name, host) for id_, host in hosts.items() for name in (id_, *map(source_of, host.addresses)))
         try:
+            self._keys.remove_if(lambda key: host_id(key.decode()) in known.removed)  # trusted as part of a pair
             self._keys.set_cluster_keys({name: host.key.encode() for name, host in names if name})
         except KeyFileError as error:
             self._log_once("keys", f"This host cannot be the standby of a host that has joined recently. {error}")
         else:
-            self._trusted = hosts
+            self._trusted = hosts, known.removed
             self._log_once("keys", None)
 
     def _end_shutdown_drain(self, state: ClusterState) -> bool:
@@ -547,6 +555,8 @@ class Agent(Closing):
         self._listen((state or self._cache.state).hosts.get(self._host.id, self._host))
         if not problem and (self._etcd_problem or not self._recent_members):
             self._prober.wake()  # etcd is back
+        if not self._read_began:
+            self._notify(self._peers)  # their polls were denied until now
         self._etcd_problem, self._read_began = problem, began
         self._etcd_expires_ns = self._clock() + self._validity_ns
         if state is None:
@@ -752,7 +762,14 @@ class Agent(Closing):
 def _health_of(report: HostReport) -> object:
     """Return the part of a report whose change wakes every host, because an idle one polls too rarely."""
     protecting = {uuid for uuid, guest in report.guests.items() if guest.is_protecting}
-    return report.secondary_ready, bool(report.problem), report.etcd_members, report.addresses, protecting
+    return (
+        report.secondary_ready,
+        bool(report.problem),
+        report.etcd_members,
+        report.addresses,
+        report.removed,
+        protecting,
+    )
 
 
 def _options_of(state: ClusterState) -> dict[str, Mapping[str, str]]:

@@ -15,9 +15,10 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
-from checkpointd.cluster.membership import CLIENT_CERTIFICATE, CLIENT_KEY
+from checkpointd.cluster.membership import CLIENT_CERTIFICATE
 
 _ESTABLISHED, _LISTEN = "01", "0A"  # TCP_ESTABLISHED and TCP_LISTEN, as in /proc/net/tcp
+_MEMBER: Final = Path("/etc/etcd/checkpointd/member.crt")  # from setup-etcd, whose peer ports reject clients
 _STALLED: Final = 3  # consecutive retransmission timeouts, which take at least 1.4 s; one lost packet causes one
 
 
@@ -66,6 +67,7 @@ def _complete_handshake(connection: socket.socket, certificates: Path) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE  # no data is exchanged
     with suppress(OSError):
-        context.load_cert_chain(certificates / CLIENT_CERTIFICATE, certificates / CLIENT_KEY, password="")
+        own = _MEMBER if _MEMBER.exists() else certificates / CLIENT_CERTIFICATE
+        context.load_cert_chain(own, own.with_suffix(".key"), password="")
         with context.wrap_socket(connection) as secured:
             secured.unwrap()

@@ -848,6 +848,8 @@ class _GuestStep:
             return False
         if (learner.host, learner.term) != (spec.learner, self.record.term) or spec.desired is Desired.UNMANAGED:
             return True
+        if learner.host not in self.view.cluster.hosts:
+            return True
         if learner.state is LearnerState.FAILED and not self.in_term.learner_failed:
             self.in_term.learner_failed, name = True, self._name_of(learner.host)
             why = problems.standby_refused(name, learner.problem or problems.standby_lost(name))

@@ -7,15 +7,16 @@ import socket
 import struct
 from contextlib import suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import zmq
 
-from checkpointd.wire import versions
+from checkpointd.wire import server, versions
 from checkpointd.wire.frames import Header, Kind, pack
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import encode
-from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context
+from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context, receive_message
 from checkpointd.wire.zap import Authenticator
 from tests.support.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig
@@ -125,6 +126,21 @@ def test_newly_trusted_peer_connects_without_restart(rig: Rig, tmp_path: Path) -
     rig.secondary_keys.trust("new", keys.public)
     until(rig.secondary.beats, "heartbeats")
     assert link.problem is None
+
+
+def test_removed_key_is_ignored_on_established_connections(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
+    secondary, connections = rig.secondary, [rig.raw(traffic=each) for each in (CONTROL, BULK)]
+    for each in connections:
+        each.setsockopt(zmq.SNDTIMEO, int(LIMIT_S * 1000))
+        each.send(b"malformed")
+    until(lambda: len(secondary.errors) == 2, "both messages")
+    rig.secondary_keys.remove("alpha")
+    until(lambda: secondary.server.authenticator.withdrawn, "the next check of the keys")
+    monkeypatch.setattr(server, "receive_message", received := Mock(wraps=receive_message))
+    for each in connections:
+        each.send(b"malformed")
+    until(lambda: received.call_count == 2, "both messages")
+    assert secondary.on_its_thread(lambda: len(secondary.errors)) == 2
 
 
 HEAD = pack(Header(Kind.QUERY, SESSION, TERM, epoch=1))

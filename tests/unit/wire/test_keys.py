@@ -303,3 +303,19 @@ def test_key_store_permissive_umask_creates_private_directories(tmp_path: Path) 
         KeyStore(tmp_path / "state" / "keys").own()
     finally:
         os.umask(before)
+
+
+def test_key_is_withdrawn_only_if_all_its_files_are_removed_or_replaced(store: KeyStore, tmp_path: Path) -> None:
+    key = new_public()
+    store.trust("peer", key)
+    store.set_cluster_keys({"peer": key})
+    assert not store.withdrawn()
+    store.set_cluster_keys({})
+    (store.directory / "trusted/peer.key").write_text("damaged")
+    assert not store.withdrawn()
+    store.directory.rename(tmp_path / "unmounted")
+    assert not store.withdrawn()
+    store.trust("peer", new_public())
+    assert store.withdrawn() == {key}
+    store.trust("again", key)
+    assert not store.withdrawn()

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import signal
+import ssl
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, chdir, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import pytest
+from cryptography import x509
 
 from checkpointd.admin.cluster import certificates
 from checkpointd.admin.status import EXPIRY_WARNING
@@ -25,7 +30,9 @@ from checkpointd.cluster.membership import Membership
 from deploy.demos.cluster_rig import ClusterHost
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
+from tests.support import ROOT
 from tests.support.processes import TIMEOUT, send_signal, until
+from tests.support.rigs.etcd import store_of
 
 # Runs etcd with the environment file that the unit's drop-in names.
 SYSTEMCTL = """#!/bin/sh
@@ -219,6 +226,101 @@ def test_documented_replacement_of_a_lost_host_protects_its_guest(machines: Mach
         assert client.get("k").value == "only in memory"
 
 
+def connect(machines: Machines, member: str, port: int, credential: str) -> HTTPSConnection:
+    context, path = (
+        ssl.create_default_context(cafile=machines.directory / "out/ca/ca.crt"),
+        machines.directory / credential,
+    )
+    context.load_cert_chain(f"{path}.crt", f"{path}.key")
+    return HTTPSConnection(machines.address(member), port, timeout=TIMEOUT, context=context)
+
+
+def is_served(connection: HTTPSConnection) -> bool:
+    try:
+        connection.request("GET", "/version")
+        return b"etcdserver" in connection.getresponse().read()
+    except (ssl.SSLError, ConnectionError):
+        return False
+
+
+def follow_guide(machines: Machines, section: str, values: dict[str, str]) -> None:
+    """Run the commands of a section of the guide in home/NAME, with these replacements."""
+    text = (ROOT / "docs/guide/etcd.md").read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
+    values |= {"alpha": "a", "beta": "b", "gamma": "c", "delta": "d"}
+    values |= {f"192.0.2.{n}": machines.address(name) for n, name in enumerate("abcd", 1)}
+    text = re.sub("|".join(values), lambda match: values[match[0]], text)
+    for name, program, arguments in re.findall(r"^(\w)# +(\w+) (.*)", text, re.MULTILINE):
+        (home := machines.directory / "home" / name).mkdir(exist_ok=True)
+        if program == "checkpointd":
+            with chdir(home):
+                assert main([*arguments.split(), f"--state-dir={home}/state"]) == 0
+        else:
+            line = re.sub(r"scp (.*) (\w):", r"mkdir -p ../\2; cp \1 ../\2/", f"{program} {arguments}")
+            settings = f". {name}/etc/etcd/checkpointd/etcdctl.env;" if program == "etcdctl" else ""
+            until(partial(succeeds, machines, name, f"{settings} cd {home}; {line}"), line, 2 * TIMEOUT)
+
+
+def succeeds(machines: Machines, name: str, script: str) -> bool:
+    """A step may fail during an election, and can be repeated."""
+    result = machines.shell(name, script)
+    print(result.stderr)  # noqa: T201 - for the report of a failure
+    return result.returncode == 0 or "member not found" in result.stderr  # after a removal that has timed out
+
+
+@pytest.mark.slow
+def test_documented_expulsion_of_a_stolen_host(machines: Machines) -> None:
+    """c is a host and a member. It keeps running, has certificates from before a renewal, and adds the host spare."""
+    start_three(machines)
+    root = machines.directory
+
+    def urls(names: str) -> str:
+        return ",".join(f"https://{machines.address(name)}:2379" for name in names)
+
+    def join(name: str, bundle: str) -> int:
+        ports = (f"--{kind}-port={free_port()}" for kind in ("agent", "control", "bulk"))
+        paths = (f"--certificates={root / bundle}", f"--state-dir={root}/home/{name}/state")
+        return main(["cluster", "join", f"--etcd={urls('abc')}", f"--name={name}", *paths, *ports])
+
+    def served(members: str, port: int, *credentials: str) -> set[bool]:
+        with ExitStack() as stack:
+            opened = (connect(machines, name, port, each) for name in members for each in credentials)
+            return {is_served(stack.enter_context(closing(each))) for each in opened}
+
+    shutil.copytree(root / "out/c", root / "old")
+    assert machines.certificates("abc", "--renew") == 0
+    for bundle, copy in (("c", "new"), ("b", "home/b/b"), ("b", "stale")):
+        shutil.copytree(root / "out" / bundle, root / copy)
+    assert [join("a", "out/a"), join("b", "out/b"), join("c", "new"), join("spare", "old")] == [0] * 4
+    (root / "home/a/bundles").symlink_to(root / "out")
+    stolen = ("old/client", "new/client", "old/member", "new/member")
+    assert served("ab", 2379, *stolen) == served("ab", 2380, *stolen[2:]) == {True}
+    member = machines.request("c", "c", etcd.get("/key")).member_id
+
+    with closing(connect(machines, "b", 2379, "old/client")) as established:
+        assert is_served(established)
+        follow_guide(machines, "Expel a stolen host", {"ID": member, "URLS": urls("abd")})
+        assert not is_served(established)
+
+    machines.request("d", "d", etcd.get("/key"))
+    for options in ("--renew", "--restore backup"):
+        assert "valid again" in machines.shell("b", f"sh stale/setup-etcd {options}").stderr
+    assert served("abd", 2379, "out/a/client") == served("abd", 2380, "out/a/member") == {True}
+    assert served("abd", 2379, *stolen) == served("abd", 2380, *stolen, "out/a/client") == {False}
+    with EtcdClient([urls("a")], root / "new", timeout=TIMEOUT) as client, pytest.raises(EtcdError, match="revoked"):
+        client.transaction((), [etcd.get("/key")], cluster_id=None)
+    with store_of(Membership.require(root / "home/b/state")) as cluster:
+        assert [host.name for host in cluster.read().hosts.values()] == ["a", "b"]
+
+
+def test_revocation_list_only_grows_and_needs_a_known_name(machines: Machines) -> None:
+    machines.certificates("ab", "x")
+    assert [machines.certificates("", "--revoke", name) for name in ("typo", "ca", "../a")] == [2] * 3
+    for arguments in ("--revoke=b", "--revoke=x", "--revoke=x", "x", "--revoke=x"):
+        assert machines.certificates("", arguments) == 0
+    machines.certificates("a", "--renew")
+    assert len(x509.load_der_x509_crl((machines.directory / "out/a/revoked.crl").read_bytes())) == 4
+
+
 @pytest.mark.parametrize("used", ["etc/default/etcd", "etc/systemd/system/etcd.service.d/own.conf"])
 def test_setup_with_etcd_in_use_changes_nothing(machines: Machines, used: str) -> None:
     machines.certificates("a")
@@ -264,7 +366,7 @@ def test_certificates_again_changes_no_file_and_keeps_keys_private(machines: Mac
     out = machines.directory / "out"
     machines.certificates("ab")
     shutil.rmtree(out / "b")
-    before = {file: file.read_bytes() for file in out.glob("*/*")}
+    before = {file: file.read_bytes() for file in out.glob("*/*") if file.name != "b.serials"}
     assert machines.certificates("ab") == 0
     assert {file: file.read_bytes() for file in before} == before
     assert not (out / "b/token").exists()

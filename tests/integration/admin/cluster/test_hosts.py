@@ -230,6 +230,22 @@ def test_removed_dead_standby_cannot_fail_over_and_can_leave(site: Site) -> None
     assert site.run("beta", "leave")[0] == 0
 
 
+def test_removal_is_final(site: Site) -> None:
+    site.add_guest("beta", "alpha")
+    beta, before = site.hosts()["beta"].id, site.values()
+    assert "--revoke beta" in site.run("alpha", "remove", "beta", "--force")[1]
+    assert "key was removed" in site.join("beta")[1]
+    with site.store("alpha") as alpha:
+        key = store.host_key(beta)
+        undo = [etcd.put(key, before[key]), etcd.delete(store.REMOVED + beta), etcd.put(store.REMOVED + "../x", b"")]
+        store.write(alpha.client, alpha.membership.cluster_id, (), undo)
+        assert (beta in alpha.read().hosts, alpha.read().removed) == (False, (beta,))
+    assert "key was removed" in site.join("beta")[1]
+    assert site.run("beta", "leave", "--run-dir", str(site.directory / "run"))[0] == 0
+    assert site.join("beta")[0] == 0
+    assert site.hosts()["beta"].id != beta
+
+
 def test_remove_fails_if_host_wins_cas_after_check(site: Site) -> None:
     site.add_guest("alpha", "beta")
     with site.store("alpha") as alpha:
@@ -316,9 +332,9 @@ def test_replaced_host_that_returns_cannot_boot_or_join_and_its_standby_can_clai
         record = alpha.read().guests[UUID].record
         with pytest.raises(ClusterError, match="not a member"):
             alpha.compare_and_swap(UUID, record, record.next(old, None, Cause.BOOT))
+    assert "key was removed" in site.join("alpha")[1]
     assert site.run("alpha", "leave", "--run-dir", str(run_dir))[0] == 0
     assert records.load(UUID).copy is Copy.STALE
-    assert "former key of alpha" in site.join("alpha", "--name", "gamma")[1]
     with site.store("beta") as beta:
         claim = record.next(beta.membership.host, None, Cause.FAILOVER)
         assert beta.compare_and_swap(UUID, record, claim) == claim

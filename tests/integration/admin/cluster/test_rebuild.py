@@ -109,6 +109,53 @@ def test_rebuild_rebuilds_content_and_every_host_pins_new_id(
     )
 
 
+@pytest.mark.parametrize("fault", ["restored", "empty", "same ID"])
+@pytest.mark.parametrize("informed_is_up", [True, False])
+def test_rebuild_keeps_a_removed_host_out(
+    hosts: tuple[Member, Member], server: EtcdCluster, tmp_path: Path, fault: str, *, informed_is_up: bool
+) -> None:
+    """beta misses the removal of gamma, which keeps replying."""
+    alpha, beta = hosts
+    with ExitStack() as stack:
+        gamma = Member(server, tmp_path / "gamma", stack)
+        for each in (beta, gamma):
+            each.agent.set_hosts(each.store.read().hosts.values())
+        server.save_snapshot(tmp_path / "with-gamma")
+        assert alpha.run("cluster", "remove", "gamma") == 0
+        alpha.store.read()
+        server.rebuild(None if fault == "empty" else tmp_path / "with-gamma", same_id=fault == "same ID")
+        if fault == "same ID":
+            beta.store.freeze(Problem("etcd-restored", "As an agent would."))
+        if informed_is_up:
+            assert beta.run("cluster", "rebuild") == 0
+        else:
+            alpha.agent.close()
+            assert beta.run("cluster", "rebuild") == 1
+            assert gamma.host.id not in alpha.store.read().hosts  # its return
+        state = beta.store.read()
+        assert (state.hosts.keys(), state.removed) == ({alpha.host.id, beta.host.id}, (gamma.host.id,))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("from_backup", [False, True])
+def test_new_ca_keeps_only_the_hosts_that_have_joined(
+    hosts: tuple[Member, Member], tmp_path: Path, *, from_backup: bool
+) -> None:
+    alpha, beta = hosts
+    with etcd_cluster(tmp_path / "new", tls=True) as new:
+        if from_backup:
+            new.rebuild(tmp_path / "backup")
+        words = ("cluster", "join", "--etcd", new.endpoints, "--certificates", str(new.members[0].certificates))
+        assert alpha.run(*words) == 0
+        with store_of(Membership.require(alpha.directory)) as alpha.store:
+            assert alpha.run("cluster", "rebuild") == 1, "beta may have claimed the guest"
+            assert alpha.store.read().hosts.keys() == {alpha.host.id}
+            new.rebuild(tmp_path / "backup")
+            assert alpha.run("cluster", "rebuild") == 1
+            assert alpha.store.read().hosts.keys() == {alpha.host.id}
+            assert (beta.run(*words, "--control-port=4", "--bulk-port=5"), alpha.run("cluster", "rebuild")) == (0, 0)
+
+
 def test_guest_with_lost_standby_stays_frozen_until_override(
     hosts: tuple[Member, Member], server: EtcdCluster, tmp_path: Path
 ) -> None:

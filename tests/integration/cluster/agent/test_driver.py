@@ -205,13 +205,15 @@ def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: C
     until(lambda: beta.has_event("host-up"), "the return of alpha")
 
 
-def test_host_that_has_not_read_etcd_is_not_chosen(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_host_that_has_not_read_etcd_serves_no_peer(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     alpha, beta, gamma = cluster.members
     replies, probe = threading.Event(), beta.probe
     monkeypatch.setattr(beta, "probe", lambda: replies.wait() and probe())
     for member in cluster.members:
         member.start()
-    until(lambda: len(alpha.agent.status().peers) == 2, "both reports")
+    with RpcClient(alpha.keys.own()) as client, pytest.raises(ClusterError):  # alpha may have been removed
+        client.call(beta.host, requests.CachedState(), TIMEOUT)
+    until(lambda: "gamma" in alpha.agent.status().peers, "gamma's report")
     assert alpha.wait_protected(alpha.protect(1)).standby == gamma.host.id
     assert not alpha.is_ready()
     replies.set()
@@ -417,6 +419,24 @@ def test_removed_host_exits_and_loses_trust(cluster: Cluster) -> None:
     if not beta.running.done():
         beta.call(requests.Wake())
     until(beta.running.done, "the agent's exit")
+
+
+def test_host_that_missed_a_removal_follows_its_peers(cluster: Cluster) -> None:
+    alpha, beta, gamma = cluster.start()
+    key = gamma.keys.own().public
+    alpha.keys.trust("former-pair", key)
+    gamma.stop()
+    beta.isolated = True
+    beta.call(requests.Wake())
+    until(lambda: not beta.agent.status().quorum, "the loss of etcd")
+    with RpcClient(gamma.keys.own()) as client:
+        client.call(beta.host, requests.CachedState(), TIMEOUT)
+        alpha.store.remove_host(gamma.host.id)
+        alpha.call(requests.Wake())
+        until(lambda: all(key not in each.keys.accepted(print) for each in (alpha, beta)), "the removal")
+        with pytest.raises(ClusterError):
+            client.call(beta.host, requests.CachedState(), TIMEOUT)
+    assert beta.store.membership.removed_hosts() == set(), "a peer's report is not final"
 
 
 def test_etcd_full_counts_as_no_quorum_and_standby_does_not_claim(cluster: Cluster) -> None:

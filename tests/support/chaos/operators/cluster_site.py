@@ -18,6 +18,7 @@ from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
 ETCD_ADDRESS = "10.77.0.100"
 RESYNC_VISIBLE = 1.0  # s from the secondary's admission of a session until its status shows that
 UNMANAGED = "the guest is not in the cluster"
+REJOIN = "join again"  # in Site.undo
 
 
 class ClusterSite(Site):
@@ -39,8 +40,11 @@ class ClusterSite(Site):
         if self._credentials:  # of an earlier installation
             self._etcd.rebuild()
         for host in self.machines:
-            names = ("--name", host.name, "--address", host.link, "--certificates", str(self._bundles / host.name))
-            self.command(host, "cluster", "join", "--etcd", self._etcd.endpoints, *names, "--no-start")
+            self.command(host, *self._join(host))
+
+    def _join(self, host: Machine) -> tuple[str, ...]:
+        names = ("--name", host.name, "--address", host.link, "--certificates", str(self._bundles / host.name))
+        return "cluster", "join", "--etcd", self._etcd.endpoints, *names, "--no-start"
 
     def namespace(self, host: Machine) -> str:
         return host.name
@@ -109,10 +113,23 @@ class ClusterSite(Site):
         shutil.copytree(self._bundles, self._renewed, dirs_exist_ok=True)
         self.call(host, *words)
 
-    def remove_peer(self, host: Machine, words: Sequence[str], undo: str) -> None:
+    def remove_peer(self, host: Machine, words: Sequence[str]) -> None:
+        if "--force" in words and not self.is_protected(host):
+            return  # the peer may have the only copy
         self.tamper(self.other(host), "cluster remove")
-        self.undo.append((self.other(host), undo))
+        self.undo.append((self.other(host), REJOIN))
         self.call(host, *words)
+
+    def _undo(self, host: Machine, line: str) -> bool:
+        """A removed host joins with a new key, which is backed up."""
+        if line != REJOIN:
+            return super()._undo(host, line)
+        code, text = self.call(host, *self._join(host))
+        if "was removed" in text and not self.call(host, "cluster", "leave")[0]:
+            code, _ = self.call(host, *self._join(host))
+            if not code:
+                self._credentials[host] = {path: path.read_bytes() for path in self._credentials[host]}
+        return not code
 
     def replace_member(self, host: Machine, words: Sequence[str]) -> None:
         """Reboot a host without its agent, and let it take its own place. The new credentials are backed up."""

@@ -48,6 +48,7 @@ def decide(
     evidence = Evidence(
         reports={host.id: HostReport(guests={UUID: report}) for host, report in reports.items()},
         copies={host.id: state(copy) for host in reports},
+        own=next(iter(reports)).id,
     )
     return rebuild.plan(found, evidence, restored=restored).guests.get(UUID)
 
@@ -129,7 +130,18 @@ def test_plan_without_any_spec_uses_running_domain_or_freezes() -> None:
 def test_plan_takes_specs_and_hosts_from_copies() -> None:
     stopped, new = replace(SPEC, desired=Desired.STOPPED, change=Change(SPEC.info, A.id)), example_host("delta", 4)
     copy = ClusterState(hosts={A.id: A, new.id: new}, guests={UUID: Guest(replace(stopped, move_to=B.id), ALONE)})
-    evidence = Evidence(reports={A.id: HostReport()}, copies={A.id: copy})
+    evidence = Evidence(reports={A.id: HostReport()}, copies={A.id: copy}, own=A.id)
     assert rebuild.plan(state(BACKUP), evidence, restored=True) == rebuild.Plan(
-        copy.hosts, {UUID: GuestPlan(stopped, ALONE)}
+        copy.hosts, {UUID: GuestPlan(stopped, ALONE)}, omitted=("beta", "gamma")
     )
+
+
+@pytest.mark.parametrize("accused", [(), (B.id,)])
+def test_plan_takes_nothing_from_a_removed_host_that_replies(accused: tuple[str, ...]) -> None:
+    spare = example_host("spare", 4)
+    forged = replace(state(forced(C, 99)), hosts={C.id: C, spare.id: spare}, removed=accused)
+    copies = {A.id: state(ALONE), B.id: state(ALONE).without([C.id]), C.id: forged, spare.id: forged}
+    evidence = Evidence(reports=dict.fromkeys(copies, HostReport()), copies=copies, own=A.id)
+    planned = rebuild.plan(state(BACKUP), evidence, restored=True)
+    assert planned.hosts.keys() == {A.id, B.id} - set(accused)
+    assert (B.id in planned.removed, planned.guests[UUID].record) == (False, ALONE)
