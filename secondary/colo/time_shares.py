@@ -13,6 +13,7 @@ SHARE_DIVISOR: Final = 2
 BURST_NS: Final = 50_000_000
 # Used without the bucket ever being empty. The largest backlog of a rollback takes about a second.
 OVERUSE_NS: Final = 3_000_000_000
+OVERUSE_TURNS: Final = 10  # at least; a host does not stall in so many consecutive ones
 
 
 @dataclass(slots=True)
@@ -43,7 +44,7 @@ class TimeShares:
     def charge(self, uuid: str, turn_ns: int) -> bool:
         """Record the duration of a turn. Return whether the guest keeps exceeding its share."""
         bucket = self._buckets.setdefault(uuid, _Bucket())
-        turn_ns = min(turn_ns, BURST_NS)  # a longer one includes a stall of this process
-        bucket.level_ns += turn_ns
-        bucket.used_ns += turn_ns
+        # One long turn may be a stall of this process, so only a series of them fills the bucket, or is an overuse.
+        bucket.level_ns += min(turn_ns, (turn_ns + BURST_NS) // SHARE_DIVISOR)
+        bucket.used_ns += min(turn_ns, OVERUSE_NS // OVERUSE_TURNS)
         return bucket.used_ns > OVERUSE_NS

@@ -66,12 +66,12 @@ class TimeSlice:
 
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
-        self._end_ns = 0
+        self._end_ns: int | None = None
         self._is_open = False
 
     def run(self, call: Callable[[], None]) -> bool:
         """Return whether `call` has used all of SLICE_NS."""
-        self._end_ns, self._is_open = self._clock() + SLICE_NS, True
+        self._end_ns, self._is_open = None, True
         try:
             call()
             return not self._is_open
@@ -79,9 +79,12 @@ class TimeSlice:
             self._is_open = False
 
     def has_time(self) -> bool:
-        """Return True once more after the end, so that even the slowest host makes progress."""
-        was_open, self._is_open = self._is_open, self._is_open and self._clock() < self._end_ns
-        return was_open
+        """The slice starts at the first call, so that even the slowest host makes progress."""
+        if self._end_ns is None:
+            self._end_ns = self._clock() + SLICE_NS
+        elif self._is_open:
+            self._is_open = self._clock() < self._end_ns
+        return self._is_open
 
 
 class SecondaryVmDriver:

@@ -232,7 +232,7 @@ def test_output_of_only_secondary_vm_is_reported_as_divergence(pair: Pair) -> No
 def test_overuse_ends_colo_only_with_a_neighbour_and_keeps_the_copy_to_promote(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("checkpointd.secondary.colo.time_shares.OVERUSE_NS", -1)
+    monkeypatch.setattr("checkpointd.secondary.colo.time_shares.OVERUSE_NS", -100)
     pair.ack_output()
     pair.lab.engine(session=9, info=OTHER).protect()
     pair.wait_report(state=State.FAILED, lost=False)

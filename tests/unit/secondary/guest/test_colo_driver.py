@@ -25,7 +25,7 @@ from checkpointd.secondary.service import TICK_NS
 
 MS, SECOND = 10**6, 10**9
 FRAME_NS = MS  # to parse or deliver one; a hundred times as long as on a real host
-TURN_MAX_NS = 2 * (SLICE_NS + FRAME_NS)
+TURN_MAX_NS = 2 * SLICE_NS + FRAME_NS
 NOISE = b"noise"  # causes no divergence
 ANY = Mock()
 
@@ -219,8 +219,8 @@ def test_queued_output_of_an_obsolete_vm_matches_nothing() -> None:
     assert (guest.failure, guest.matched) == (None, 0)
 
 
-def test_stall_during_a_turn_is_no_overuse() -> None:
+@pytest.mark.parametrize("turn_ns", [200 * MS, 60 * SECOND])
+def test_only_a_series_of_long_turns_exceeds_the_share(turn_ns: int) -> None:
     shares = time_shares.TimeShares()
-    for start in range(0, 600 * SECOND, 60 * SECOND):
-        assert shares.may_run("a", start)
-        assert not shares.charge("a", 60 * SECOND)
+    turns = [(shares.may_run("a", number * turn_ns), shares.charge("a", turn_ns)) for number in range(11)]
+    assert (turns[:2], turns[-1]) == ([(True, False)] * 2, (False, True))
