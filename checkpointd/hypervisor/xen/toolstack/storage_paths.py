@@ -22,7 +22,8 @@ from checkpointd.devices.block.volume import ROOT
 from checkpointd.util.errors import VolumeError
 from checkpointd.util.fs import text_or_empty
 
-_NAME: Final = re.compile(r"\w[\w .+@=~()-]*")  # neither .., an option, a hidden file, nor a hotplug script's TYPE:PATH
+# Neither .., an option or a hidden file, nor what a hotplug script splits into a second path: TYPE:PATH, "A /B".
+_NAME: Final = re.compile(r"\w[\w .+@=~()-]*(?<! )")
 _PUBLIC_VOLUME: Final = re.compile(r"LVM-[^-]{64}")  # the UUIDs of pools and other internal devices have a suffix
 
 
@@ -52,7 +53,7 @@ def check_target(path: Path, entries: Sequence[str], root: Path = ROOT) -> str |
         status = os.stat(target)
     except OSError:  # whatever uses the volume creates it, or reports the error
         status = None
-    if status and not stat.S_ISREG(status.st_mode):
+    if status and (logical_volume(path) or not stat.S_ISREG(status.st_mode)):  # /dev/fd/3 looks like /dev/VG/LV
         device = root / "sys/dev/block" / _number(status)
         if not (stat.S_ISBLK(status.st_mode) and _PUBLIC_VOLUME.fullmatch(text_or_empty(device / "dm/uuid"))):
             return "is neither a regular file nor a logical volume"
@@ -69,9 +70,11 @@ def _number(status: os.stat_result) -> str:
 
 
 def _has_foreign_holder(device: Path) -> bool:
-    """Return whether a device other than a guest's (dm.device_name()) is stacked on this one, such as dm-crypt."""
-    holders = device.glob("holders/*")
-    return any(not text_or_empty(each / "dm/name").startswith("ckpt-") and each.exists() for each in holders)
+    """Return whether a device other than a guest's (dm.device_name()) is stacked on this one, such as dm-crypt. A
+    device-mapper device that is being removed is still a holder, but its name is unreadable.
+    """
+    names = (text_or_empty(each / "dm/name") if each.match("dm-*") else each.name for each in device.glob("holders/*"))
+    return any(name and not name.startswith("ckpt-") for name in names)
 
 
 def _system_devices(root: Path) -> set[str]:
@@ -79,8 +82,10 @@ def _system_devices(root: Path) -> set[str]:
     a concurrent promotion fail.
     """
     found = {line.split()[2].decode() for line in (root / "proc/self/mountinfo").read_bytes().splitlines()}
-    for table in ("proc/self/mounts", "proc/swaps", "etc/fstab"):  # btrfs has an anonymous number in mountinfo
-        for source in re.findall(r"^\s*(/dev/\S+)", text_or_empty(root / table), re.MULTILINE):
+    found.update(map(text_or_empty, root.glob("sys/fs/btrfs/*/devices/*/dev")))  # mountinfo has an anonymous number
+    for table in ("proc/swaps", "etc/fstab"):
+        # A guest chooses the label and the UUID of its volume, so such a link may lead there.
+        for source in re.findall(r"(?m)^\s*(/dev/(?!disk/by-label|disk/by-uuid)\S+)", text_or_empty(root / table)):
             with suppress(OSError):
                 found.add(_number(os.stat(source)))
     return found

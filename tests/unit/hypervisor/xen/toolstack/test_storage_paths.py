@@ -29,6 +29,7 @@ def test_usual_path_is_listed_by_default(path: str) -> None:
         *("/srv/xen/.ssh/authorized_keys", "/proc/self/root/srv/xen/a", "/dev/sda", "/dev/mem", "/dev/shm/a"),
         *("/dev/md/0", "/dev/block/8:0", "/dev/disk/by-id/a", "/dev/../swapfile", "/dev/--config=a/b", "/dev/vg/-f"),
         *("/dev/mapper/sda3_crypt", "/dev/mapper/vg-root-real", "/dev/mapper/--f-a"),
+        "/srv/xen/a /etc/shadow",  # a hotplug script may split its target into words
     ],
 )
 def test_other_path_needs_its_own_entry(path: str) -> None:
@@ -56,11 +57,14 @@ def test_links_are_resolved_in_paths_and_entries(tmp_path: Path) -> None:
     ("file", "text", "cause"),
     [
         ("etc/fstab", "#/dev/vg/a /mnt", None),
+        ("etc/fstab", "/dev/disk/by-label/backup /mnt\n/dev/disk/by-uuid/1 /boot", None),  # the guest has copied them
+        ("etc/fstab", "/dev/disk/by-id/dm-name-vg-a /mnt", IN_USE),
+        (f"{DEVICE}/holders/dm-9/dev", "253:9", None),  # it is being removed
         (f"{DEVICE}/holders/dm-9/dm/name", "ckpt-era-UUID-xvda", None),
         (f"{DEVICE}/holders/dm-9/dm/name", "root_crypt", IN_USE),
         (f"{DEVICE}/holders/md0/dev", "9:0", IN_USE),
         ("proc/self/mountinfo", "1 0 253:7 / / rw - ext4 /dev/root rw", IN_USE),
-        ("proc/self/mounts", "/dev/mapper/vg-a / btrfs", IN_USE),
+        ("sys/fs/btrfs/UUID/devices/dm-7/dev", "253:7", IN_USE),
         ("proc/swaps", "Filename\n/dev/dm-7 partition", IN_USE),
         ("etc/fstab", "/dev/vg/a /backup ext4 noauto", IN_USE),
         (f"{DEVICE}/dm/uuid", f"LVM-{'a' * 64}-pool", NO_VOLUME),
@@ -79,3 +83,10 @@ def test_logical_volume_is_allowed_unless_the_host_uses_it(
     monkeypatch.setattr(storage_paths, "os", SimpleNamespace(**{**vars(os), "stat": lambda _: status}))
     assert check_target(Path("/dev/vg/a"), ["/dev/vg"], tmp_path) == cause
     assert check_target(Path("/dev/vg/a"), ["/dev/vg/a"], tmp_path) is None
+
+
+@pytest.mark.parametrize(("path", "target"), [("/dev/hugepages/a", "/dev/hugepages/a"), ("/dev/fd/7", "/srv/xen/a")])
+def test_file_is_no_logical_volume(monkeypatch: pytest.MonkeyPatch, path: str, target: str) -> None:
+    status, paths = SimpleNamespace(st_mode=stat.S_IFREG, st_rdev=0), SimpleNamespace(realpath=lambda _: target)
+    monkeypatch.setattr(storage_paths, "os", SimpleNamespace(**{**vars(os), "stat": lambda _: status, "path": paths}))
+    assert check_target(Path(path), STORAGE_PATHS)
