@@ -45,6 +45,7 @@ _DISCOVERY_LENGTHS: Final = {  # bytes before the options
     _NEIGHBOUR_SOLICITATION: 24,
     NEIGHBOUR_ADVERTISEMENT: 24,
 }
+_DISCOVERY_MAX: Final = 1500  # bytes whose options are read; a turn of the comparator cannot end within a frame
 _SOLICITED: Final = 0x40  # flag of a neighbour advertisement
 _SOURCE_MAC_OPTION, TARGET_MAC_OPTION = b"\x01\x01", b"\x02\x01"  # type, and length in units of 8 bytes
 _MLD_TYPES: Final = (130, 131, 132, 143)  # query, reports and done (RFC 3810)
@@ -245,7 +246,7 @@ def _parse_discovery(flow: Hashable, sender: Station, receiver: Station, body: b
     """Parse a neighbour discovery message (RFC 4861)."""
     kind, target = body[0], body[8:24]
     at, mac = _DISCOVERY_LENGTHS[kind], None
-    while at + 8 <= len(body) and body[at + 1]:
+    while at + 8 <= min(len(body), _DISCOVERY_MAX) and body[at + 1]:
         if body.startswith(TARGET_MAC_OPTION if kind == NEIGHBOUR_ADVERTISEMENT else _SOURCE_MAC_OPTION, at):
             mac = body[at + 2 : at + 8]
         at += 8 * body[at + 1]

@@ -377,3 +377,10 @@ def test_tick_does_not_overtake_queued_output_of_the_primary_vm() -> None:
     rig.tick(20, 10)
     allow_steps(rig, 100)
     assert (rig.matched, rig.divergence) == (1, None)
+
+
+@pytest.mark.parametrize(("options", "parsed"), [(180, True), (8000, False)])
+def test_options_of_one_frame_are_bounded(options: int, parsed: bool) -> None:
+    solicitation = b"\x85" + bytes(7) + (b"\1\1" + bytes(6)) * options
+    ipv6 = b"\x60\0\0\0" + len(solicitation).to_bytes(2) + b"\x3a\xff" + bytes(32)
+    assert (parse_ethernet(bytes(24) + b"\x86\xdd" + ipv6 + solicitation) is not None) == parsed
