@@ -41,10 +41,12 @@ class TimeShares:
                 del self._buckets[each]
         return uuid not in self._buckets or self._buckets[uuid].level_ns <= BURST_NS
 
-    def charge(self, uuid: str, turn_ns: int) -> bool:
-        """Record the duration of a turn. Return whether the guest keeps exceeding its share."""
+    def charge(self, uuid: str, turn_ns: int, threads_ns: int = 0) -> bool:
+        """Record the duration of a turn, and the CPU time of the guest's other threads since the last one. Return
+        whether the guest keeps exceeding its share.
+        """
         bucket = self._buckets.setdefault(uuid, _Bucket())
         # One long turn may be a stall of this process, so only a series of them fills the bucket, or is an overuse.
-        bucket.level_ns += min(turn_ns, (turn_ns + BURST_NS) // SHARE_DIVISOR)
-        bucket.used_ns += min(turn_ns, OVERUSE_NS // OVERUSE_TURNS)
+        bucket.level_ns += threads_ns + min(turn_ns, (turn_ns + BURST_NS) // SHARE_DIVISOR)
+        bucket.used_ns += threads_ns + min(turn_ns, OVERUSE_NS // OVERUSE_TURNS)
         return bucket.used_ns > OVERUSE_NS

@@ -269,8 +269,8 @@ class SecondaryVmDriver:
         Return whether the guest keeps delaying others.
         """
         before_ns, self._disk_ns = self._disk_ns, overlay.cpu_ns if (overlay := instance.overlay) else self._disk_ns
-        used_ns = turn_ns + self._disk_ns - before_ns
-        return self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, used_ns)
+        threads_ns = self._disk_ns - before_ns
+        return self._guests.serves_others(self._uuid) and self._shares.charge(self._uuid, turn_ns, threads_ns)
 
     def _next_result(self) -> NextEvent:
         """Return one result of the comparison that the machines do not have yet. handle() returns the next."""

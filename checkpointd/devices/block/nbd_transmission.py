@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from checkpointd.devices.block.geometry import Geometry
@@ -34,9 +35,11 @@ class VolatileDisk(Protocol):
         ...
 
 
-def serve(connection: socket.socket, disk: VolatileDisk, margin: int) -> None:
+def serve(
+    connection: socket.socket, disk: VolatileDisk, margin: int, on_reply: Callable[[], None] = lambda: None
+) -> None:
     """Serve requests until the client disconnects. The export has `margin` bytes before and after the disk, which read
-    as zeros and cannot be written.
+    as zeros and cannot be written. `on_reply` is called before each reply.
 
     Raises OSError if the connection fails; EPROTO if the client violates the protocol.
     """
@@ -52,6 +55,7 @@ def serve(connection: socket.socket, disk: VolatileDisk, margin: int) -> None:
                 status, payload = 0, _execute(disk, margin, command, offset - margin, length, data)
             except OSError as error:
                 status, payload = error.errno or errno.EIO, b""
+            on_reply()
             connection.sendall(REPLY.pack(REPLY_MAGIC, status, cookie) + payload)
 
 

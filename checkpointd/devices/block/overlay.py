@@ -14,8 +14,7 @@ import errno
 import logging
 import socket
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass
 from time import thread_time_ns
 from typing import Final, Protocol
@@ -50,7 +49,7 @@ class DiskOverlay:
         self._changed = threading.Condition()  # guards all of the following; never held during I/O
         self._layers = [WriteSet()]  # oldest first; writes go to the last
         self._unlogged: WriteSet | None = None  # see take_unlogged(); None: all of the first layer
-        self.cpu_ns = 0  # of all requests on its connections; may be read without the lock
+        self.cpu_ns = 0  # of its connections' threads; may be read without the lock
         self._unblocked = False
         self._blocked = 0  # requests that wait for unblock() or drop()
         self._closed = False
@@ -83,9 +82,17 @@ class DiskOverlay:
         return theirs
 
     def _serve(self, connection: socket.socket, export: _Export, margin: int) -> None:
+        counted_ns = thread_time_ns()
+
+        def count_time() -> None:
+            nonlocal counted_ns
+            before_ns, counted_ns = counted_ns, thread_time_ns()
+            with self._changed:
+                self.cpu_ns += counted_ns - before_ns
+
         try:
             with suppress(ConnectionError):  # the VM has ended, or the overlay is closed
-                nbd_transmission.serve(connection, export, margin)
+                nbd_transmission.serve(connection, export, margin, count_time)
         except OSError as error:
             log.error(
                 "Cannot serve the disk %s of a secondary VM: %s. Its I/O fails. %s",
@@ -97,14 +104,6 @@ class DiskOverlay:
             with self._changed:
                 del self._connections[connection]
                 connection.close()
-
-    @contextmanager
-    def measuring(self) -> Iterator[None]:
-        """Add the CPU time of a request to `cpu_ns`."""
-        start_ns = thread_time_ns()
-        yield
-        with self._changed:
-            self.cpu_ns += thread_time_ns() - start_ns
 
     def read(self, disk: str, offset: int, length: int) -> bytearray:
         """Read whole sectors. If the volume fails, this blocks until unblock(), and raises OSError if it still does."""
@@ -211,12 +210,10 @@ class _Export:
     geometry: Geometry
 
     def read(self, offset: int, length: int) -> bytearray:
-        with self.overlay.measuring():
-            return self.overlay.read(self.disk, offset, length)
+        return self.overlay.read(self.disk, offset, length)
 
     def write(self, offset: int, length: int, data: bytes | None) -> None:
-        with self.overlay.measuring():
-            self.overlay.write(self.disk, offset, length, data)
+        self.overlay.write(self.disk, offset, length, data)
 
 
 def _bytes_of(layer: WriteSet) -> int:

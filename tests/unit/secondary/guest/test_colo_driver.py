@@ -175,7 +175,7 @@ def test_flood_without_neighbour_gets_all_the_time_in_short_turns(flood: str) ->
     assert thread.longest_ns <= TURN_MAX_NS
 
 
-@pytest.mark.parametrize("command", [nbd.READ, nbd.WRITE_ZEROES])
+@pytest.mark.parametrize("command", [nbd.READ, nbd.WRITE_ZEROES, nbd.FLUSH, nbd.TRIM])
 @pytest.mark.parametrize(("cpu_ns", "failure"), [(TICK_NS // 3, None), (TICK_NS, OVERUSE)])
 def test_disk_requests_count_toward_the_share(
     monkeypatch: pytest.MonkeyPatch, command: int, cpu_ns: int, failure: str | None
@@ -193,6 +193,18 @@ def test_disk_requests_count_toward_the_share(
 
         thread.run(4 * SECOND, request)
     assert guest.failure == failure
+
+
+@pytest.mark.parametrize("gap_ns", [5 * TICK_NS, SECOND])
+def test_disk_requests_that_delay_every_tick_are_charged_in_full(gap_ns: int) -> None:
+    thread, overlay = Thread(), Mock(cpu_ns=0, fill=0)
+    (guest,) = thread.guests
+    guest.driver.on_created(Mock(vm=guest, overlay=overlay))
+    while thread.now < 3 * SECOND:
+        thread.now += gap_ns
+        overlay.cpu_ns += gap_ns * 3 // 4
+        guest.serve(is_tick=True)
+    assert guest.failure == OVERUSE
 
 
 def test_backlogs_of_rollbacks_are_compared_completely_in_short_turns() -> None:
