@@ -9,10 +9,11 @@ from contextlib import suppress
 from typing import Final
 
 from checkpointd.util.closing import Closing
+from checkpointd.util.socket_filter import ACCEPT, DROP, IF_EQUAL, LOAD, attach, by_source
 
 _ETH_P_ARP: Final = 0x0806
 _ARP_REQUEST: Final = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1)  # Ethernet, IPv4, both lengths, a request
-_ARP_SENDER: Final = slice(14, 18)
+_ARP_SENDER: Final = 14  # the offset of its IP address
 # By family: the protocol, an echo request, and the type of its reply. The kernel adds the checksum for IPv6.
 _ECHO: Final = {
     socket.AF_INET: (socket.IPPROTO_ICMP, bytes.fromhex("0800f7ff00000000"), b"\x00"),
@@ -38,11 +39,15 @@ class AddressProbe(Closing):
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         if bridge and family == socket.AF_INET:
             self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM)
+            sender = int.from_bytes(socket.inet_aton(address))
+            from_address = [(LOAD, 0, 0, _ARP_SENDER), (IF_EQUAL, 0, 1, sender), ACCEPT, DROP]
         else:
+            from_address = by_source([address.partition("%")[0]], allow=True)
             try:
                 self._socket = socket.socket(family, socket.SOCK_DGRAM, _ECHO[family][0])
             except PermissionError:  # net.ipv4.ping_group_range excludes even root by default
                 self._socket = socket.socket(family, socket.SOCK_RAW, _ECHO[family][0])
+        attach(self._socket, from_address)  # other packets could fill the socket's buffer, and displace the reply
         self._socket.setblocking(False)
 
     def send(self) -> None:
@@ -72,7 +77,7 @@ class AddressProbe(Closing):
     def _is_reply(self, packet: bytes, sender: str) -> bool:
         family = self._socket.family
         if family == socket.AF_PACKET:
-            return packet[_ARP_SENDER] == socket.inet_aton(self._address)
+            return packet.startswith(socket.inet_aton(self._address), _ARP_SENDER)
         if (family, self._socket.type) == (socket.AF_INET, socket.SOCK_RAW):
             packet = packet[4 * (packet[0] & 0xF) :]  # the IP header
         return sender == self._address and packet.startswith(_ECHO[family][2])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.daemon.client_network import FAILED_AFTER, ClientNetworkTest, uplinked_bridges
+from checkpointd.devices.net.address_probe import AddressProbe
 from checkpointd.devices.net.uplink import Attachment, Bridged, Routed
 from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence
 from checkpointd.wire.messages import ClientNetwork
@@ -120,3 +122,22 @@ def test_probe_address_without_replies_fails_despite_carrier(
         for _ in range(FAILED_AFTER):
             test()
         assert f"{address} does not reply" in str(test().problem)
+
+
+@pytest.mark.parametrize(("address", "bridge"), [(CLIENT, "br0"), (CLIENT, ""), (CLIENT6, "")])
+def test_flood_from_another_address_displaces_no_reply(net: Network, address: str, bridge: str) -> None:
+    own = "fd00::9" if address == CLIENT6 else "10.0.0.9"
+    net.dom0.ip("address add 10.0.0.9/24 dev br0")
+    net.dom0.ip("address add fd00::9/64 dev br0 nodad")
+    with (net.client if bridge else net.dom0).entered():
+        flood = AddressProbe(own, bridge and "eth0")
+    with flood, AddressProbe(address, bridge) as probe:
+        probe._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)  # a few packets
+        probe.send()
+        until(probe.has_reply, "a reply without a flood")
+        with (net.client if bridge else net.dom0).entered():
+            for _ in range(50):
+                flood.send()
+        until(flood.has_reply, "the flood")
+        probe.send()
+        until(probe.has_reply, "a reply during the flood")
