@@ -73,11 +73,11 @@ class Listener(Closing):
         authenticator.reload()
         with ExitStack() as stack:
             self._monitor = stack.enter_context(context.socket(zmq.PAIR))
-            self.socket = sockets.router(context, keys, traffic)
-            stack.callback(sockets.close_router, self.socket)
+            self.socket = stack.enter_context(sockets.router(context, keys, traffic))
             self._monitor.setsockopt(zmq.RCVHWM, 0)  # a full queue would block the I/O thread, and so the heartbeats
-            self.socket.monitor(name := sockets.monitor_address(), zmq.EVENT_ACCEPTED)
+            self.socket.monitor(name := sockets.monitor_address(), zmq.EVENT_ACCEPTED | zmq.EVENT_MONITOR_STOPPED)
             self._monitor.connect(name)
+            stack.callback(self._free_port)
             self._filter = PortFilter([self._listen(stack, each, absent_ok=absent_ok) for each in addresses])
             self._stop = Wake()
             stack.callback(self._stop.close)
@@ -90,6 +90,12 @@ class Listener(Closing):
     def close(self) -> None:
         """Close all connections, and wait until the port is free. Idempotent."""
         self._stack.close()
+
+    def _free_port(self) -> None:
+        """Wait for libzmq, which closes its listeners in the background. This needs no further descriptor."""
+        self.socket.close()
+        while self._monitor.poll(sockets.HANDSHAKE_MS) and sockets.next_event(self._monitor) == zmq.EVENT_ACCEPTED:
+            pass
 
     def _listen(self, stack: ExitStack, address: str, *, absent_ok: bool) -> net.socket:
         """Return a listening TCP socket, of which libzmq has a duplicate.

@@ -200,13 +200,6 @@ def router(context: Context, keys: KeyPair, traffic: Traffic) -> Socket:
     return socket
 
 
-def close_router(socket: Socket) -> None:
-    """Close a router, and wait until its ports are free. libzmq closes the listeners in the background."""
-    with socket.get_monitor_socket(zmq.EVENT_MONITOR_STOPPED, monitor_address()) as monitor:
-        socket.close()
-        monitor.poll(HANDSHAKE_MS)
-
-
 def monitor_address() -> str:
     return f"inproc://monitor-{next(_monitors)}"
 
