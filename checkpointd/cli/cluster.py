@@ -141,7 +141,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     arguments.add_yes(leave)
     arguments.add_run_dir(leave)
     remove = commands.add_parser("remove", help="take another host out of the cluster", description=_REMOVE)
-    remove.add_argument("host", metavar="HOST", help="the host's name, as in `checkpointd status`")
+    remove.add_argument("host", metavar="HOST", help="the host's name, as in `checkpointd status`, or its ID")
     remove.add_argument("--force", action="store_true", help="remove a host that has a role, such as an intruder")
     arguments.add_yes(remove)
     rebuild = commands.add_parser("rebuild", help="rebuild etcd's content from the hosts", description=_REBUILD)
@@ -190,11 +190,9 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _remove(args: argparse.Namespace, client: ClusterClient) -> int:
-    if args.force:
-        state = client.store.read()
-        ids = {id_ for id_, host in state.hosts.items() if host.name == args.host}
+    if args.force and (target := hosts.find(state := client.store.read(), args.host)):
         lost = sorted(
-            each.spec.name for each in state.guests.values() if ids & {each.record.owner, each.record.standby}
+            each.spec.name for each in state.guests.values() if target.id in (each.record.owner, each.record.standby)
         )
         args.result.line(printable(f"Guests that lose their copy on {args.host}: {', '.join(lost) or 'none'}."))
         arguments.confirm(args, args.host, "Nothing was changed")

@@ -9,6 +9,8 @@ from pathlib import Path
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
 from checkpointd.cli.result import Result
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import KeyFileError
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
 
@@ -36,8 +38,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     trust.add_argument("name", metavar="NAME", help="the peer's name or address, as given to --secondary")
     trust.add_argument("key", metavar="PUBLICKEY", help="the peer's public key, or a file that contains it")
     _command(commands, "list", "list the trusted peers", Kind.QUERY)
-    remove = _command(commands, "remove", "stop trusting a peer; if it runs a primary, it is fenced", Kind.CHANGE)
+    remove = _command(commands, "remove", "stop trusting a peer, also on established connections", Kind.CHANGE)
     remove.add_argument("name", metavar="NAME", help="the peer, as shown by `keys list`")
+    remove.add_argument(
+        "--force", action="store_true", help="even if the peer is then fenced, and its guests fail over"
+    )
 
 
 def _command(
@@ -50,7 +55,7 @@ def _command(
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run the command. Raises KeyFileError."""
+    """Run the command. Raises KeyFileError and StateError."""
     store = KeyStore(args.state_dir / "keys")
     result: Result = args.result
     match args.keys_command:
@@ -66,12 +71,24 @@ def run(args: argparse.Namespace) -> int:
             for name, key in peers.items():
                 result.line(f"{name:<{max(map(len, peers))}}  {key}")
         case "remove":
+            if store.has(args.name) and not args.force:
+                _require_no_replica(args.state_dir, args.name)
             result.changed = store.remove(args.name)
             if result.changed:
                 result.line(f"{args.name} is no longer trusted, also on established connections.")
             else:
                 result.line(f"No peer {args.name} is trusted. Trusted peers: {', '.join(store.trusted()) or 'none'}.")
     return 0
+
+
+def _require_no_replica(state_dir: Path, peer: str) -> None:
+    """The secondary would drop that peer's heartbeats. A record has no key of its primary, so each replica counts."""
+    records = (record for store in OwnershipStore.all_in(state_dir) for record in store.records())
+    if guests := [each.display_name for each in records if each.has_replica and each.arbiter is ArbiterKind.PAIR]:
+        raise KeyFileError(
+            f"This host may have a replica of {', '.join(guests)}. If the primary is on {peer}, removing its key would "
+            "fence that host and cause a failover. Nothing was changed. Stop its primaries first, or add --force."
+        )
 
 
 def _renew(store: KeyStore, result: Result, *, force: bool) -> None:

@@ -190,11 +190,16 @@ class KeyStore:
         """Trust a peer with this key, and return whether it is new. Raises KeyFileError if the name has another key."""
         path = _path(self._trusted, name)
         public = parse_public(public.decode("ascii", "replace"))
-        if not (is_new := _write_new(path, public)) and _read(path)[0] != public:
+        is_damaged = self.has(name) and name not in _read_directory(self._trusted, lambda _: None)
+        if not (is_new := _write_new(path, public, replace=is_damaged)) and _read(path)[0] != public:
             raise KeyFileError(
                 f"{name!r} is already trusted with another key. Run `checkpointd keys remove {name}` first."
             )
         return is_new
+
+    def has(self, name: str) -> bool:
+        """Return whether trust() has stored a file for this peer, which may be invalid."""
+        return os.path.lexists(_path(self._trusted, name))
 
     def remove(self, name: str) -> bool:
         """Stop trusting this peer. Return whether it was trusted."""
@@ -311,7 +316,7 @@ def _make_directory(directory: Path) -> None:
 def _remedy(path: Path) -> str:
     """Return how an operator replaces an invalid file of a KeyStore."""
     return {
-        "trusted": f"Run `checkpointd keys remove {path.stem}`, then trust that peer again.",
+        "trusted": f"Run `checkpointd keys trust {path.stem} KEY`, which replaces it.",
         "cluster": "Restart the agent, which rewrites it.",
     }.get(path.parent.name, _RENEW)
 

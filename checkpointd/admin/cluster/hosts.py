@@ -175,10 +175,21 @@ def _announce(client: EtcdClient, snapshot: store.Snapshot, membership: Membersh
     store.write(client, snapshot.cluster_id, (), changes)
 
 
+def find(state: ClusterState, name: str) -> Host | None:
+    """Return the host with this name or ID. Raises UsageError if there are several: an intruder can take any name."""
+    found = [host for host in state.hosts.values() if name in (host.name, host.id)]
+    if len(found) > 1:
+        listed = _listed([f"ID {each.id} with the key {each.key!r}" for each in found])
+        raise UsageError(
+            f"Several hosts are named {name}: {listed}. Nothing was changed. Run `checkpointd keys show` on yours, "
+            "and `checkpointd cluster remove ID` for the others."
+        )
+    return found[0] if found else None
+
+
 def _named(state: ClusterState, name: str) -> Host:
-    for host in state.hosts.values():
-        if host.name == name:
-            return host
+    if host := find(state, name):
+        return host
     names = _listed([each.name for each in state.hosts.values()]) or "none"
     raise UsageError(f"The cluster has no host {name}. Nothing was changed. Its hosts are {names}.")
 
@@ -407,14 +418,13 @@ def remove(cluster: ClusterStore, name: str, is_up: Callable[[Host], bool], *, f
     """Take another host out of the cluster, and return whether it was a member. `is_up` returns whether its agent
     replies. `force`: whatever its roles, and also in a frozen cluster. Raises a CheckpointdError.
     """
-    if name == cluster.membership.name:
-        raise UsageError(f"{name} is this host. Run `checkpointd cluster leave`.")
     known = cluster.read()
     if known.frozen and not force:
         raise EtcdError(known.frozen)
-    if all(host.name != name for host in known.hosts.values()):
+    if (host := find(known, name)) is None:
         return False
-    host = _named(known, name)
+    if host.id == cluster.membership.host:
+        raise UsageError(f"{name} is this host. Run `checkpointd cluster leave`.")
 
     def check(state: ClusterState) -> None:
         _require_no_role(state, host.id, name, is_up=lambda: host.id in state.heartbeats or is_up(host))

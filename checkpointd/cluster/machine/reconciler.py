@@ -238,6 +238,11 @@ class _Step:
         elif self.member is None:
             self.obstacle = self.obstacle or problems.NOT_A_MEMBER
 
+    def is_removed(self, host: HostId) -> bool:
+        """Return whether a host may receive no guest's data. Without a current state, a peer's report counts too."""
+        reports = self.view.peers.values() if self.obstacle else ()
+        return host not in self.view.cluster.hosts or any(host in report.removed for report in reports)
+
     def _detect_restore(self) -> a.Freeze | None:
         """Find a record that this host has adopted, and that etcd has lost."""
         for uuid, report in self.view.local.guests.items():
@@ -683,7 +688,7 @@ class _GuestStep:
     def _replicate(self, standby: HostId) -> a.Action | None:
         """Keep an engine running, and remove a standby that has failed."""
         engine, in_term, name = self.local.engine, self.in_term, self._name_of(standby)
-        if standby not in self.view.cluster.hosts:
+        if self.step.is_removed(standby):
             return self._standby_failed(standby, problems.standby_lost(name))
         if engine is None:
             return self._start_engine(standby)
@@ -848,7 +853,7 @@ class _GuestStep:
             return False
         if (learner.host, learner.term) != (spec.learner, self.record.term) or spec.desired is Desired.UNMANAGED:
             return True
-        if learner.host not in self.view.cluster.hosts:
+        if self.step.is_removed(learner.host):
             return True
         if learner.state is LearnerState.FAILED and not self.in_term.learner_failed:
             self.in_term.learner_failed, name = True, self._name_of(learner.host)

@@ -100,7 +100,8 @@ def exchange_keys(primary: Machine, secondary: Machine) -> None:
 
 def _trust(host: Machine, peer: Machine) -> None:
     key = shlex.quote(peer.ssh("checkpointd keys show --quiet").out.strip())
-    host.ssh(f"checkpointd keys remove {peer.name} >/dev/null 2>&1; checkpointd keys trust {peer.name} {key}")
+    trust = f"checkpointd keys trust {peer.name} {key}"
+    host.ssh(f"{trust} || (checkpointd keys remove {peer.name} --force && {trust})")
 
 
 def status(machine: Machine) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import resource
 import stat
 import threading
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -16,6 +17,7 @@ import zmq
 
 from checkpointd.cli import keys as command
 from checkpointd.cli.result import Result
+from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import KeyFileError
 from checkpointd.wire import keys
 from checkpointd.wire.keys import KeyStore, parse_public, read_public
@@ -271,13 +273,23 @@ def test_keys_renew_replaces_a_valid_pair_only_with_force(tmp_path: Path) -> Non
     assert store.own() != old
 
 
-def test_damaged_key_of_a_peer_names_the_command_that_removes_it(store: KeyStore) -> None:
-    store.trust("peer", new_public())
+def test_damaged_key_of_a_peer_is_repaired_without_a_removal(store: KeyStore) -> None:
+    store.trust("peer", key := new_public())
     (store.directory / "trusted/peer.key").write_text("")
-    with pytest.raises(KeyFileError, match="`checkpointd keys remove peer`"):
+    with pytest.raises(KeyFileError, match="`checkpointd keys trust peer KEY`"):
         store.trusted()
-    store.remove("peer")
-    assert store.trusted() == {}
+    assert store.trust("peer", key)
+    assert store.trusted() == {"peer": key}
+
+
+def test_keys_remove_needs_force_while_it_can_cause_a_failover(store: KeyStore, tmp_path: Path) -> None:
+    store.trust("peer", new_public())
+    uuid = "00000000-0000-0000-0000-000000000001"
+    OwnershipStore(tmp_path).update(uuid, lambda old: replace(old, name="web", has_replica=True))
+    with pytest.raises(KeyFileError, match="replica of web"):
+        run(tmp_path, "remove", "peer")
+    assert (run(tmp_path, "remove", "absent"), list(store.trusted())) == (0, ["peer"])
+    assert (run(tmp_path, "remove", "peer", "--force"), store.trusted()) == (0, {})
 
 
 def test_is_loopback_accepts_only_loopback_addresses() -> None:

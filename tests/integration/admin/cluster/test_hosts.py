@@ -246,6 +246,20 @@ def test_removal_is_final(site: Site) -> None:
     assert site.hosts()["beta"].id != beta
 
 
+@pytest.mark.parametrize("name", ["alpha", "beta"])
+def test_intruder_with_the_name_of_a_member_is_removed_by_its_id(site: Site, name: str) -> None:
+    members = site.hosts()
+    site.join("gamma")
+    intruder = site.hosts()["gamma"]
+    with site.store("gamma") as gamma:
+        gamma.update_host(intruder, replace(intruder, name=name))
+    code, output = site.run("alpha", "remove", name, "--force")
+    assert (code, intruder.id in output) == (2, True)
+    assert site.run("alpha", "remove", members["alpha"].id, "--force")[0] == 2
+    assert site.run("alpha", "remove", intruder.id, "--force")[0] == 0
+    assert site.hosts() == members
+
+
 def test_remove_fails_if_host_wins_cas_after_check(site: Site) -> None:
     site.add_guest("alpha", "beta")
     with site.store("alpha") as alpha:

@@ -125,7 +125,7 @@ _PAIR = (
         undo=f"guest resume {_HERE}",
     ),
     Command("save {guest} /run/saved --force --destroy", applies=Site.running),
-    Command("keys remove {peer_address}", Risk.HOST),
+    Command("keys remove {peer_address} --force", Risk.HOST),
     Command("keys trust {peer_address} {peer_key}", Risk.HOST),
     # These act only on Xen. Here they must leave an embedded guest's volumes as they are.
     Command("recover {guest} --force"),

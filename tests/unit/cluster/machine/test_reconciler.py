@@ -19,6 +19,8 @@ from checkpointd.cluster.reports import (
     EngineState,
     GuestReport,
     HostReport,
+    LearnerReport,
+    LearnerState,
     ReplicaReport,
     ReplicaState,
     StoredRecord,
@@ -195,6 +197,19 @@ def test_standby_that_has_failed_twice_comes_last_although_its_backoff_has_passe
 def test_dead_engine_without_quorum_is_restarted_in_its_term() -> None:
     current = replace(view(PAIRED, output_blocked=True), quorum=False, peers={})
     assert first_action(current) == (a.StartEngine(UUID, SPEC), 0)
+
+
+@pytest.mark.parametrize("frozen", [None, REFUSAL])
+def test_owner_without_a_current_state_sends_nothing_to_a_host_that_a_peer_has_removed(frozen: Problem | None) -> None:
+    def step(old: a.View, *removed: str) -> list[a.Action]:
+        cluster, peers = replace(old.cluster, frozen=frozen), {**old.peers, C.id: replace(IDLE, removed=removed)}
+        return Reconciler().step(replace(old, quorum=bool(frozen), cluster=cluster, peers=peers), 0)
+
+    aborted = view(PAIRED, output_blocked=True)
+    assert (step(aborted), step(aborted, B.id)) == ([a.StartEngine(UUID, SPEC)], [])
+    learner = LearnerReport(host=B.id, term=5, state=LearnerState.CAUGHT_UP)
+    copying = view(ALONE, replace(SPEC, learner=B.id), learner=learner)
+    assert (step(copying), step(copying, B.id)) == ([], [a.StopLearner(UUID)])
 
 
 def test_standby_removed_from_the_cluster_is_replaced() -> None:
