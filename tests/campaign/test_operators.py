@@ -102,7 +102,7 @@ def test_storage_operator_destroys_no_acknowledged_write(tmp_path_factory: pytes
         fewest = min(run.counts["Operations"].values())
         assert fewest, "--minutes has ended before the first operation"
         if fewest >= ALL_DRAWN_AFTER:
-            assert ([name for each in results for name in each["not drawn"]], started) == ([], all_forms())
+            assert ([name for each in results for name in each["not drawn"]], started) == ([], set(all_forms()))
 
 
 @pytest.mark.campaign

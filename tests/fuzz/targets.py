@@ -14,7 +14,7 @@ import struct
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -231,7 +231,7 @@ def wire_frames(data: bytes) -> bool:
     return True
 
 
-def framed(data: bytes, kinds: Iterable[Kind]) -> tuple[frames.Header, bytes]:
+def framed(data: bytes, kinds: Container[Kind]) -> tuple[frames.Header, bytes]:
     """Return a frame whose kind is the first byte. Few mutations would keep a whole header valid. Raises FrameError."""
     if not data or data[0] not in kinds:
         raise FrameError("kind", "is unknown")

@@ -210,7 +210,7 @@ class FakeCluster:
         self.alpha, self.beta, self.gamma = self.agents
         self.alpha.domains.append(WEB)
         for agent in self.agents:
-            stack.enter_context(agent.server).set_hosts(each.host for each in self.agents)
+            stack.enter_context(agent.server).set_hosts([each.host for each in self.agents])
             membership = rig.join(etcd, agent.state_dir, agent.host)
         self.store = stack.enter_context(rig.store_of(membership))
 

@@ -133,7 +133,7 @@ def test_rebuild_keeps_a_removed_host_out(
             assert beta.run("cluster", "rebuild") == 1
             assert gamma.host.id not in alpha.store.read().hosts  # its return
         state = beta.store.read()
-        assert (state.hosts.keys(), state.removed) == ({alpha.host.id, beta.host.id}, (gamma.host.id,))
+        assert (set(state.hosts), state.removed) == ({alpha.host.id, beta.host.id}, (gamma.host.id,))
 
 
 @pytest.mark.slow

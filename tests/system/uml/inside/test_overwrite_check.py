@@ -12,11 +12,12 @@ from typing import Any, cast
 import pytest
 
 from checkpointd.cli.main import main
+from checkpointd.devices.block import volume
 from checkpointd.ha.ownership import Lineage
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import AllowLists, UnsafeOptions
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.toolstack import storage_paths, volume
+from checkpointd.hypervisor.xen.toolstack import storage_paths
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import SplitBrainError, VolumeError
