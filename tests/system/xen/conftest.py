@@ -58,7 +58,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--rounds", type=int, help="repetitions within a test (default: 1; with --record, the test's full count)"
     )
-    group.addoption("--seed", type=int, default=SEED, help="random seed")
+    group.addoption("--xen-seed", type=int, default=SEED, help="random seed")
     group.addoption(
         "--record", action="store_true", help="write this run's results to the report in docs/reports/lab.md"
     )
@@ -203,7 +203,7 @@ def _write_report(terminalreporter: pytest.TerminalReporter, config: pytest.Conf
         for report in terminalreporter.stats.get(outcome, []):
             if outcome != "passed" or report.when == "call":
                 notes = [f"{name} {value}" for name, value in report.user_properties]
-                if (seed := config.getoption("--seed")) != SEED:
+                if (seed := config.getoption("--xen-seed")) != SEED:
                     notes.append(f"seed {seed}")
                 if machine.SLOWDOWN != 1:
                     notes.append(f"slowdown {machine.SLOWDOWN:g}")

@@ -43,7 +43,7 @@ def test_database_failover_loses_no_committed_transaction(
     pytestconfig: pytest.Config,
     record_property: Callable[[str, object], None],
 ) -> None:
-    choose = random.Random(pytestconfig.getoption("--seed"))
+    choose = random.Random(pytestconfig.getoption("--xen-seed"))
     drives = [tmp_path / "a", tmp_path / "b"]
     longest, confirmed = 0.0, 0
     drives[1].touch()

@@ -47,7 +47,7 @@ def fail_over(
 
 
 def moments(config: pytest.Config) -> random.Random:
-    return random.Random(config.getoption("--seed"))
+    return random.Random(config.getoption("--xen-seed"))
 
 
 @pytest.mark.loses_host

@@ -83,7 +83,7 @@ def test_hvm_guest_survives_repeated_failovers(
     """Memory, disk and device model must be consistent each time. From the second failover on, the protected device
     model was itself restored from an epoch.
     """
-    choose = random.Random(pytestconfig.getoption("--seed"))
+    choose = random.Random(pytestconfig.getoption("--xen-seed"))
     guest, here, there = served(guest), hosts["a"], hosts["b"]
     here.take_snapshot()
     there.take_snapshot()

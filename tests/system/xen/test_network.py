@@ -64,7 +64,7 @@ def test_power_failure_rolls_back_no_visible_output(
     """No output leaves host a without acks. After host a loses power, the client's connection and the numbers continue
     on host b.
     """
-    choose = random.Random(pytestconfig.getoption("--seed"))
+    choose = random.Random(pytestconfig.getoption("--xen-seed"))
     done = []
     for iteration in range(rounds(FULL_ROUNDS)):
         if iteration:

@@ -36,7 +36,7 @@ def host_with_c_xenstored(hosts: dict[str, Machine]) -> Iterator[Machine]:
 
 @pytest.fixture
 def setting(pytestconfig: pytest.Config, rounds: Callable[[int], int]) -> str:
-    return f"ROLLBACKS={max(FEW, rounds(FULL))} SEED={pytestconfig.getoption('--seed')}"
+    return f"ROLLBACKS={max(FEW, rounds(FULL))} SEED={pytestconfig.getoption('--xen-seed')}"
 
 
 def test_rollbacks_with_oxenstored(hosts: dict[str, Machine], record_property: Record, setting: str) -> None:
