@@ -175,7 +175,9 @@ class _Session:
     # ------------------------------------------------------------ on the session's thread
 
     def _run(self) -> None:
+        before = None
         try:
+            before = self._host.records.load(self._uuid)
             self._serve()
         except AdmissionError as error:
             log.info("%s: This host is no longer the guest's learner.", self._label)
@@ -184,7 +186,7 @@ class _Session:
             log.error("%s: Cannot receive the disks. %s See `checkpointd runbook learner-failed`.", self._label, error)
             problem = Problem("split-brain" if isinstance(error, SplitBrainError) else "disks", str(error))
             if isinstance(error, SplitBrainError):
-                store_conflict(self._host.records, self._uuid, self._hello.info.name, problem)
+                store_conflict(self._host.records, self._uuid, self._hello.info.name, problem, before)
             self._refuse(problem)
         except Exception as error:  # a bug must not affect other guests
             log.exception("Unexpected error in the sync of a learner. %s", BUG_HINT)

@@ -377,11 +377,11 @@ def discard(guest: StoredGuest) -> bool:
     written to before a primary connects. Returns whether the record has changed. Raises VolumeError if one is in use,
     OwnershipError and StateError.
     """
-    for volume in guest.record.volumes:
-        if Path(volume.path).exists():
-            start_gate.require_unused(Path(volume.path))
 
     def discarded(current: Ownership) -> Ownership:
+        for volume in guest.record.volumes:  # under the record's lock, which a session takes after it has opened them
+            if Path(volume.path).exists():
+                start_gate.require_unused(Path(volume.path))
         listed = {each.identity for each in guest.record.volumes}  # the operator has seen the losses of only these
         if current.generations != guest.record.generations or any(
             each.identity not in listed for each in current.volumes

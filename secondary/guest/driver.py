@@ -341,15 +341,15 @@ class GuestDriver:
                 self._receiver.query(epoch, part)
             case messages.ContentReply(content) if self._content_request and has_live_session(self.machine):
                 self._content_request = None
-                self._jobs.replica.submit(self._open_disks, self._hello, peer.address, content)
+                if self.machine.is_opening:
+                    self._jobs.replica.submit(self._open_disks, self._hello, peer.address, content)
             case messages.RegionsRequest():
                 self._jobs.disks.submit(self._read_regions, self._hello, message)
             case messages.HolesRequest():
                 self._jobs.disks.submit(self._find_holes, self._hello, message)
             case messages.Invalidate(split_brain=split_brain):
                 if split_brain and self.state is SecondaryState.INVALIDATED:  # the primary exits, and cannot report it
-                    self._raise_new_alarm(split_brain)
-                    self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, split_brain)
+                    self._report_conflict(session, split_brain)
             case messages.Settings() if has_live_session(self.machine):
                 self._on_settings(message)
             case messages.SyncRequest() if has_live_session(self.machine):
@@ -639,9 +639,7 @@ class GuestDriver:
             case ev.SendHelloAck():
                 self._send_hello_ack(step)
             case ev.SendRefused(session, RefusalCode.SPLIT_BRAIN, text):
-                conflict = Problem(step.code, text)
-                self._raise_new_alarm(conflict)
-                self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, conflict)
+                self._report_conflict(session, Problem(step.code, text))
                 self._jobs.record.put_when_done(ConflictStored(step))
             case ev.SendRefused(session, code, text):
                 self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
@@ -724,6 +722,11 @@ class GuestDriver:
     def _raise_new_alarm(self, problem: Problem) -> None:
         if self._reporter.named(problem) != self._reporter.alarm:
             self._raise_alarm(problem)
+
+    def _report_conflict(self, session: int, conflict: Problem) -> None:
+        self._raise_new_alarm(conflict)
+        before = self._connections.record if session == self.machine.session.number else None
+        self._jobs.record.submit(store_conflict, self._host.records, self.uuid, self.name, conflict, before)
 
     # ------------------------------------------------------------ jobs, on the guest's threads
 

@@ -27,9 +27,10 @@ class Connections:
         self.peer: Peer | None = None  # the session's control connection
         self.hello: messages.Hello | None = None  # of the session
         self.bulk_peer: Peer | None = None  # the connection of the session's last frame
+        self.record = machine.record  # the ownership record when the session began
         self._machine = machine
         self._server = server
-        self._stored_term = 0  # in the ownership record, at the last HELLO
+        self._last_record = machine.record  # at the last HELLO
         self._pending: dict[int, tuple[Peer, messages.Hello]] = {}  # unanswered HELLOs by session
 
     def owns(self, key: bytes, session: int, term: int) -> bool:
@@ -51,7 +52,7 @@ class Connections:
         if len(self._pending) > MAX_PENDING_HELLOS:
             del self._pending[next(iter(self._pending))]
         old, info, domain = self.hello, hello.info, identity_of(hello.info)
-        self._stored_term = record.term
+        self._last_record = record
         local = self.replica_lineage or Lineage(record.generations, record.domain)
         reason = compare_memory(local, Lineage(hello.generations, domain))
         superseded = reason is Reason.NEWER and hello.term < max(record.term, self._machine.term)
@@ -90,6 +91,7 @@ class Connections:
         """Make this session the current one. Return its connection and its HELLO."""
         assert step.request is not None, "on_hello() has created the event"
         self.peer, self.hello = step.request
+        self.record = self._last_record
         return self.peer, self.hello
 
     def accept(self, session: int) -> messages.Hello:
@@ -103,7 +105,7 @@ class Connections:
         pending = self._pending.pop(session, None)
         peer = pending[0] if pending else self.peer
         if peer is not None and not self._machine.muted:
-            term = max(self._machine.term, self._stored_term)
+            term = max(self._machine.term, self._last_record.term)
             self._server.send(peer, messages.Refused(session, term, code, text), session=session, term=term)
 
     def send(self, message: messages.FromSecondary) -> None:

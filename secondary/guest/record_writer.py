@@ -8,7 +8,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.ownership import Ownership, VolumeContent
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import StateError
 from checkpointd.util.problem import Problem
@@ -62,10 +62,20 @@ def store_mode(records: OwnershipStore, hello: Hello) -> None:
         log.error("%s: Cannot record the guest's mode. After a failover, give --mode. %s", hello.info.uuid, error)
 
 
-def store_conflict(records: OwnershipStore, uuid: str, name: str, conflict: Problem | None) -> None:
-    """Store or clear the split brain of the guest `name`. Errors are logged."""
+def store_conflict(
+    records: OwnershipStore, uuid: str, name: str, conflict: Problem | None, before: Ownership | None = None
+) -> None:
+    """Store or clear the split brain of the guest `name`. Errors are logged. `before`: the record at the start of the
+    session that has found it. A `discard` since then has resolved it, so nothing is stored.
+    """
+
+    def updated(record: Ownership) -> Ownership:
+        discarded = (each for each in record.volumes if each.content is VolumeContent.DISCARDED)
+        resolved = before is not None and any(each not in before.volumes for each in discarded)
+        return record if resolved else replace(record, conflict=conflict, name=record.name or name)
+
     try:
-        records.update(uuid, lambda record: replace(record, conflict=conflict, name=record.name or name))
+        records.update(uuid, updated)
     except StateError as error:
         log.error(
             "%s: Cannot update the guest's split-brain record, so `checkpointd status` may be outdated. %s", uuid, error

@@ -449,7 +449,7 @@ class SecondaryMachine(MachineState):
         self._end_session(event.session, problems.disks_unusable(event.text), code, ack_hello=not event.temporary)
 
     def _on_context_rejected(self, event: ev.ContextRejected) -> None:
-        unanswered = self.session.delayed_replies is not None  # a HELLO that needs no setup has its reply
+        unanswered = self.is_opening  # a HELLO that needs no setup has its reply
         self._end_session(event.session, problems.context_rejected(event.text), "hypervisor", ack_hello=unanswered)
 
     def _end_session(self, session: int, reason: Problem, code: ProblemCode, *, ack_hello: bool) -> None:
@@ -466,7 +466,7 @@ class SecondaryMachine(MachineState):
     def _on_storage_stalled(self, event: ev.StorageStalled) -> None:
         """End a session that hung storage blocks, so that the guest's output does not wait for it."""
         # The primary has no timeout for HELLO_ACK. Unless its storage works, the replica may be the better copy.
-        blocks = event.journal_full or (self.session.delayed_replies is not None and self.peer_fitness.storage.ok)
+        blocks = event.journal_full or (self.is_opening and self.peer_fitness.storage.ok)
         if self.state is SecondaryState.SYNCING or (self.state is SecondaryState.STANDBY and blocks):
             self._on_disks_unusable(ev.DisksUnusable(event.session, event.text, temporary=True))
 
@@ -513,6 +513,9 @@ class SecondaryMachine(MachineState):
         self._invalidate(reason)
         if in_session:
             self._require_resync(reason)
+        if self.session.number is not None and self.is_opening:
+            self.session.delayed_replies = None
+            self._refuse(self.session.number, replace(reason, code="replica-unavailable"))
 
     def _on_violation(self, violation: Problem) -> None:
         """Handle a violated invariant, after which the replica may be corrupt. If the primary is reachable, resync.

@@ -253,9 +253,17 @@ class MachineState:
         return receiving or (self.session.replica_epoch is not None and self.state not in PROMOTED)
 
     @property
+    def is_opening(self) -> bool:
+        """Whether the session's volumes are still being checked and opened, so that it may yet be refused."""
+        return self.session.delayed_replies is not None
+
+    @property
     def evictable(self) -> bool:
-        """Whether an operator may discard this copy: no primary uses it, and it is not being started."""
-        in_use = self.state in REPLICATING and self.peer.reachable
+        """Whether an operator may discard this copy: no primary uses it, and it is not being started. The retries of a
+        refused primary do not count, because `discard` is the remedy for that refusal.
+        """
+        accepted = not self.is_opening or self.session.replica_epoch is not None
+        in_use = self.state in REPLICATING and self.peer.reachable and accepted
         return not (in_use or self.writing or self.state is SecondaryState.PROMOTING)
 
     @property

@@ -55,8 +55,6 @@ def prepare(
     """Provide a guest's volumes, and run the readiness check with them. After a refusal, nothing has changed. Takes
     about a second, and longer if it creates volumes. `sparse`: see requests.SparseDisks. Raises CheckpointdError.
     """
-    if problem := records.load(info.uuid).conflict:
-        return problem
     with suppress(_RefusedError), volumes.provided(hypervisor, records, info, sparse):
         if problem := readiness.problem(info):
             raise _RefusedError

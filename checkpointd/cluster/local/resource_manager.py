@@ -760,7 +760,8 @@ class LocalHost:
             readiness = ReadinessCheck(
                 self._secondary_configuration(), self.hypervisor, self._replicas.values, lambda: self._retained
             )
-            if problem := readiness.problem_without_blocking(info):
+            # A split brain precedes the probe of the volumes, during which `discard` would find them in use.
+            if problem := readiness.problem_without_blocking(info) or self.records.load(info.uuid).conflict:
                 return problem
             # Before the lock, so that a hung volume does not block the other guests.
             if problem := self._volume_check.problem(self.hypervisor, info):
@@ -780,7 +781,7 @@ class LocalHost:
         """Return a value that changes with the guest's volumes, their entries in its record, and any consent."""
         record = consent.ConsentLease(self.records, info.uuid).record()
         found = tuple(start_gate.probe_paths(self.hypervisor.volume_paths(info)))
-        return record.volumes, record.conflict, found, tuple(map(consent.is_valid, record.volumes))
+        return record.volumes, found, tuple(map(consent.is_valid, record.volumes))
 
     def _check_uplinks(self, info: DomainInfo) -> Problem | None:
         """Return why the guest would be cut off from its clients here."""

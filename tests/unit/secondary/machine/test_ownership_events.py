@@ -69,6 +69,23 @@ def test_evict_replica_in_use_is_ignored(start: Callable[[], SecondaryMachine]) 
     assert secondary.has_replica
 
 
+@pytest.mark.parametrize("result", [ev.SessionOpened(1), ev.DisksUnusable(1, "unrelated", code="split-brain")])
+def test_evict_during_the_check_of_the_volumes_makes_the_primary_retry(result: ev.SecondaryEvent) -> None:
+    secondary = machine()
+    feed(secondary, hello(needs_setup=True))
+    assert refused(feed(secondary, EVICT)) == ["replica-unavailable"]
+    late = feed(secondary, result, final(1))
+    assert not [step for step in late if isinstance(step, ev.SendHelloAck | ev.SendAck | ev.SendRefused)]
+    assert of_kind(ev.SendHelloAck, feed(secondary, hello(2, needs_setup=True), ev.SessionOpened(2)))
+    assert not secondary.evictable
+
+
+def test_evict_while_a_new_engine_takes_over_the_replica_is_ignored() -> None:
+    secondary = in_standby()
+    feed(secondary, hello(2, needs_setup=True))
+    assert feed(secondary, EVICT) == []
+
+
 @pytest.mark.parametrize("fence", ["failed before", "fails after", "succeeds after"])
 def test_evict_after_the_primary_is_lost_never_starts_the_replica(fence: str) -> None:
     secondary = fencing()
