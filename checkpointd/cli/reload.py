@@ -78,9 +78,7 @@ def run(args: argparse.Namespace) -> int:
         if problem := status.restart_problem:
             earlier = args.result.error
             args.result.fail(replace(problem, message=f"{name}: {problem.message}"))
-            args.result.error = (
-                earlier or args.result.error
-            )  # a failure can have exit code 1 too, and must stay visible
+            args.result.error = earlier or args.result.error  # the exit code alone would not show an earlier failure
             exit_code = max(exit_code, 1)
     return exit_code
 
