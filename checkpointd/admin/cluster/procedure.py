@@ -122,8 +122,8 @@ class Procedure:
                 refusals.append(f"{host.name}: {error}")
         if not refusals:
             raise ClusterError(
-                f"No other host is up and ready to be the standby of {spec.name}. {UNCHANGED} Start or undrain one, or "
-                "run `checkpointd cluster join` on a new one."
+                f"No other host is up and ready to be the standby of {spec.name}. {UNCHANGED} `checkpointd status` "
+                "shows why. Start, reconnect or undrain one, or run `checkpointd cluster join` on a new one."
             )
         who = f"{wanted.name} cannot" if wanted else "No host can"
         raise RefusedError("\n  ".join([f"{who} be the standby of {spec.name}. {UNCHANGED}", *refusals]))
