@@ -15,7 +15,6 @@ from tests.support.docs import report
 from tests.support.lab import emulator
 from tests.support.lab.paths import ROOT, LabError, Place
 
-PLOT = ROOT / "docs/reports/performance/real_guest.png"
 FAILURES_MAX = 3  # in one run; more are unlikely to be the emulator's fault
 
 
@@ -51,7 +50,7 @@ def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
 
 
 def record(output: Path, failures: int) -> None:
-    """Replace those tables and plots of the performance report for which `output` has trials."""
+    """Replace those tables of the performance report for which `output` has trials."""
 
     def origin(commits: Iterable[str]) -> str:
         names = " and ".join(dict.fromkeys(commits))
@@ -62,7 +61,6 @@ def record(output: Path, failures: int) -> None:
         report.write_section("real_guest", origin(one.commit for one in found.values()) + results.client_table(found))
         report.write_section("real_guest_cost", results.cost_table(found))
         report.write_section("guest_types", origin(one.commit for one in found.values()) + results.type_table(found))
-        results.draw(found, PLOT)
     if busy := results.read_workloads(output):
         report.write_section("workloads", origin(one.commit for one in busy.values()) + results.workload_table(busy))
 
