@@ -25,7 +25,7 @@ PROTECT_LIMIT = 900.0
 # s from `xl create` to the first tick of a guest with firmware; a third of that on a slow machine.
 FIRMWARE_LIMIT = 900.0
 # s from the loss of the primary to the guest's next tick; 5 s on two idle cores.
-FAILOVER_LIMIT = 300.0
+FAILOVER_LIMIT = 300.0 * SLOWDOWN
 # The secondary's heartbeat timeout. An emulated host can stall for seconds: with 5 s, host a of a slow machine was
 # fenced while a new engine was starting.
 PEER_TIMEOUT = "15s"
