@@ -107,12 +107,16 @@ def test_output_ack_for_another_output_epoch_releases_nothing_and_falls_back(
 def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The working set barely exceeds the window. Hot pages are no part of the backlog, so there must be none."""
+    """The working set barely exceeds the window. So no page may be hot, or be attributed to a slow resume."""
     monkeypatch.setattr("checkpointd.primary.machine.hot_set.MAX_CACHE_FILL", 0)
-    guest = pair.guest("kv:200@200", memory=16 << 20)
+    monkeypatch.setattr("checkpointd.primary.machine.flow_control.MAX_THAW_RATE", 0)
+    guest = pair.guest(memory=16 << 20)
     options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 1 << 20}
     engine = pair.engine(guest, pair.secondary(), **options)
-    until(lambda: engine.service.status().early_epochs["window-full"], "the trigger")
+    await_colo(engine)
+    before = engine.service.status().early_epochs["window-full"]
+    guest.client("a").request("load", "200@200")
+    until(lambda: engine.service.status().early_epochs["window-full"] > before, "the trigger")
 
 
 def test_bug_in_mirror_thread_gives_remus(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
