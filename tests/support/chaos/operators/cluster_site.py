@@ -114,8 +114,6 @@ class ClusterSite(Site):
         self.call(host, *words)
 
     def remove_peer(self, host: Machine, words: Sequence[str]) -> None:
-        if "--force" in words and not self.is_protected(host):
-            return  # the peer may have the only copy
         self.tamper(self.other(host), "cluster remove")
         self.undo.append((self.other(host), REJOIN))
         self.call(host, *words)

@@ -163,7 +163,8 @@ _CLUSTER = (
     Command("cluster certificates {host} --out {bundles} --renew", run=ClusterSite.renew_certificates),
     Command("cluster leave --force --yes", Risk.HOST, undo=_JOIN),
     Command("cluster remove {peer}", Risk.HOST, run=ClusterSite.remove_peer),
-    Command("cluster remove {peer} --force --yes", Risk.HOST, run=ClusterSite.remove_peer),
+    # Unless the guest is protected, the peer may have its only copy.
+    Command("cluster remove {peer} --force --yes", Risk.HOST, applies=Site.is_protected, run=ClusterSite.remove_peer),
     Command(f"{_JOIN} --replace", Risk.HOST, run=ClusterSite.replace_member),
 )
 COMMANDS = {"pair": (*_EVERYWHERE, *_PAIR), "cluster": (*_EVERYWHERE, *_CLUSTER)}
