@@ -85,6 +85,7 @@ SEQUENCES = {
         (_OFF, OWNER),
     ),
     "replace-under-secondary": (("under the secondary", PEER), ("power|both VMs", OWNER), *_FORCE_PEER),
+    "restore-after-crash": (("kill the primary", OWNER), ("restore a volume", OWNER)),
     "restore-and-lose-state": ((_OFF, OWNER), (_RESTORE, OWNER), ("delete a state file", OWNER)),
     "restore-and-change-states": (
         (f"{_OFF}|kill the primary", OWNER),
