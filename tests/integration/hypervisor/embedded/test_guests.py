@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import select
 import signal
 import subprocess
@@ -121,6 +122,7 @@ def test_kv_load_reports_no_violations_or_timeouts(primary: Side, transports: li
         assert report.answered > 50
 
 
+@pytest.mark.skipif("jitter.so" in os.environ.get("LD_PRELOAD", ""), reason="--jitter makes threads sleep")
 def test_guest_behind_schedule_does_not_sleep(primary: Side) -> None:
     """After a pause its steps are overdue. Sleeping then would be measured as the overhead of protection."""
     info = primary.guest("compute:16")
