@@ -151,7 +151,7 @@ class Site(Deployment, ABC):
         self.unclean: set[str] = set()
         self._last_host: Machine | None = None  # on which the guest has run
         # Whether that host's volume was restored in place between its crash and its next boot. The guest writes to all
-        # four regions, so no sample can detect that (docs/guide/ownership.md, "Limits"). Cleared like `ambiguity`.
+        # four regions, so samples seldom detect that (docs/guide/ownership.md, "Limits"). Cleared by a repair.
         self._restored_offline = False
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
         self._client = Client(self.addresses(self.guest))
