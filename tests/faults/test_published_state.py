@@ -6,6 +6,7 @@ The observer runs on the driver's own thread, around each instruction, so no res
 from __future__ import annotations
 
 from collections.abc import Callable
+from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
@@ -84,6 +85,8 @@ def primary_ends_protection(pair: Pair) -> Transition:
     _, _, engine = pair.protected(interval=100 * MS)
     service = engine.service
     until(lambda: not service.not_ready(), "readiness")
+    # Heartbeats are evidence outside the snapshot. One may report the invalidated replica before the transition ends.
+    service._reporter._peer = copy(service._reporter._peer)
     transition = Transition(engine, service, engine.machine, lambda: observe(service.status(), engine.metrics))
     service._events.put(e.Unprotectable(FAULT))
     engine.thread.join()
