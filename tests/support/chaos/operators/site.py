@@ -22,6 +22,10 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.cli.main import INTERRUPTED
+from checkpointd.devices.block.geometry import REGION_BYTES
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.hypervisor.embedded.volume import NAME as DISK_NAME
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError
 from deploy.demos.rig import RigError
 from tests.support.chaos.operators.deployment import Deployment, Guest, GuestProcess
@@ -149,10 +153,6 @@ class Site(Deployment, ABC):
         self._read_only: set[Machine] = set()  # the hosts whose volume cannot be opened for writing
         # Hosts on which the guest has run since its last clean shutdown there, or since they were the secondary.
         self.unclean: set[str] = set()
-        self._last_host: Machine | None = None  # on which the guest has run
-        # Whether that host's volume was restored in place between its crash and its next boot. The guest writes to all
-        # four regions, so samples seldom detect that (docs/guide/ownership.md, "Limits"). Cleared by a repair.
-        self._restored_offline = False
         self._current: set[int] = set()  # the keys that a boot must find, unless `ambiguity` is set
         self._client = Client(self.addresses(self.guest))
         self._unplugged = ""  # Machine.boot_name of the host whose link is cut
@@ -171,7 +171,7 @@ class Site(Deployment, ABC):
         self._client.transport.close()
         self._client, self.ledger, self.size, self._moved = Client(self.addresses(self.guest)), Ledger(), DISK, {}
         self.guest, self.ambiguity, self._current = Guest(0, str(uuid.uuid4())), "", set()
-        self.needs_consent, self._restored_offline, self.undo = False, False, []
+        self.needs_consent, self.undo = False, []
         self._install()
         for host in self.machines:
             files = (host.state_dir / name for name in files_in(host.state_dir))
@@ -219,8 +219,7 @@ class Site(Deployment, ABC):
         processes = self.processes(self.guest)
         for process in processes:
             self.unclean.add(process.host.name)
-            self._restored_offline &= process.host is self._last_host
-            self._last_host = process.host
+            self.ledger.runs_on(process.host.name)
         return [process for process in processes if host in (None, process.host)]
 
     def write(self, timeout: float = ACK_WAIT) -> bool:
@@ -252,9 +251,9 @@ class Site(Deployment, ABC):
         volumes = {host.name: self.keys(host) for host in self.machines}
         if self.ledger.missing(volumes):  # a read that races with a write may be torn
             volumes = {host.name: self.keys(host) for host in self.machines}
-        if self._restored_offline and (lost := self.ledger.missing(volumes)):
+            self.running()  # an agent may have booted the guest
+        if lost := self.ledger.release_known_losses(volumes):
             self.counts["**writes lost** to an offline restore after a crash"] += len(lost)
-            self.ledger.moved_aside(lost)
         if lost := self.ledger.audit(volumes):
             raise ViolationError(f"lost write: {len(lost)} acknowledged keys are on no volume: {sorted(lost)[:8]}")
 
@@ -268,8 +267,17 @@ class Site(Deployment, ABC):
         restore(volume, content.ljust(self.size, b"\0"), in_place=in_place)
         self.audit()
         if in_place and host.name in self.unclean and not host.on:
-            self._restored_offline |= host is self._last_host
+            self.ledger.restored_offline(host.name, self._keys_in_dirty_regions(host, aside) - self.keys(host))
             self.ledger.discarded(host.name, self.keys(host), "restore")  # after a failover, a resync undoes it
+
+    def _keys_in_dirty_regions(self, host: Machine, content: Path) -> set[int]:
+        """Return the keys of `content` in the regions that the host's change log has as dirty; none without a log."""
+        log = ChangeLog(OwnershipStore(host.state_dir, self.namespace(host)).host_dir, self.guest.uuid, DISK_NAME)
+        with suppress(OSError, ValueError):
+            if record := log.load():
+                dirty, keys = log.dirty_regions(record), KEY.finditer(content.read_bytes())
+                return {int(key[1]) for key in keys if not dirty.startswith(b"\0", key.start() // REGION_BYTES)}
+        return set()
 
     def make_read_only(self, host: Machine) -> bool:
         """Let boots and sessions fail to open a host's volume, until the next repair. Returns False if it is off."""
@@ -560,9 +568,8 @@ class Site(Deployment, ABC):
         self.audit()
         self._current, self.unclean = self.ledger.acknowledged & self.keys(host), {host.name}
         self.counts["repairs after routine operations only"] += not self.may_override and bool(keys)
-        self.needs_consent = self._restored_offline = False
+        self.needs_consent = False
         if not any(each.boot_name in self._tampered for each in self.machines):
             self.ambiguity = ""
-        for each in self.machines:
-            self.ledger.reinstated(each.name)
+        self.ledger.repaired()
         return ""
