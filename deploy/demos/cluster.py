@@ -105,5 +105,5 @@ def _longest_wait(loads: list[KvLoad]) -> int:
 def _prove(rig: ClusterRig, owner: ClusterHost, uuid: str) -> ProofResult:
     """Compare the guest with a replay of the input that it has received on all its hosts."""
     owner.run("unprotect", GUEST)  # reading the guest's memory needs the engine's place
-    logs = embedded.input_logs((host.rig.run_dir for host in rig.hosts.values()), uuid)
+    logs = embedded.input_logs((host.run_dir for host in rig.hosts.values()), uuid)
     return prove_domain(owner.hypervisor, owner.hypervisor.find(uuid=uuid).domid, logs)

@@ -1,45 +1,34 @@
-"""Runs a cluster on this machine: a real etcd, and hosts with embedded guests, set up by the operator's commands.
-
-A host is the set of processes that use one state directory and one run directory.
-"""
+"""Runs a cluster on this machine: a real etcd, and hosts with embedded guests, set up by the operator's commands."""
 
 from __future__ import annotations
 
 import json
 import socket
-import subprocess
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 from checkpointd.cluster.reports import HostReport
-from checkpointd.daemon import registry
-from checkpointd.daemon.control import send_command
-from checkpointd.ha import requests
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import CheckpointdError
 from deploy.demos import embedded
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import HOST, free_port
-from deploy.demos.rig import PATIENCE, POLL, Rig, RigError
-
-COMMAND_LIMIT = 3 * PATIENCE  # s; a command may wait for several processes to start, one after the other
+from deploy.demos.rig import COMMAND_LIMIT, POLL, Rig, RigError
 
 
-class ClusterHost(Closing):
-    """One host. Methods raise RigError."""
+class ClusterHost(Rig):
+    """A host with an agent."""
 
     def __init__(self, directory: Path, name: str) -> None:
-        directory.mkdir()
+        super().__init__(directory)
         self.name = name
-        self.rig = Rig(directory)
         self.metrics = f"{HOST}:{free_port()}"  # the address of the agent's metrics
-        self.hypervisor = EmbeddedHypervisor(name, self.rig.run_dir)
+        self.hypervisor = EmbeddedHypervisor(name, self.run_dir)
 
     def join(self, endpoints: str, *options: str) -> str:
         """Join the cluster whose etcd is at `endpoints`, on free ports unless `options` set them. Return the output."""
@@ -48,80 +37,51 @@ class ClusterHost(Closing):
 
     def power_on(self) -> None:
         """Start the agent, as a boot would. It starts everything else."""
-        self.rig.start("agent", "agent", "--metrics", self.metrics).ready()
+        self.start("agent", "agent", "--metrics", self.metrics).ready()
 
     def power_off(self) -> None:
         """Kill all of the host's processes at one instant, and delete what was only in its memory."""
-        self.rig.close()
-        embedded.erase_volatile(self.rig.run_dir)
+        super().power_off()
+        embedded.erase_volatile(self.run_dir)
 
     def create_guest(self, name: str, *options: str) -> DomainInfo:
         """Start an embedded guest with the key-value store. `options` are those of `checkpointd guest`."""
         address = f"{HOST}:{free_port(socket.SOCK_DGRAM)}"
         names = ("--name", name, "--namespace", self.name, "--listen", address)
-        self.rig.guest_is_up(self.rig.start(name, "guest", *names, *options))
+        self.guest_is_up(self.start(name, "guest", *names, *options))
         return next(info for info in self.hypervisor.domains() if info.name == name)
 
-    def call(self, *arguments: str) -> subprocess.CompletedProcess[str]:
-        """Run `checkpointd ARGUMENTS`. Its stdout includes stderr."""
-        try:
-            return self.rig.run(*arguments, timeout=COMMAND_LIMIT)
-        except subprocess.TimeoutExpired:
-            raise self._failed(arguments, f"did not complete within {COMMAND_LIMIT:.0f} s") from None
-
-    def run(self, *arguments: str) -> str:
-        """Run a command that must succeed, and return its output."""
-        result = self.call(*arguments)
-        if result.returncode:
-            raise self._failed(arguments, f"exited with code {result.returncode}: {result.stdout}")
-        return result.stdout
-
-    def status(self) -> dict[str, Any]:
+    def cluster_status(self) -> dict[str, Any]:
         """Return the output of `checkpointd status --json`."""
         status: dict[str, Any] = json.loads(self.call("status", "--json").stdout)
         return status
 
     def wait_for(self, condition: Callable[[dict[str, Any]], bool], what: str) -> dict[str, Any]:
-        """Return the first status() that meets the condition. `what` describes it in an error."""
+        """Return the first cluster_status() that meets the condition. `what` describes it in an error."""
         deadline = time.monotonic() + COMMAND_LIMIT
-        while not condition(status := self.status()):
+        while not condition(status := self.cluster_status()):
             if time.monotonic() > deadline:
-                raise self._failed(["status"], f"did not show {what}:\n{self.call('status').stdout}")
+                raise self.failed(["status"], f"did not show {what}:\n{self.call('status').stdout}")
         return status
 
-    def agent_status(self) -> dict[str, Any]:
-        """Return the agent's own status; {} if it has none."""
-        with suppress(CheckpointdError):
-            if agent := registry.agent(self.rig.run_dir):
-                return send_command(agent, requests.Status()) or {}
-        return {}
 
-    def _failed(self, arguments: Sequence[str], how: str) -> RigError:
-        return RigError(
-            f"`checkpointd {' '.join(arguments)}` on {self.name} {how}\nFix the cause in the logs below, then retry.\n"
-            f"{self.rig.logs()}"
-        )
-
-    def close(self) -> None:
-        self.power_off()
-
-
-def ready_hosts(name: str, status: dict[str, Any]) -> set[str]:
-    """Return the names of the hosts that could be a standby, by the status of the agent on the host `name`."""
-    encoded = {**status.get("peers", {}), name: status.get("report")}
+def _ready_hosts(observer: Rig) -> set[str]:
+    """Return the names of the hosts that could be a standby, by the status of one host's agent."""
+    status = observer.status("agent")
+    encoded = {**status.get("peers", {}), observer.name: status.get("report")}
     reports = {host: codec.decode(HostReport, each) for host, each in encoded.items() if each}
     return {host for host, report in reports.items() if report.can_be_standby}
 
 
-def wait_ready(*hosts: ClusterHost) -> None:
+def wait_ready(*hosts: Rig) -> None:
     """Wait until each host's agent could choose any other as a standby. `status` may show that earlier, because it
     queries the hosts itself. Raises RigError.
     """
     deadline = time.monotonic() + COMMAND_LIMIT
     for host in hosts:
-        while missing := {each.name for each in hosts} - ready_hosts(host.name, host.agent_status()):
+        while missing := {each.name for each in hosts} - _ready_hosts(host):
             if time.monotonic() > deadline:
-                logs = "\n".join(each.rig.logs() for each in hosts)
+                logs = "\n".join(each.logs() for each in hosts)
                 raise RigError(
                     f"The agent on {host.name} does not show {', '.join(sorted(missing))} as ready.\n"
                     f"Fix the cause in the logs below, then retry.\n{logs}"

@@ -149,7 +149,7 @@ class EtcdCluster(Closing):
         """Replace the data of all members by `snapshot`, or by none, and start them. The cluster ID changes, unless
         `same_id` reuses the bootstrap token.
         """
-        self.close()
+        self._kill_all()
         if not same_id:
             self._token = secrets.token_hex(16)
         for member in self.members:
@@ -159,6 +159,9 @@ class EtcdCluster(Closing):
         self.start()
 
     def close(self) -> None:
+        self._kill_all()
+
+    def _kill_all(self) -> None:
         for index in list(self._processes):
             self.kill(index)
 

@@ -1,4 +1,4 @@
-"""Starts, monitors and kills guests, primaries and secondaries as separate processes.
+"""A host on this machine: starts, monitors and kills guests, daemons and commands as separate processes.
 
 The rig waits for a process by its sd_notify(3) messages (READY=1, STATUS=...), never by sleeping. If the process exits
 instead, the error includes its log.
@@ -6,6 +6,7 @@ instead, the error includes its log.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import select
@@ -13,10 +14,11 @@ import signal
 import socket
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import cached_property
 from pathlib import Path
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from checkpointd.daemon import registry
 from checkpointd.daemon.control import send_command
@@ -30,6 +32,7 @@ from deploy.demos.ports import free_port
 
 # s; a slow machine that starts several interpreters at once needs tens of seconds
 PATIENCE = 60.0
+COMMAND_LIMIT = 3 * PATIENCE  # s; a command may wait for several processes to start, one after the other
 POLL = 0.02  # s between two checks of a condition that has no event
 LOG_TAIL = 4000  # characters of a log shown with an error
 
@@ -38,23 +41,22 @@ class RigError(CheckpointdError):
     """A process has exited or timed out while the rig waited for it. The message includes the end of its log."""
 
 
+class Result(NamedTuple):
+    """The outcome of a command."""
+
+    returncode: int  # negative: the signal that has ended it
+    stdout: str  # includes stderr
+
+
 class Daemon:
-    """A process `checkpointd ARGUMENTS`, with its output in `log`, and its notify socket at `address`."""
+    """A process `checkpointd ARGUMENTS`, with its output in `log`, and its sd_notify messages on `notify`."""
 
     def __init__(
-        self, name: str, arguments: Sequence[str], environment: Mapping[str, str], log: Path, address: Path
+        self, name: str, arguments: Sequence[str], process: subprocess.Popen[bytes], log: Path, notify: socket.socket
     ) -> None:
-        self.name, self.arguments, self.log = name, arguments, log
+        self.name, self.arguments, self.log, self.notify = name, arguments, log, notify
+        self.process, self.pid = process, process.pid
         self.notifications: list[str] = []  # every notify assignment so far, oldest first
-        self.notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self.notify.bind(str(address))
-        environment = {**environment, "NOTIFY_SOCKET": str(address)}
-        with log.open("wb") as output:
-            self.process = self._spawn(stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
-        self.pid = self.process.pid
-
-    def _spawn(self, **options: Any) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(module_command("checkpointd.cli.main", *self.arguments), **options)
 
     @property
     def code(self) -> int | None:
@@ -113,14 +115,28 @@ class Daemon:
 
     def catch_up(self) -> int:
         """Read all messages until now. Return their number, to be given as `since`."""
-        while self._listen(0):
+        while self.notify.fileno() >= 0 and self._listen(0):
             pass
         return len(self.notifications)
 
+    def last_state(self) -> str:
+        """Return the last state that the daemon has reported, or ""."""
+        self.catch_up()
+        states = [word for word in self.notifications if word.startswith("STATUS=")]
+        return states[-1].removeprefix("STATUS=") if states else ""
+
+    def is_ready(self) -> bool:
+        """Return whether the daemon has reported readiness."""
+        self.catch_up()
+        return "READY=1" in self.notifications
+
+    def signal(self, number: int) -> None:
+        """Signal the process, if it still runs."""
+        self.process.send_signal(number)
+
     def kill(self) -> None:
         """Kill the process by SIGKILL, as a crash would, and wait for its end."""
-        with suppress(ProcessLookupError):
-            self.process.send_signal(signal.SIGKILL)
+        self.process.kill()
         self.process.wait()
 
     def stop(self, timeout: float = PATIENCE) -> int:
@@ -152,53 +168,86 @@ class Daemon:
 
 
 class Rig(Closing):
-    """Starts the processes of an installation in `directory`, and kills them at close(). The path has to be short,
-    because it contains Unix sockets.
+    """A host: the processes that use one state directory and one run directory. close() kills them. Methods raise
+    RigError. tests/support/rigs/machines.py adds namespaces.
     """
 
+    command_limit = COMMAND_LIMIT  # s
+
     def __init__(self, directory: Path) -> None:
-        self.directory = directory
-        self.daemons: list[Daemon] = []
-        self.ports = {name: free_port() for name in ("control", "bulk", "metrics")}
+        """`directory` is created if necessary, and names the host. It has to be short, because it contains sockets."""
+        self.directory, self.name = directory, directory.name
+        self.state_dir, self.run_dir = directory / "state", directory / "run"
+        self.daemons: list[Daemon] = []  # without the commands that have completed
+        self.history: list[Daemon] = []  # all that were started
+        self._numbers = itertools.count()
         self.environment = {
             **os.environ,
             "CHECKPOINTD_CONFIG": os.devnull,  # this host's file may name a real secondary and a real fence
-            "CHECKPOINTD_STATE_DIR": str(directory / "state"),
-            RUN_VARIABLE: str(directory / "run"),
+            "CHECKPOINTD_STATE_DIR": str(self.state_dir),
+            RUN_VARIABLE: str(self.run_dir),
+            "CHECKPOINTD_FAULTS": "",
             "PYTHONUNBUFFERED": "1",
             # a machine that is busy for seconds must not cost a guest its replica
             "CHECKPOINTD_MAX_OUTPUT_DELAY": "0s",
             "CHECKPOINTD_DISK_JOURNAL": "16MiB",  # the guests' disks are small, and a journal is preallocated
         }
         for name in ("state", "run", "logs"):
-            (directory / name).mkdir(mode=0o700, exist_ok=True)
+            (directory / name).mkdir(mode=0o700, parents=True, exist_ok=True)
+
+    @cached_property
+    def ports(self) -> dict[str, int]:
+        """The ports of secondary()."""
+        return {name: free_port() for name in ("control", "bulk", "metrics")}
 
     def start(self, name: str, *arguments: str, faults: str = "") -> Daemon:
         """Start `checkpointd ARGUMENTS` as a process. `name` is unique among the running ones. `faults`: rules of
         checkpointd.util.failpoints.
         """
-        number = len(self.daemons)
-        log = self.directory / "logs" / f"{number:02}-{name}.log"
-        environment = {**self.environment, "CHECKPOINTD_FAULTS": faults}
-        self.daemons.append(daemon := Daemon(name, arguments, environment, log, self.directory / f"n{number}"))
+        number = next(self._numbers)
+        log, address = self.directory / "logs" / f"{number:04}-{name}.log", str(self.directory / f"n{number}")
+        environment = self.environment | {"NOTIFY_SOCKET": address} | ({"CHECKPOINTD_FAULTS": faults} if faults else {})
+        notify = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        notify.bind(address)
+        with log.open("wb") as output:
+            process = self._spawn(arguments, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=environment)
+        self.daemons.append(daemon := Daemon(name, arguments, process, log, notify))
+        self.history.append(daemon)
         return daemon
 
-    def run(self, *arguments: str, timeout: float = PATIENCE) -> subprocess.CompletedProcess[str]:
-        """Run `checkpointd ARGUMENTS` to completion. Its stdout includes stderr. Raises TimeoutExpired."""
-        return subprocess.run(
-            module_command("checkpointd.cli.main", *arguments),
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=timeout,
-            check=False,
-        )
+    def _spawn(self, arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(module_command("checkpointd.cli.main", *arguments), **options)
 
-    @property
-    def run_dir(self) -> Path:
-        return self.directory / "run"
+    def running(self, name: str) -> Daemon | None:
+        """Return the oldest running process with this name."""
+        return next((each for each in self.daemons if each.name == name and each.code is None), None)
+
+    def run(self, *arguments: str) -> str:
+        """Run a command that must succeed, and return its output."""
+        code, text = self.call(*arguments)
+        if code:
+            raise self.failed(arguments, f"exited with code {code}: {text}")
+        return text
+
+    def call(self, *arguments: str, timeout: float | None = None) -> Result:
+        """Run `checkpointd ARGUMENTS` to completion. `timeout`: in s; by default `command_limit`."""
+        return self.finish(self.start(arguments[0], *arguments), timeout or self.command_limit)
+
+    def finish(self, command: Daemon, timeout: float) -> Result:
+        """Wait for the exit of a command. It is killed after `timeout` s."""
+        if not command.ended(timeout):
+            command.process.kill()  # without a wait, because it may be blocked on hung storage
+            raise self.failed(command.arguments, f"did not complete within {timeout:.0f} s")
+        self.daemons.remove(command)
+        command.close()
+        return Result(command.wait(), command.text())
+
+    def failed(self, arguments: Sequence[str], how: str) -> RigError:
+        """Return the error for a command, with this host's logs."""
+        return RigError(
+            f"`checkpointd {' '.join(arguments)}` on {self.name} {how}\nFix the cause in the logs below, then retry.\n"
+            f"{self.logs()}"
+        )
 
     @staticmethod
     def udp_port() -> int:
@@ -245,16 +294,20 @@ class Rig(Closing):
         """Yield the status of each daemon of that role that answers."""
         for entry in self.entries(role):
             with suppress(CheckpointdError):
-                yield send_command(entry, requests.Status())
+                yield send_command(entry, requests.Status()) or {}
 
     def entries(self, role: str) -> list[registry.DaemonEntry]:
         """Return the daemons of that role, as the run directory lists them."""
-        return [entry for entry in registry.running(self.run_dir) if entry.role == role]
+        found = [registry.agent(self.run_dir)] if role == "agent" else registry.running(self.run_dir)
+        return [entry for entry in found if entry and entry.role == role]
 
     def logs(self) -> str:
         return "\n".join(daemon.tail() for daemon in self.daemons)
 
     def close(self) -> None:
+        self.power_off()
+
+    def power_off(self) -> None:
         """Kill the daemons and all their descendants at one instant, and wait until they have exited. Nothing writes to
         the directory afterwards.
         """
@@ -270,9 +323,9 @@ class Rig(Closing):
 
     def kill_daemons(self) -> None:
         """Kill the processes that the rig has started, and the hosts of promoted guests, but no helper processes."""
-        for daemon in reversed(self.daemons):
+        for daemon in self.daemons[::-1]:
             daemon.close()
-        for document in (self.directory / "run" / "embedded").glob("*/*/domain.json"):
+        for document in (self.run_dir / "embedded").glob("*/*/domain.json"):
             with suppress(OSError, ValueError, KeyError, TypeError):
                 kill(HostIdentity(**json.loads(document.read_text())["host"]))
 

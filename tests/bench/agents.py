@@ -131,7 +131,7 @@ def _real(directory: Path) -> Iterator[Measurement]:
             for number in range(REAL_GUESTS):
                 name = host.create_guest(f"{host.name}{number}", "--memory", "4MiB").name
                 host.run("protect", name, "--interval", "2s", "--no-wait")
-        run_dirs = [host.rig.run_dir for host in rig.hosts.values()]
+        run_dirs = [host.run_dir for host in rig.hosts.values()]
         until(lambda: _protected(run_dirs) == 2 * REAL_GUESTS, "protection of all guests", SETTLE)
         pids = [entry.pid for entry in map(registry.agent, run_dirs) if entry]
         yield from _idle(f"2 hosts, {2 * REAL_GUESTS} embedded guests", pids, IDLE[Size.FULL])

@@ -74,5 +74,5 @@ def once(rig: ClusterRig, client: DurabilityClient) -> Iterator[tuple[str, float
 
 def protected_since(host: ClusterHost, began: float) -> list[float]:
     """Return the Unix times after `began` at which an engine on this host has reached protection."""
-    changes = history.read(host.rig.directory / "state")
+    changes = history.read(host.state_dir)
     return [each.time for each in changes if (each.role, each.state) == ("primary", "protected") and each.time > began]

@@ -95,7 +95,7 @@ def outage(owner: ClusterHost, client: DurabilityClient) -> float:
 
 
 def ports_of(host: ClusterHost) -> list[int]:
-    with ClusterStore(Membership.require(host.rig.directory / "state")) as store:
+    with ClusterStore(Membership.require(host.state_dir)) as store:
         entry = store.read().hosts[store.membership.host]
     return [entry.agent_port, entry.control_port, entry.bulk_port, int(host.metrics.rpartition(":")[2])]
 

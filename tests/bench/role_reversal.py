@@ -55,5 +55,5 @@ def once(rig: ClusterRig) -> tuple[float, int]:
     target, began = rig.hosts[guest["standby"]], time.time()
     target.run("switchover", "web")
     until(lambda: protected_since(target, began), "protection")
-    started = max(each.time for each in history.read(target.rig.directory / "state") if each.state == "active")
-    return min(protected_since(target, began)) - started, target.rig.status("primary")["sent_bytes"]
+    started = max(each.time for each in history.read(target.state_dir) if each.state == "active")
+    return min(protected_since(target, began)) - started, target.status("primary")["sent_bytes"]

@@ -16,20 +16,20 @@ pytestmark = pytest.mark.campaign
 
 
 def roles(host: ClusterHost) -> tuple[str, str, str | None]:
-    (guest,) = host.status()["guests"]
+    (guest,) = host.cluster_status()["guests"]
     return guest["state"], guest["host"], guest["standby"]
 
 
 def protect_in_pair(alpha: ClusterHost, beta: ClusterHost) -> None:
     """Protect `web` with a primary of a pair, check that the cluster refuses the guest, and stop that primary."""
     beta.wait_for(lambda cluster: all(host["reachable"] for host in cluster["hosts"]), "both hosts")
-    state = read_copy(Membership.require(Path(beta.rig.environment["CHECKPOINTD_STATE_DIR"])))
+    state = read_copy(Membership.require(beta.state_dir))
     assert state
     hosts = {host.name: host for host in state.hosts.values()}
     alpha.run("keys", "trust", "127.0.0.1", hosts["beta"].key)
     beta.run("keys", "trust", "alpha", hosts["alpha"].key)
     secondary = f"127.0.0.1:{hosts['beta'].control_port}:{hosts['beta'].bulk_port}"
-    primary = alpha.rig.start("pair", "primary", "web", "--namespace=alpha", "--no-metrics", "--secondary", secondary)
+    primary = alpha.start("pair", "primary", "web", "--namespace=alpha", "--no-metrics", "--secondary", secondary)
     until(lambda: "Primary:        protected" in alpha.call("status", "web").stdout, "protection in a pair")
     done = alpha.call("protect", "web")
     assert (done.returncode, "outside the cluster" in done.stdout) == (1, True)
@@ -57,7 +57,7 @@ def test_life_cycle_of_manual_needs_no_command_after_failure() -> None:
         assert "alpha is empty." in alpha.run("drain", "alpha")
         alpha.run("undrain", "alpha", "--wait")
         alpha.run("protect", "web", "--interval", "50ms")
-        assert alpha.status()["guests"][0]["primary"]["interval_ns"] == 50_000_000
+        assert alpha.cluster_status()["guests"][0]["primary"]["interval_ns"] == 50_000_000
 
         beta.run("guest", "destroy", "web", "--namespace", "beta")
         until(lambda: roles(alpha) == ("stopped", "beta", "alpha"), "the guest to stop")

@@ -14,8 +14,7 @@ from tests.campaign.runs import Run
 from tests.support.clock import IN_REAL_TIME
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
-from tests.support.rigs.prometheus import DEPLOY, Prometheus
-from tests.support.rigs.two_hosts import TwoHosts
+from tests.support.rigs.prometheus import DEPLOY, Prometheus, ScrapedPair
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
 SCRAPE = 5  # s
@@ -76,7 +75,7 @@ def test_alerts_of_a_failover_fire_in_time_and_no_other_fires(tmp_path: Path) ->
 def watch_failover(tmp_path: Path, before: int, after: int) -> dict[str, float]:
     """Check the alerts for so many s before and after a failover. Return the s from it until each alert has fired."""
     with ExitStack() as stack:
-        hosts = stack.enter_context(TwoHosts(tmp_path, GUESTS, scrape=SCRAPE))
+        hosts = stack.enter_context(ScrapedPair(tmp_path, GUESTS, scrape=SCRAPE))
         prometheus = hosts.prometheus
         for seed, address in enumerate([*hosts.addresses.values()] * CLIENTS):
             transport = UdpTransport(address)
@@ -95,7 +94,7 @@ def watch_failover(tmp_path: Path, before: int, after: int) -> dict[str, float]:
             until(lambda: not prometheus.query('ALERTS{severity="critical"}'), "no alert")
         assert prometheus.firing() == {}
 
-        hosts.lose_a()
+        hosts.a.power_off()
         lost = time.monotonic()
         first: dict[str, float] = {}
         until(lambda: "CheckpointdFailover" in prometheus.firing(), "the failover alert")
@@ -120,7 +119,7 @@ def watch_failover(tmp_path: Path, before: int, after: int) -> dict[str, float]:
         return first
 
 
-def _reboot(hosts: TwoHosts, guest: str) -> None:
+def _reboot(hosts: ScrapedPair, guest: str) -> None:
     """Reboot the guest, and check that it keeps its Prometheus series despite the new domid and engine."""
 
     def protected() -> dict[str, float]:

@@ -19,8 +19,7 @@ from tests.support import ROOT
 from tests.support.clock import IN_REAL_TIME
 from tests.support.processes import until
 from tests.support.rigs.browser import Browser
-from tests.support.rigs.prometheus import Prometheus
-from tests.support.rigs.two_hosts import TwoHosts
+from tests.support.rigs.prometheus import Prometheus, ScrapedPair
 
 pytestmark = pytest.mark.campaign
 
@@ -98,7 +97,7 @@ def test_first_screen_of_cluster_follows_failover_and_total_outage(tmp_path: Pat
 
         def is_protected(screen: Screen) -> bool:
             return screen.hosts == [[name, "up", "green"] for name in rig.hosts] and screen.placement == [
-                [each["name"], "protected", each["host"], each["standby"]] for each in beta.status()["guests"]
+                [each["name"], "protected", each["host"], each["standby"]] for each in beta.cluster_status()["guests"]
             ]
 
         time.sleep(HISTORY)
@@ -131,7 +130,7 @@ def test_first_screen_of_cluster_follows_failover_and_total_outage(tmp_path: Pat
 
 
 def test_first_screen_of_pair_follows_failover_and_loss_of_prometheus(tmp_path: Path, browser: Browser) -> None:
-    with TwoHosts(tmp_path, ("mail", "shop"), scrape=SCRAPE) as hosts:
+    with ScrapedPair(tmp_path, ("mail", "shop"), scrape=SCRAPE) as hosts:
         browser.open(f"{hosts.prometheus.url}/consoles/checkpointd.html?range=5m")
         protected = [[name, "protected", "a", "b"] for name in ("mail", "shop")]
         wait_for(browser, "pair-healthy", lambda now: now.answer == SAFE and now.placement == protected)
@@ -143,7 +142,7 @@ def test_first_screen_of_pair_follows_failover_and_loss_of_prometheus(tmp_path: 
         assert hosts.primaries["mail"].stop() == 0
         wait_for(browser, "pair-stopped", lambda now: now.answer == SAFE and now.placement == protected[1:])
 
-        hosts.lose_a()
+        hosts.a.power_off()
         screen = wait_for(
             browser,
             "pair-failover",

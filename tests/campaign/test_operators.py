@@ -19,8 +19,8 @@ import pytest
 from tests.campaign.runs import CLEAN_ENVIRONMENT, Run
 from tests.support import ROOT, timeouts
 from tests.support.chaos.operators.forms import all_forms
-from tests.support.chaos.operators.machines import unsupported_reason
 from tests.support.chaos.operators.storage import CONFIGURATIONS
+from tests.support.rigs.machines import unsupported_reason
 
 SHORT_SEED = 1
 SHORT_BURSTS = 4

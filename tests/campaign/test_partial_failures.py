@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from tests.campaign.runs import CLEAN_ENVIRONMENT, Run
-from tests.support.chaos.operators.machines import WITH_PARENT, unsupported_reason
 from tests.support.chaos.partial_failures import DIRECTED, FAULTS, OWNER, STANDBY, Part
+from tests.support.rigs.machines import WITH_PARENT, unsupported_reason
 
 pytestmark = pytest.mark.campaign
 

@@ -21,15 +21,15 @@ def reboot_each(cluster: MaintainedCluster) -> None:
     for host in cluster.hosts:
         cluster.shut_down(host)
         cluster.boot(host)
-        cluster.run(host, "status", "--wait", "protected")
+        host.run("status", "--wait", "protected")
 
 
 def drain_and_reboot(cluster: MaintainedCluster) -> None:
     alpha = cluster.hosts[0]
-    cluster.run(alpha, "drain", "alpha")
+    alpha.run("drain", "alpha")
     cluster.shut_down(alpha)
     cluster.boot(alpha)
-    cluster.run(alpha, "undrain", "alpha", "--wait")
+    alpha.run("undrain", "alpha", "--wait")
 
 
 def reboot_without_waiting(cluster: MaintainedCluster) -> None:

@@ -26,7 +26,7 @@ def test_held_down_guest_moves_on_request_without_etcd(short_tmp_path: Path) -> 
 
         repair = b.pull_cable("users")
         until(lambda: "--hold-down" in str(b.cluster_status()), "the hold-down")
-        assert "was handed over" in cluster.run(b, "switchover", "g0")
+        assert "was handed over" in b.run("switchover", "g0")
         guest.wait_served()
         repair()
         a.wait_guest("g0", state="protected", host=a.name)
@@ -50,7 +50,7 @@ def test_guest_leaves_a_host_whose_only_disk_hangs(short_tmp_path: Path) -> None
         a.volume_storage.repair()
         a.state_storage.repair()
         assert not cluster.settle()
-        assert "unfit" in cluster.run(b, "history", "g0")
+        assert "unfit" in b.run("history", "g0")
         assert (cluster.violations(), cluster.boots(guest)) == ([], 1)
 
 
@@ -117,8 +117,8 @@ def test_owner_that_loses_its_standby_and_its_state_directory_continues_after_th
         guest = cluster.add_guest(a)
         assert not cluster.settle()
         a.state_storage.hang()
-        b.cut_power()
-        until(lambda: "state-directory-failed" in a.call("status", "status")[1], "the cause")
+        b.power_off()
+        until(lambda: "state-directory-failed" in a.call("status")[1], "the cause")
         a.state_storage.repair()
         guest.wait_served()
         assert (cluster.violations(), cluster.boots(guest)) == ([], 1)

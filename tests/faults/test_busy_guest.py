@@ -165,7 +165,7 @@ def test_throttled_guest_is_switched_over(short_tmp_path: Path, mode: str) -> No
         primary.state("protected")
         wait_throttled(source)
         client.set("unsaved", "in memory")
-        source.do("switchover", NAME, "--to", "localhost")
+        source.run("switchover", NAME, "--to", "localhost")
         assert primary.wait() == 0
         assert (source.domain, target.runs_guest) == (None, True)
         assert client.get("unsaved").value == "in memory"

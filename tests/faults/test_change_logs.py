@@ -155,7 +155,7 @@ def test_reverse_resync_onto_a_volume_overwritten_after_the_crash_compares_all_r
     with hosts.volume("primary").open("r+b") as volume:
         volume.write(os.urandom(SMALL // 2))
     # The sampled blocks show the modification, so the volume is no longer an ancestor.
-    assert hosts.rig.start("discard", "discard", UUID, "--namespace", "primary").wait() == 0
+    hosts.rig.run("discard", UUID, "--namespace", "primary")
     hosts.protect("secondary", "primary")
     assert hosts.volumes_are_equal()
 

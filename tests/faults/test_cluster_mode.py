@@ -299,7 +299,7 @@ def test_former_owner_without_replica_after_claim_boots_from_synced_disks(cluste
     engine.kill()
     guest.kill()
     beta.lose_peer()
-    beta.do("failover", NAME, "--force")
+    beta.run("failover", NAME, "--force")
     beta.await_replica("active")
     cluster.record = beta.record.term_record
     assert cluster.record == TermRecord(4, beta.id, None, Cause.FORCED)

@@ -73,7 +73,7 @@ def wait_guest(host: ClusterHost, advice: str = "", **fields: object) -> dict[st
 
 
 def state_dir(host: ClusterHost) -> Path:
-    return host.rig.directory / "state"
+    return host.state_dir
 
 
 def power_off(rig: ClusterRig, host: ClusterHost) -> None:
@@ -99,10 +99,10 @@ def test_agent_of_a_clone_starts_nothing_while_the_original_is_off(rig: ClusterR
         shutil.copytree(state_dir(rig.hosts["alpha"]), state_dir(clone), dirs_exist_ok=True)
         clone.power_on()
         assert "If it is a clone" in clone.call("drain", "alpha").stdout
-        agent = registry.agent(clone.rig.run_dir)
+        agent = registry.agent(clone.run_dir)
         assert agent is not None
         assert send_command(agent, requests.Status()) is None  # as on a host that is not a member
-        assert clone.rig.entries("secondary") == []
+        assert clone.entries("secondary") == []
 
 
 @pytest.mark.parametrize("reinstalled", [True, False], ids=["reinstalled", "same disks"])

@@ -35,18 +35,18 @@ def test_restore_without_change_log_needs_accept_and_then_discard(hosts: Hosts) 
     guest, primary, _ = protected(alpha, beta)
     backup = alpha.volume.read_bytes()
     alpha.write("current")
-    assert alpha.run("disk", "accept", NAME).returncode != 0, "the guest is running"
+    assert alpha.call("disk", "accept", NAME).returncode != 0, "the guest is running"
     alpha.shut_down(guest, primary)
     next(alpha.state.glob("disks/*.changes")).unlink()
     alpha.volume.write_bytes(backup)
     assert_refused(alpha.try_boot(), f"checkpointd disk accept {NAME}")
-    assert beta.run("disk", "accept", NAME).returncode == OwnershipError.exit_code, "beta is not the owner"
+    assert beta.call("disk", "accept", NAME).returncode == OwnershipError.exit_code, "beta is not the owner"
 
-    assert str(alpha.volume) in alpha.do("disk", "accept", NAME)
+    assert str(alpha.volume) in alpha.run("disk", "accept", NAME)
     alpha.boot()
     assert alpha.read() == "old"
     assert_split_brain(alpha, beta, "current")
-    beta.do("discard", NAME)
+    beta.run("discard", NAME)
     alpha.shut_down(alpha.protect(beta))
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
@@ -79,8 +79,8 @@ def test_rollback_that_its_own_host_cannot_detect_is_refused_by_the_peer(hosts: 
         "evidence.matches, evidence.written_since = lambda *_: True, lambda *_, closed: False"
     )
     assert_refused(alpha.try_boot(), "has writes that are missing")
-    assert "has WRITES THAT ARE MISSING HERE" in alpha.do("standalone", NAME, "--force")
-    alpha.do("disk", "accept", NAME)
+    assert "has WRITES THAT ARE MISSING HERE" in alpha.run("standalone", NAME, "--force")
+    alpha.run("disk", "accept", NAME)
     alpha.boot()
     assert_split_brain(alpha, beta, "current")
 
@@ -104,10 +104,10 @@ def test_closed_replica_that_was_written_outside_all_samples_is_neither_booted_n
     with beta.volume.open("r+b") as volume:
         volume.seek(-512, os.SEEK_END)
         volume.write(b"fsck")
-    assert "modified by another program" in beta.run("failover", NAME, "--force").stdout
+    assert "modified by another program" in beta.call("failover", NAME, "--force").stdout
     alpha.boot()
     assert_split_brain(alpha, beta, "old")
-    beta.do("discard", NAME)
+    beta.run("discard", NAME)
     alpha.shut_down(alpha.protect(beta))
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
@@ -132,7 +132,7 @@ def test_peer_without_a_current_record_objects_to_a_boot(hosts: Hosts) -> None:
     alpha.shut_down(guest, primary)
     record, link = beta.state / f"guests/{UUID}.json", beta.directory / "link"
     link.hardlink_to(record)
-    beta.do("failover", NAME, "--force")
+    beta.run("failover", NAME, "--force")
     guest = beta.boot()
     beta.write("newer")
     beta.shut_down(guest)
@@ -145,7 +145,7 @@ def test_peer_without_a_current_record_objects_to_a_boot(hosts: Hosts) -> None:
     ):
         accident()
         assert_refused(alpha.try_boot(), "If the disks here are the current ones")
-    assert "Verified:     nothing" in alpha.do("standalone", NAME, "--force")
+    assert "Verified:     nothing" in alpha.run("standalone", NAME, "--force")
 
 
 @pytest.mark.slow

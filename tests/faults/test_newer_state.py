@@ -54,7 +54,7 @@ def test_newer_file_is_refused_and_works_again_after_the_upgrade(short_tmp_path:
             for suffix in suffixes:
                 with newer(host, suffix):
                     for command in OVERRIDES:
-                        done = host.run(*command)
+                        done = host.call(*command)
                         assert (done.returncode, REFUSAL in done.stdout) == (StateError.exit_code, True), done.stdout
                     with pytest.raises(AssertionError, match=REFUSAL):  # which has the log of the failed boot
                         host.boot()

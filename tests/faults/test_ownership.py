@@ -66,7 +66,7 @@ def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_w
         assert primary.stop() == 0
         primary = alpha.protect(beta)
     if then == "switchover":
-        alpha.do("switchover", NAME)
+        alpha.run("switchover", NAME)
         primary.wait()
         beta.write(NEWER)
     else:
@@ -74,7 +74,7 @@ def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_w
     alpha.start_secondary()
     if then == "failover":
         assert_split_brain(beta, alpha, "old")
-        alpha.do("discard", NAME)
+        alpha.run("discard", NAME)
     beta.protect(alpha)
     until(lambda: alpha.has(NEWER), "the resync")
 
@@ -114,18 +114,18 @@ def test_readded_disk_boots_and_overwrites_only_if_it_has_the_last_writes(hosts:
     alpha.shut_down(guest, primary)
     alpha.boot(disk="0B")
     primary = alpha.protect(beta)
-    alpha.do("switchover", NAME)
+    alpha.run("switchover", NAME)
     primary.wait()
     beta.shut_down()
     if stale:
         assert_refused(beta.try_boot(), f"disk accept {NAME} --disk disk")
-        beta.do("disk", "accept", NAME, "--disk", "disk", "--yes")
+        beta.run("disk", "accept", NAME, "--disk", "disk", "--yes")
     beta.boot()
     assert beta.read() == ("old" if stale else "last-write")
     alpha.start_secondary()
     if stale:
         assert_split_brain(beta, alpha, "last-write")
-        alpha.do("discard", NAME)
+        alpha.run("discard", NAME)
     beta.write(NEWER)
     beta.protect(alpha)
     until(lambda: alpha.has(NEWER), "the resync")
@@ -135,13 +135,13 @@ def diverge(alpha: Host, beta: Host) -> Daemon:
     """Move the guest to beta and write there, then force it to boot from alpha's stale disk. Returns the secondary."""
     guest, primary, secondary = protected(alpha, beta)
     alpha.shut_down(guest, primary)
-    assert "every write up to that shutdown" in beta.do("failover", *FORCE)
+    assert "every write up to that shutdown" in beta.run("failover", *FORCE)
     guest = beta.boot()
     beta.write(NEWER)
     beta.shut_down(guest)
     if (stale := alpha.try_boot()).process.poll() is not None:
         assert_refused(stale, "The peer has newer disks")
-        assert "WRITES THAT ARE MISSING HERE" in alpha.do("standalone", *FORCE)
+        assert "WRITES THAT ARE MISSING HERE" in alpha.run("standalone", *FORCE)
         alpha.boot()
     return secondary
 
@@ -156,12 +156,12 @@ def test_volume_replaced_under_running_guest_is_reported_and_not_booted(hosts: H
     primary.process.wait()
     primary = alpha.try_protect(beta)
     alpha.write("after-the-copy")
-    status = alpha.run("status")
+    status = alpha.call("status")
     assert status.returncode != 0
     assert "volume-path-changed" in status.stdout
     alpha.shut_down(guest, primary)
     assert_refused(alpha.try_boot(), "was replaced")
-    assert "every write up to that shutdown" in beta.do("failover", *FORCE)
+    assert "every write up to that shutdown" in beta.run("failover", *FORCE)
     assert beta.has("after-the-copy")
 
 
@@ -169,11 +169,11 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
     alpha, beta = hosts
     secondary = diverge(alpha, beta)
 
-    checked = alpha.run("check", *alpha.primary_arguments(beta))
+    checked = alpha.call("check", *alpha.primary_arguments(beta))
     assert checked.returncode == SplitBrainError.exit_code, checked.stdout
     assert_split_brain(alpha, beta, NEWER)
     for host in hosts:
-        status = host.run("status")
+        status = host.call("status")
         assert status.returncode != 0
         assert "Split brain" in status.stdout
     assert any(
@@ -181,11 +181,11 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
         for line in get(f"{url_of(beta, secondary)}/metrics").splitlines()
     )
 
-    assert f"{beta.volume}: the disk as the guest left it on this host" in beta.do("discard", NAME)
+    assert f"{beta.volume}: the disk as the guest left it on this host" in beta.run("discard", NAME)
     assert beta.has(NEWER), "discard itself writes nothing"
     primary = alpha.protect(beta)
     for host in hosts:
-        until(lambda: host.run("status").returncode == 0, "a healthy status")  # noqa: B023 - called at once
+        until(lambda: host.call("status").returncode == 0, "a healthy status")  # noqa: B023 - called at once
     alpha.shut_down(primary)
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
@@ -207,7 +207,7 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     fail_over(beta, *protected(alpha, beta))
     alpha.start_secondary()
     beta.shut_down(beta.protect(alpha))
-    alpha.do("failover", *FORCE)
+    alpha.run("failover", *FORCE)
     alpha.boot()
     assert alpha.read() == NEWER
     alpha.protect(beta)
@@ -230,7 +230,7 @@ def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, wh
 
     beta.start_secondary()
     if alpha.try_boot().process.poll() is not None:
-        alpha.do("standalone", *FORCE)
+        alpha.run("standalone", *FORCE)
         alpha.boot()
     assert_split_brain(alpha, beta, NEWER)
 
@@ -275,13 +275,13 @@ def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     guest, primary, secondary = protected(alpha, beta)
     fail_over(beta, guest, primary, secondary)
     assert_refused(alpha.try_boot(), "The guest runs on the peer")
-    forced = alpha.run("standalone", *FORCE)
+    forced = alpha.call("standalone", *FORCE)
     assert forced.returncode == OwnershipError.exit_code
     assert "The guest runs on the peer" in forced.stdout
 
     assert secondary.stop() == 0
     assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")
-    report = alpha.do("standalone", *FORCE)
+    report = alpha.run("standalone", *FORCE)
     assert "Verified:     nothing" in report
     assert "NOT verified: whether the secondary has failed over: 127.0.0.1 is up, and no secondary listens" in report
 
@@ -291,7 +291,7 @@ def test_secondary_does_not_boot_its_replica(hosts: Hosts) -> None:
     _, primary, _ = protected(alpha, beta)
     elsewhere = "--listen", f"127.0.0.1:{Rig.udp_port()}"
     assert_refused(beta.try_boot(*elsewhere), "This host is the secondary")
-    assert beta.run("failover", *FORCE).returncode != 0, "heartbeats arrive"
+    assert beta.call("failover", *FORCE).returncode != 0, "heartbeats arrive"
     assert primary.stop() == 0
     assert_refused(beta.try_boot(*elsewhere), "the disks here may be stale")
 
@@ -306,7 +306,7 @@ def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Pa
     alpha.shut_down(guest, primary)
     restore(backup, alpha.volume)
     assert_refused(alpha.try_boot(), "was replaced or modified")
-    alpha.do("disk", "accept", NAME)
+    alpha.run("disk", "accept", NAME)
     alpha.boot()
     assert_split_brain(alpha, beta, "current")
 
@@ -329,7 +329,7 @@ def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts
     while alpha.volume.stat().st_ctime_ns <= crashed_ns:  # file times are as coarse as the kernel's tick
         shutil.copyfile(backup, alpha.volume)
     assert_refused(alpha.try_boot(), "was replaced or modified")
-    alpha.do("disk", "accept", NAME)
+    alpha.run("disk", "accept", NAME)
     alpha.boot()
     assert_split_brain(alpha, beta, "current")
 
@@ -376,7 +376,7 @@ def protect_onto_foreign_file(alpha: Host, beta: Host) -> None:
 def test_foreign_file_is_overwritten_only_after_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
     protect_onto_foreign_file(alpha, beta)
-    assert f"{beta.volume}: data of unknown origin" in beta.do("discard", UUID)
+    assert f"{beta.volume}: data of unknown origin" in beta.run("discard", UUID)
     alpha.protect(beta)
 
 
@@ -429,7 +429,7 @@ def test_primary_stops_when_the_key_of_its_secondary_is_removed(hosts: Hosts) ->
     beta.start_secondary()
     guest = alpha.boot()
     primary = alpha.protect(beta)
-    alpha.do("keys", "remove", "127.0.0.1")
+    alpha.run("keys", "remove", "127.0.0.1")
     assert primary.wait() != 0
     assert "no longer trusts" in primary.tail()
     alpha.write("confidential")

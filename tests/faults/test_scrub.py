@@ -10,9 +10,9 @@ import pytest
 
 from checkpointd.hypervisor.embedded import volume
 from checkpointd.util.errors import SplitBrainError
-from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterRig
+from deploy.demos.cluster_rig import ClusterRig
 from deploy.demos.kv import KvClient, UdpTransport
-from deploy.demos.rig import PATIENCE
+from deploy.demos.rig import COMMAND_LIMIT, PATIENCE
 from tests.support.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
 from tests.support.rigs.embedded_hosts import NAME, Hosts, two_hosts
@@ -49,12 +49,12 @@ def test_restored_volume_replaces_the_replica_only_after_discard(restored: Hosts
     alpha, beta = restored
     assert alpha.read() == VALUE, "the guest runs, and its output is not blocked"
     until(
-        lambda: all("differ in MiB" in " ".join(host.run("status").stdout.split()) for host in restored),
+        lambda: all("differ in MiB" in " ".join(host.call("status").stdout.split()) for host in restored),
         "the report on both hosts",
     )
     assert alpha.try_protect(beta).process.poll() == SplitBrainError.exit_code
     assert beta.has(VALUE)
-    beta.do("discard", NAME)
+    beta.run("discard", NAME)
     alpha.shut_down(alpha.protect(beta))
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
@@ -63,8 +63,8 @@ def test_restored_volume_replaces_the_replica_only_after_discard(restored: Hosts
 def test_restored_volume_is_discarded_and_the_guest_boots_from_the_replica(restored: Hosts) -> None:
     alpha, beta = restored
     alpha.shut_down()
-    alpha.do("discard", NAME)
-    beta.do("failover", NAME, "--force")
+    alpha.run("discard", NAME)
+    beta.run("failover", NAME, "--force")
     beta.boot()
     assert beta.read() == VALUE
     alpha.start_secondary()
@@ -95,7 +95,7 @@ def test_corrupt_volume_in_a_cluster_replaces_the_replica_only_after_discard(
         assert status.returncode
         assert "Split brain" in status.stdout
         beta.run("discard", NAME, "--yes")
-        (primary,) = alpha.rig.entries("primary")
+        (primary,) = alpha.entries("primary")
         gamma.power_off()
-        clock_of(alpha, "primary").expire(lambda: primary not in alpha.rig.entries("primary"), "the end of the term")
+        clock_of(alpha, "primary").expire(lambda: primary not in alpha.entries("primary"), "the end of the term")
         until(lambda: replica.read_bytes() == source.read_bytes(), "the resync", COMMAND_LIMIT)

@@ -51,16 +51,16 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
             if turn != 2:
                 client.save("n")
             if turn == 1:
-                assert source.run("switchover", NAME, "--to", "192.0.2.1").returncode == UsageError.exit_code
-                assert target.run("switchover", NAME).returncode == WrongHostError.exit_code
+                assert source.call("switchover", NAME, "--to", "192.0.2.1").returncode == UsageError.exit_code
+                assert target.call("switchover", NAME).returncode == WrongHostError.exit_code
             other_directory = ("--state-dir", str(tmp_path / "unused")) if turn == 1 else ()
-            output = source.do("switchover", NAME, "--to", "localhost", *other_directory)
+            output = source.run("switchover", NAME, "--to", "localhost", *other_directory)
             assert primary.wait() == 0
             assert ("keeps COLO mode" in primary.log.read_text()) == (turn == 3)  # the log is complete only at exit
             assert "(paused for " in output
             assert f"checkpointd primary {NAME} --secondary " in output
             if turn == 1:
-                assert "already on localhost" in source.do("switchover", NAME, "--to", "localhost")
+                assert "already on localhost" in source.run("switchover", NAME, "--to", "localhost")
             assert source.domain is None
             assert target.runs_guest
             assert (source.record.copy, source.handover) == (Copy.STALE, None)
@@ -90,7 +90,7 @@ def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_pa
         primary = alpha.start_primary(beta, "--compression", "off")
         primary.state("protected")
         assert alpha.status("primary")["sent_bytes"] > (pages - 40) * 4096
-        assert (alpha.run("switchover", NAME).returncode, primary.wait()) == (0, 0)
+        assert (alpha.call("switchover", NAME).returncode, primary.wait()) == (0, 0)
 
         # The retained pages become outdated in each way: written, removed, and zeroed.
         second = beta.hypervisor.find(uuid=UUID)
@@ -130,7 +130,7 @@ def test_owner_without_its_state_directory_yields_and_the_history_names_the_caus
         assert primary.wait() == 0
         assert (source.domain, client.incr("n").value) == (None, "2")
         assert target.record.yield_since_boot(boot_id())
-        until(lambda: "unfit: The state" in " ".join(target.run("history").stdout.split()), "the cause")
+        until(lambda: "unfit: The state" in " ".join(target.call("history").stdout.split()), "the cause")
 
 
 @pytest.mark.slow
@@ -141,7 +141,7 @@ def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its
         target.start_secondary(START_FAILS)
         source.start_primary(target).state("protected")
         client.incr("n")
-        done = source.run("switchover", NAME)
+        done = source.call("switchover", NAME)
         assert done.returncode == OwnershipError.exit_code
         assert "the guest stays on this host" in done.stdout
         assert client.incr("n").value == "2"
@@ -172,9 +172,9 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
             primary = source.start_primary(target, "--on-peer-loss", "fence", "--fence-command", "true")
             primary.state("handed-over")
             clock_of(primary).advance()
-        assert source.run("standalone", NAME).returncode == UsageError.exit_code
+        assert source.call("standalone", NAME).returncode == UsageError.exit_code
         assert not source.runs_guest
-        output = source.do("standalone", NAME, "--force")
+        output = source.run("standalone", NAME, "--force")
         assert "has not run the guest since the switchover" in output
         assert client.incr("n").value == "2"
         assert source.handover is None

@@ -21,7 +21,7 @@ def test_commands_reach_the_guests_host_and_appear_in_every_history(
     def run(host: ClusterHost, line: str, code: int = 0) -> Any:
         with monkeypatch.context() as patch:
             for name in (RUN_VARIABLE, STATE_VARIABLE):
-                patch.setenv(name, host.rig.environment[name])
+                patch.setenv(name, host.environment[name])
             assert main.main([*line.split(), "--json"]) == code, capsys.readouterr()
         return json.loads(capsys.readouterr().out)
 
@@ -35,7 +35,7 @@ def test_commands_reach_the_guests_host_and_appear_in_every_history(
         assert (estimate["forwarded_to"], estimate["cost"]["measured"]) == ("alpha", False)
         assert run(gamma, "protect web --standby beta")["changed"]
         assert [run(host, "check web").get("forwarded_to") for host in (alpha, beta)] == [None, "alpha"]
-        assert not run(gamma, f"reload web --run-dir {gamma.rig.run_dir}")["changed"]
+        assert not run(gamma, f"reload web --run-dir {gamma.run_dir}")["changed"]
         assert run(beta, "disk resize web", 4)["error"]["message"].startswith("alpha: web has no disk with")
         for host, line, other in (
             (gamma, "disk quiesce web true", "beta"),

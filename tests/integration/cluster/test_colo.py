@@ -17,8 +17,9 @@ from checkpointd.daemon import history
 from checkpointd.daemon.paths import RUN_VARIABLE
 from checkpointd.daemon.states import GuestState
 from checkpointd.util.proc import with_environment
-from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost, ClusterRig
+from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from deploy.demos.kv import KvClient, UdpTransport
+from deploy.demos.rig import COMMAND_LIMIT
 from tests.support.processes import stop_process, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 
@@ -26,7 +27,7 @@ OPTIONS = ("--mode", "colo", "--interval", "500ms")  # a long interval, so that 
 
 
 def replica_on(host: ClusterHost) -> dict[str, Any]:
-    (replica,) = host.rig.status("secondary").get("domains") or [{}]
+    (replica,) = host.status("secondary").get("domains") or [{}]
     return dict(replica)
 
 
@@ -48,7 +49,7 @@ def freeze_after_output_ack(owner: ClusterHost, standby: ClusterHost, client: Kv
     """Stop the primary while only the secondary VM has the last increment of the counter. Return the counter, and the
     VM's base.
     """
-    (primary,) = owner.rig.entries("primary")
+    (primary,) = owner.entries("primary")
     while True:
         value = int(client.incr("counter").value)
         assert not client.save("counter").error
@@ -67,7 +68,7 @@ def test_colo_guest_after_power_failure_and_switchover_keeps_its_data_and_mode(
         alpha, beta, gamma = rig.hosts.values()
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
         alpha.run("protect", "web", "--standby", "beta", *OPTIONS)
-        state_dir = beta.rig.directory / "state"
+        state_dir = beta.state_dir
         with (
             ClusterClient(Membership.require(state_dir)) as cluster,
             closing(UdpTransport(str(info.config["address"]))) as transport,
@@ -104,13 +105,13 @@ def test_colo_guest_after_loss_of_both_vms_boots_with_its_writes_without_a_comma
         info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "2MiB")
         alpha.run("protect", "web", "--standby", "beta", *OPTIONS)
         with (
-            ClusterClient(Membership.require(beta.rig.directory / "state")) as cluster,
+            ClusterClient(Membership.require(beta.state_dir)) as cluster,
             closing(UdpTransport(str(info.config["address"]))) as transport,
         ):
             client = KvClient(transport, "client", timeout=COMMAND_LIMIT)
             await_colo(cluster, "alpha")
             value, _ = freeze_after_output_ack(alpha, beta, client)
-            for pid in with_environment(f"{RUN_VARIABLE}={beta.rig.run_dir}"):
+            for pid in with_environment(f"{RUN_VARIABLE}={beta.run_dir}"):
                 with suppress(OSError):  # another process has exited meanwhile
                     if b"secondary_host" in Path(f"/proc/{pid}/cmdline").read_bytes():
                         os.kill(pid, signal.SIGKILL)
@@ -133,14 +134,14 @@ def test_protect_changes_mode_and_interval_within_one_session(tmp_path: Path, mo
         session = replica_on(beta)["session"]
 
         beta.run("protect", "web", *OPTIONS)
-        assert alpha.rig.status("primary")["options"]["in_effect"]["interval"] == "500ms"
-        until(lambda: alpha.rig.status("primary")["colo"]["mode"] == "colo", "COLO mode")
+        assert alpha.status("primary")["options"]["in_effect"]["interval"] == "500ms"
+        until(lambda: alpha.status("primary")["colo"]["mode"] == "colo", "COLO mode")
         beta.run("protect", "web", "--mode=", "--interval=")
-        assert not alpha.rig.status("primary")["options"]["in_effect"].keys() & {"mode", "interval"}
-        until(lambda: alpha.rig.status("primary")["colo"] is None, "the end of COLO")
+        assert not alpha.status("primary")["options"]["in_effect"].keys() & {"mode", "interval"}
+        until(lambda: alpha.status("primary")["colo"] is None, "the end of COLO")
 
         assert "Use `checkpointd protect web`" in alpha.call("reload", "web", "--interval", "1s").stdout
         assert "applies only from" in beta.call("protect", "web", "--checkpoint-buffer", "4MiB").stdout
         assert replica_on(beta)["session"] == session
         beta.run("switchover", "web")
-        assert beta.rig.status("primary")["options"]["in_effect"]["checkpoint-buffer"] == "4MiB"
+        assert beta.status("primary")["options"]["in_effect"]["checkpoint-buffer"] == "4MiB"

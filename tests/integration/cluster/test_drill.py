@@ -25,7 +25,7 @@ def test_any_host_starts_a_drill_and_only_the_standby_a_probe(tmp_path: Path, mo
 
         marker = tmp_path / "probed"
         arguments = "drill", "web", "--probe", f"touch {marker}"
-        refused = alpha.rig.start("drill", *arguments)
+        refused = alpha.start("drill", *arguments)
         assert (refused.wait() != 0, "beta" in refused.tail(), marker.exists()) == (True, True, False)
         beta.run(*arguments)
         assert marker.exists()

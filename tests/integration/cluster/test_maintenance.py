@@ -16,11 +16,11 @@ def test_guest_keeps_running_through_a_drain_and_the_reboots_of_both_its_hosts(s
     with MaintainedCluster(short_tmp_path) as cluster:
         alpha, beta, gamma = cluster.hosts
         cluster.add_guest(alpha, "--standby", "beta")
-        assert "g0 is protected by gamma." in cluster.run(beta, "drain", "beta")
-        events = cluster.run(beta, "history", "g0")
+        assert "g0 is protected by gamma." in beta.run("drain", "beta")
+        events = beta.run("history", "g0")
         assert events.index("The learner gamma has caught up") < events.index("alpha continues without beta")
 
-        cluster.run(beta, "undrain", "beta")
+        beta.run("undrain", "beta")
         for host in (gamma, alpha):
             cluster.shut_down(host)
             cluster.boot(host)

@@ -83,4 +83,4 @@ def test_cluster_start_keeps_the_owner_and_resyncs_incrementally(hosts: list[Clu
     alpha.power_on()
     assert [changes(beta, "cluster start") for _ in range(2)] == [True, False]
     assert count_on(alpha) == 2
-    assert any("the change logs show" in log.read_text() for log in alpha.rig.directory.rglob("primary*.log"))
+    assert any("the change logs show" in log.read_text() for log in alpha.directory.rglob("primary*.log"))

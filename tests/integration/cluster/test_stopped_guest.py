@@ -56,7 +56,7 @@ def test_drained_guest_starts_without_its_owner_which_then_resyncs_incrementally
     assert "Its disks are on beta and gamma" in beta.run("drain", "alpha")
     alpha.power_off()
     beta.power_off()
-    assert gamma.status()["guests"][0]["detail"]["code"] == "single-copy"
+    assert gamma.cluster_status()["guests"][0]["detail"]["code"] == "single-copy"
     with ThreadPoolExecutor() as pool:
         start = pool.submit(gamma.run, "start", "web")  # also waits for a standby
         wait_for_boot(gamma)
@@ -64,7 +64,7 @@ def test_drained_guest_starts_without_its_owner_which_then_resyncs_incrementally
         beta.power_on()
         assert "web runs on gamma" in start.result()
     gamma.run("status", "--wait", "protected")
-    logs = [*gamma.rig.directory.rglob("primary*.log")]
+    logs = [*gamma.directory.rglob("primary*.log")]
     until(lambda: any("the change logs show" in log.read_text() for log in logs), "the size of the resync")
 
 
@@ -74,7 +74,7 @@ def test_modified_copy_is_neither_booted_nor_overwritten(hosts: list[ClusterHost
     modify(on_beta)
     wait_for_copies(alpha, "alpha", "gamma")
     modify(on_alpha)
-    with patch.dict(alpha.rig.environment, timeouts.environment("admin.cluster.procedure.PATIENCE")):
+    with patch.dict(alpha.environment, timeouts.environment("admin.cluster.procedure.PATIENCE")):
         assert "was replaced or modified" in alpha.call("start", "web").stdout
     assert "web is stopped on gamma" in alpha.run("switchover", "web")
     alpha.call("start", "web", "--timeout", "1ms")  # no host can protect it

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.chaos.operators.machines import run
 from tests.support.rigs.faulty_storage import FaultyStorage
+from tests.support.rigs.machines import run
 from tests.support.rigs.namespace_cluster import in_box
 
 

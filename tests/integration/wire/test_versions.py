@@ -40,7 +40,7 @@ def test_rolling_upgrade_keeps_the_guest_running_and_uses_the_highest_common_ver
             assert source.status("primary")["protocol"] == NEWEST
             assert client.incr("n").value == str(turn)
             client.save("n")
-            assert source.run("switchover", NAME).returncode == 0
+            assert source.call("switchover", NAME).returncode == 0
         old_secondary.stop()
         upgrade(old)
         old.start_primary(new).state("protected")

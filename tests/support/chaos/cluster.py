@@ -63,7 +63,7 @@ class Faults:
         if (host := self._host()) is None:
             return None
         log_line(f"power failure of {host.name}")
-        host.cut_power()
+        host.power_off()
         return lambda: self._cluster.power_on(host)
 
     def killed_agent(self) -> Repair | None:
@@ -177,7 +177,7 @@ class Faults:
         if (drained := self._draining) is None or (host := self._host()) is None:
             return
         if required:
-            until(lambda: host.call("undrain", "undrain", drained.name, "--json")[0] == 0, "undrain", SETTLE_LIMIT)
+            until(lambda: host.call("undrain", drained.name, "--json")[0] == 0, "undrain", SETTLE_LIMIT)
             self._draining = None
         else:
             host.start("undrain", "undrain", drained.name, "--json")

@@ -30,12 +30,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.chaos.cluster import stamped
-from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.oracles import advice
 from tests.support.processes import WaitTimeoutError, until
 from tests.support.rigs import network
 from tests.support.rigs.faulty_storage import FaultyStorage
 from tests.support.rigs.fork_server import forking
+from tests.support.rigs.machines import parse_in_box
 from tests.support.rigs.namespace_cluster import (
     CLIENT_PORT,
     HOSTS,
@@ -307,25 +307,25 @@ class Round:
     def _cut_power(self, name: str) -> None:
         self._log(f"cut the power of {name}")
         self._powered_off = name
-        self._hosts[name].cut_power()
+        self._hosts[name].power_off()
 
     def _reported_protected(self, hosts: Sequence[Host] = ()) -> dict[str, Any] | None:
         """Run `status` on these hosts at once, or on all. As soon as one shows the guest as protected, verify that it
         serves, and return it.
         """
         self._views = {}
-        pending = [host.start("status", "status", "--json") for host in hosts or self._cluster.hosts if host.on]
+        pending = {host.start("status", "status", "--json"): host for host in hosts or self._cluster.hosts if host.on}
         with suppress(WaitTimeoutError):  # it may wait for a hung state directory
             while pending:
                 until(lambda: any(each.code is not None for each in pending), "`status`", HANG)
-                pending.remove(done := next(each for each in pending if each.code is not None))
+                host = pending.pop(done := next(each for each in pending if each.code is not None))
                 for view in parse_status(done.text()).get("guests", ()):
-                    self._views[done.host.name] = view
+                    self._views[host.name] = view
                     fields = (view[key] for key in ("state", "host", "standby", "term", "detail"))
-                    self._log(f"{done.host.name} shows: {' '.join(map(str, fields))}")
+                    self._log(f"{host.name} shows: {' '.join(map(str, fields))}")
                     if view["state"] == "protected":
                         if not self._powered_off and not self._is_served(ERROR):
-                            raise ViolationError(f"{done.host.name} reports `protected`, and the client is not served")
+                            raise ViolationError(f"{host.name} reports `protected`, and the client is not served")
                         return dict(view)
         return None
 

@@ -10,9 +10,9 @@ from typing import Any
 
 from tests.support.chaos.cluster import log_line
 from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment, Guest, GuestProcess
-from tests.support.chaos.operators.machines import GATEWAY, Machine
 from tests.support.processes import until
 from tests.support.rigs.bmc import Bmc
+from tests.support.rigs.machines import GATEWAY, Machine
 
 REPAIR = 60.0  # s until protection is restored
 BMC_OUTAGE = 5.0  # s at most for which the BMCs still fail once both hosts try to fence
@@ -95,7 +95,7 @@ class PartitionedPair(Deployment):
         return [machine.name for machine in self.machines if machine.on]
 
     def _power_off(self, machine: Machine) -> None:
-        machine.cut_power()
+        machine.power_off()
         self.died(machine, "power cut")
         self._bmcs[machine.name].set_power(on=False)
 

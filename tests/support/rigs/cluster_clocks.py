@@ -21,15 +21,15 @@ def use_skipping_clocks(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 def clock_of(host: ClusterHost, role: str) -> clock.SkippingClock:
     """Return the clock of the host's only daemon with this role."""
-    (daemon,) = host.rig.entries(role)
-    return clock.SkippingClock.of_process(Path(host.rig.environment[clock.DIRECTORY_VARIABLE]), daemon.pid)
+    (daemon,) = host.entries(role)
+    return clock.SkippingClock.of_process(Path(host.environment[clock.DIRECTORY_VARIABLE]), daemon.pid)
 
 
 def time_out_owner(standby: ClusterHost) -> None:
     """Expire the heartbeat timeout of the standby's only replica."""
 
     def has_timed_out() -> bool:
-        (replica,) = standby.rig.status("secondary")["domains"]
+        (replica,) = standby.status("secondary")["domains"]
         return replica["state"] not in ("standby", "engine-lost")
 
     clock_of(standby, "secondary").expire(has_timed_out, f"the heartbeat timeout on {standby.name}")

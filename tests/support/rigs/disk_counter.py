@@ -5,8 +5,9 @@ from __future__ import annotations
 from contextlib import closing
 from uuid import uuid4
 
-from deploy.demos.cluster_rig import COMMAND_LIMIT, ClusterHost
+from deploy.demos.cluster_rig import ClusterHost
 from deploy.demos.kv import KvClient, UdpTransport
+from deploy.demos.rig import COMMAND_LIMIT
 
 
 def count_on(host: ClusterHost) -> int:

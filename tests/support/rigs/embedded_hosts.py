@@ -19,6 +19,7 @@ from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.processes import until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, reported
+from tests.support.rigs.installation import wait_booted
 
 NAME = "web"
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
@@ -30,12 +31,11 @@ class Host(ClockedRig):
 
     def __init__(self, directory: Path, namespace: str, keys: Path, address: str) -> None:
         """`keys`: the key directory of both hosts. `address`: the guest's address on either host."""
-        directory.mkdir()
         super().__init__(directory)
         self.namespace, self.address, self._transport = namespace, address, UdpTransport(address)
-        (directory / "state/keys").symlink_to(keys)
+        (self.state_dir / "keys").symlink_to(keys)
         self.hypervisor = EmbeddedHypervisor(namespace, self.run_dir)
-        self.records = self.hypervisor.records(directory / "state")
+        self.records = self.hypervisor.records(self.state_dir)
         self.state = self.records.host_dir
         self.volume = volume.path_of(self.hypervisor.namespace, UUID)
 
@@ -47,17 +47,11 @@ class Host(ClockedRig):
             file.write(f"{code}\n")
         self.environment["PYTHONPATH"] = str(folder)
 
-    def do(self, *arguments: str) -> str:
-        """Run a command that has to succeed, and return its output."""
-        done = self.run(*arguments)
-        assert done.returncode == 0, done.stdout
-        return done.stdout
-
     def try_boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
         """Boot the guest, and return its process once it runs or has exited."""
         words = ("--namespace", self.namespace, "--name", NAME, "--uuid", UUID, "--memory", "2MiB", "--disk", disk)
         guest = self.guest(4, *words, "--listen", self.address, *arguments)
-        assert guest.has_booted() or guest.code == OwnershipError.exit_code, guest.tail()
+        wait_booted(guest)
         return guest
 
     def boot(self, *arguments: str, disk: str = "2MiB") -> Daemon:
@@ -127,13 +121,13 @@ class Host(ClockedRig):
     def power_off(self) -> None:
         """Kill all processes of this host at one instant."""
         domain = self.domain
-        self.close()
+        super().power_off()
         if domain:
             wait_exited(domain.host)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error:
-            error.add_note(f"===== {self.directory.name}\n{self.logs()}")
+            error.add_note(f"===== {self.name}\n{self.logs()}")
         self._transport.close()
         self.close()
 

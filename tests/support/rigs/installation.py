@@ -93,8 +93,7 @@ class Installation:
         argv = *GUEST, "--listen", self._address, "--namespace", namespace, "--uuid", self.info.uuid
         if not wait_booted(self.rig.guest(DOMID, *argv)):
             override = "failover" if self.records(namespace).load(self.info.uuid).replicas else "standalone"
-            forced = self.rig.start(override, override, self.info.uuid, "--force", "--namespace", namespace)
-            assert forced.wait() == 0, forced.tail()
+            self.rig.run(override, self.info.uuid, "--force", "--namespace", namespace)
             self.rig.guest_is_up(self.rig.guest(DOMID, *argv))
 
     def start_secondary(self, *arguments: str, faults: str = "") -> Daemon:
@@ -132,7 +131,7 @@ class Installation:
         return EmbeddedHypervisor(namespace, self.rig.run_dir)
 
     def records(self, namespace: str) -> OwnershipStore:
-        return self.hypervisor(namespace).records(self.rig.directory / "state")
+        return self.hypervisor(namespace).records(self.rig.state_dir)
 
     def hosts(self) -> list[tuple[str, DomainInfo]]:
         """Return the running guests of both namespaces."""

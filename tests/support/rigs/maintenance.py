@@ -8,7 +8,6 @@ from unittest.mock import patch
 
 from checkpointd.daemon import history
 from checkpointd.ha.term import Cause
-from tests.support.chaos.operators.machines import Machine
 from tests.support.processes import until
 from tests.support.rigs.namespace_cluster import SETTLE_LIMIT, Cluster, Guest, Host
 
@@ -36,22 +35,20 @@ class MaintainedCluster(Cluster):
         super().__init__(
             directory, hosts=3, environment={"CHECKPOINTD_CONFIG": str(self._config)}, faulty_storage=False
         )
-
-    @staticmethod
-    def run(host: Machine, *arguments: str, limit: float = COMMAND_LIMIT) -> str:
-        return Cluster.run(host, *arguments, limit=limit)
+        for host in self.hosts:
+            host.command_limit = COMMAND_LIMIT
 
     def limit_syncs(self, rate: str) -> None:
         """Set --sync-rate on all hosts, each of which must run a guest."""
         self._config.write_text(f'{TIMEOUTS}sync-rate = "{rate}"\n')
         for host in self.hosts:
-            self.run(host, "reload")
+            host.run("reload")
 
     def shut_down(self, host: Host) -> None:
         """Do what systemd does at a shutdown, and wait until each guest has served its client without the host."""
         with patch.dict(host.environment, PATH=f"{self._systemctl.parent}:{os.environ['PATH']}"):
-            self.run(host, "drain", "--shutdown")
-        host.cut_power()
+            host.run("drain", "--shutdown")
+        host.power_off()
         for guest in self.guests:
             guest.wait_served()
 

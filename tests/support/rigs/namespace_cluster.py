@@ -22,7 +22,7 @@ import urllib.request
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import product
 from pathlib import Path
 from typing import Any, ParamSpec
@@ -35,21 +35,14 @@ from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
 from checkpointd.util.spawn import module_command
 from deploy.demos import inputlog
-from deploy.demos.cluster_rig import ready_hosts
+from deploy.demos.cluster_rig import wait_ready
 from deploy.demos.etcd import EtcdCluster, Member
+from deploy.demos.rig import Daemon
 from tests.support import ROOT
-from tests.support.chaos.operators.machines import (
-    BOX,
-    WITH_PARENT,
-    Machine,
-    Program,
-    create_bridge,
-    run,
-    unsupported_reason,
-)
 from tests.support.oracles.durability import DurabilityClient
-from tests.support.processes import command_line, send_signal, until
+from tests.support.processes import TIMEOUT, command_line, send_signal, until
 from tests.support.rigs.faulty_storage import FaultyStorage
+from tests.support.rigs.machines import BOX, WITH_PARENT, Machine, create_bridge, run, unsupported_reason
 
 HOSTS = ("alpha", "beta", "gamma")
 WITNESS = "witness"
@@ -98,6 +91,8 @@ def parse_status(output: str) -> dict[str, Any]:
 class Host(Machine):
     """A host whose state directory and volumes can fail. Such a fault outlasts a power cut; a pulled cable does not."""
 
+    command_limit = SETTLE_LIMIT
+
     def __init__(self, name: str, number: int, directory: Path, *, faulty_storage: bool = True) -> None:
         """Without `faulty_storage`, the storage cannot fail, and costs much less CPU time."""
         super().__init__(name, number, directory, disk=STATE_SIZE)
@@ -108,16 +103,16 @@ class Host(Machine):
             self._storages = self.state_storage, self.volume_storage
         self.kill_member: Callable[[], None] = lambda: None  # its etcd member is outside its PID namespace
 
-    def cut_power(self) -> None:
+    def power_off(self) -> None:
         if self.on:
             self.signal_all(signal.SIGSTOP)  # so that no process acts on the errors below
             self.kill_member()
             with ExitStack() as stack:
                 for storage in self._storages:
                     stack.enter_context(storage.without_power())
-                super().cut_power()
+                super().power_off()
 
-    def start_agent(self) -> Program:
+    def start_agent(self) -> Daemon:
         """Start the agent, unless it runs."""
         return self.running("agent") or self.start("agent", "agent")
 
@@ -139,7 +134,7 @@ class Host(Machine):
         return lambda: send(signal.SIGCONT)
 
     def cluster_status(self) -> dict[str, Any]:
-        return parse_status(self.call("status", "status", "--json")[1])
+        return parse_status(self.call("status", "--json", timeout=TIMEOUT).stdout)
 
     def wait_guest(self, name: str, **fields: object) -> dict[str, Any]:
         """Wait until `status` on this host shows a guest with these fields, and return all its fields."""
@@ -153,10 +148,30 @@ class Host(Machine):
             time.sleep(STATUS_INTERVAL)
 
     def close(self) -> None:
-        self.cut_power()
+        self.power_off()
         for storage in self._storages:
             storage.close()
         super().close()
+
+
+class TlsEtcd(EtcdCluster):
+    """etcd with its data in memory, and with certificates from `checkpointd cluster certificates`."""
+
+    def __init__(self, directory: Path, members: Sequence[Member], clients: Sequence[str]) -> None:
+        """`clients`: the other machines, as that command takes them."""
+        self.bundles = directory / "tls"
+        machines = (*clients, *(f"{each.name}={each.address}" for each in members))
+        run(*module_command("checkpointd.cli.main", "cluster", "certificates", *machines, "--out", str(self.bundles)))
+        super().__init__(directory / "etcd", [replace(each, certificates=self.bundles / each.name) for each in members])
+        run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(self.directory))
+
+    def join_command(self, host: Machine) -> tuple[str, ...]:
+        names = ("--name", host.name, "--certificates", str(self.bundles / host.name))
+        return "cluster", "join", "--etcd", self.endpoints, *names, "--no-start"
+
+    def close(self) -> None:
+        super().close()
+        run("umount", str(self.directory))
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,7 +203,6 @@ class Cluster(Closing):
         further options of `cluster join`. `environment`: further variables on each host.
         """
         self.guests: list[Guest] = []
-        self._bundles = directory / "tls"
         self._boots: dict[str, set[float]] = defaultdict(set)  # the Unix times of each guest's boots, by UUID
         self._cuts: Counter[tuple[str, str]] = Counter()  # by source and destination address
         with ExitStack() as stack:
@@ -197,8 +211,6 @@ class Cluster(Closing):
                 stack.enter_context(Host(name, n, directory, faulty_storage=faulty_storage))
                 for n, name in enumerate(HOSTS[:hosts], 1)
             ]
-            run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
-            stack.callback(run, "umount", str(directory / "etcd"))
             self.machines: dict[str, Machine] = {host.name: host for host in self.hosts}
             for number, name in enumerate(members, 100):
                 if name not in self.machines:
@@ -206,28 +218,20 @@ class Cluster(Closing):
             for machine in self.machines.values():
                 machine.environment |= environment
                 machine.boot()
-            self._create_certificates(members)
-            self.etcd = stack.enter_context(EtcdCluster(directory / "etcd", list(map(self._member, members)))).start()
+            clients = [host.name for host in self.hosts if host.name not in members]
+            self.etcd = stack.enter_context(TlsEtcd(directory, list(map(self._member, members)), clients)).start()
             for host in self.hosts:
                 if host.name in members:
                     host.kill_member = functools.partial(self.etcd.kill, members.index(host.name))
-                names = ("--name", host.name, "--certificates", str(self._bundles / host.name))
-                self.run(host, "cluster", "join", "--etcd", self.etcd.endpoints, *names, *join(host), "--no-start")
-                until(host.start_agent().is_ready, f"the agent of {host.name}")
-            until(self._is_ready, "fit hosts on every agent")
+                host.run(*self.etcd.join_command(host), *join(host))
+                host.start_agent().ready()
+            wait_ready(*self.hosts)
             self._stack = stack.pop_all()
-
-    def _is_ready(self) -> bool:
-        return all(len(ready_hosts(host.name, host.status("agent"))) == len(self.hosts) for host in self.hosts)
-
-    def _create_certificates(self, members: Sequence[str]) -> None:
-        machines = (f"{name}={it.client_address}" if name in members else name for name, it in self.machines.items())
-        run(*module_command("checkpointd.cli.main", "cluster", "certificates", *machines, "--out", str(self._bundles)))
 
     def _member(self, name: str) -> Member:
         """Return the etcd member of a machine, in the network namespace of its current boot."""
-        machine, bundle = self.machines[name], self._bundles / name
-        return Member(name, machine.client_address, tuple(machine.network_prefix), bundle, CLIENT_PORT, PEER_PORT)
+        machine = self.machines[name]
+        return Member(name, machine.client_address, machine.network_prefix, None, CLIENT_PORT, PEER_PORT)
 
     def add_guest(self, host: Host, *options: str, disk: Sequence[str] = ("--disk", "2MiB")) -> Guest:
         """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client."""
@@ -236,16 +240,10 @@ class Cluster(Closing):
         names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
         process = host.start(name, "guest", *names, "--memory", "4MiB", *disk)
         assert process.has_booted(), process.tail()
-        self.run(host, "protect", name, *options)
+        host.run("protect", name, *options)
         addresses = {each.name: (each.client_address, port) for each in self.hosts}
         self.guests.append(Guest(name, uuid, self._stack.enter_context(DurabilityClient(addresses))))
         return self.guests[-1]
-
-    @staticmethod
-    def run(host: Machine, *arguments: str, limit: float = SETTLE_LIMIT) -> str:
-        code, text = host.call(arguments[0], *arguments, timeout=limit)
-        assert code == 0, f"{host.name}: checkpointd {' '.join(arguments)}: exit code {code}\n{text}"
-        return text
 
     def close(self) -> None:
         self._stack.close()
@@ -261,7 +259,7 @@ class Cluster(Closing):
                 self._apply_cut(source, destination)
         for index, member in enumerate(self.etcd.members):
             if member.name == host.name:
-                self.etcd.members[index] = self._member(host.name)
+                self.etcd.members[index] = replace(member, prefix=host.network_prefix)
                 self.etcd.restart(index)
         host.start_agent()
 
@@ -310,7 +308,7 @@ class Cluster(Closing):
         return lambda: self._post("maintenance/alarm", action="DEACTIVATE", **alarm)
 
     def _post(self, method: str, **request: object) -> Any:
-        bundle = self._bundles / HOSTS[0]
+        bundle = self.etcd.bundles / HOSTS[0]
         context = ssl.create_default_context(cafile=bundle / "ca.crt")
         context.load_cert_chain(bundle / "client.crt", bundle / "client.key")
         direct = urllib.request.build_opener(
@@ -326,7 +324,7 @@ class Cluster(Closing):
         began = time.monotonic()
         while True:
             time.sleep(interval)
-            code, text = self.hosts[0].call("status", "status")
+            code, text = self.hosts[0].call("status", timeout=TIMEOUT)
             unanswered = [guest.name for guest in self.guests if guest.client.last_reply < began]
             if code == 0 and not unanswered:
                 return []
@@ -359,7 +357,7 @@ class Cluster(Closing):
         return found
 
     def records(self) -> dict[str, list[TermRecord]]:
-        return record_history(self.etcd, self._bundles / HOSTS[0])
+        return record_history(self.etcd, self.etcd.bundles / HOSTS[0])
 
 
 def record_history(etcd: EtcdCluster, bundle: Path) -> dict[str, list[TermRecord]]:

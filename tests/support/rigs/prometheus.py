@@ -9,7 +9,7 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
@@ -18,12 +18,14 @@ import pytest
 
 from checkpointd.util.closing import Closing
 from deploy.demos.ports import free_port
+from deploy.demos.rig import Rig
 from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"
 UNPACKED = ROOT / ".state" / "prometheus"
 START = 60.0  # s until Prometheus is ready, on a busy machine
 HTTP_TIMEOUT = 60.0  # s
+FIRST_DOMID = 4
 
 
 def program(name: str) -> str:
@@ -115,3 +117,31 @@ class Prometheus(Closing):
         """Return the firing alerts by name."""
         alerts = json.loads(self.get("api/v1/alerts"))["data"]["alerts"]
         return {alert["labels"]["alertname"]: alert for alert in alerts if alert["state"] == "firing"}
+
+
+class ScrapedPair(Closing):
+    """Host a replicates its guests to host b. Prometheus scrapes only their agents."""
+
+    def __init__(self, directory: Path, guests: tuple[str, ...], *, scrape: int) -> None:
+        """`scrape`: see Prometheus."""
+        with ExitStack() as stack:
+            a, b = (stack.enter_context(Rig(directory / name)) for name in "ab")
+            self.a, a.ports = a, b.ports
+            agents = {host.name: f"127.0.0.1:{free_port()}" for host in (a, b)}
+            for host in (a, b):
+                host.start("agent", "agent", "--metrics", agents[host.name]).ready()
+            # The daemons run on one machine, so they share a key pair. A state directory has only one agent.
+            b.environment["CHECKPOINTD_STATE_DIR"] = str(a.state_dir)
+            b.secondary().ready()
+            self.addresses = {name: f"127.0.0.1:{Rig.udp_port()}" for name in guests}
+            self.primaries = {}
+            for domid, (name, address) in enumerate(self.addresses.items(), FIRST_DOMID):
+                a.guest_is_up(a.guest(domid, "--name", name, "--listen", address, "--disk", "1MiB"))
+                self.primaries[name] = a.primary(domid)
+            for engine in self.primaries.values():
+                engine.state("protected")
+            self.prometheus = stack.enter_context(Prometheus(directory / "prometheus", agents, scrape))
+            self._stack = stack.pop_all()
+
+    def close(self) -> None:
+        self._stack.close()

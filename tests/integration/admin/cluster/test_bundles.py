@@ -405,5 +405,5 @@ def test_expiring_certificates_are_reported_until_the_documented_renewal(
         assert machines.setup("a", "--renew").returncode == 0
         machines.request("a", "old", etcd.get("/key"))
         host.run(*join)
-        expiries = read_expiries(Membership.require(host.rig.directory / "state"), TIMEOUT)
+        expiries = read_expiries(Membership.require(host.state_dir), TIMEOUT)
         assert [each > time.time() + EXPIRY_WARNING for each in expiries.values()] == [True] * 3

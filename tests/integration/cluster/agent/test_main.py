@@ -31,7 +31,7 @@ def directory() -> Iterator[Path]:
 
 
 def report_of(host: ClusterHost, uuid: str) -> GuestReport | None:
-    membership = Membership.require(host.rig.directory / "state")
+    membership = Membership.require(host.state_dir)
     state = read_copy(membership)
     assert state is not None
     with rpc.RpcClient(KeyStore(membership.state_dir / "keys").own()) as client:
@@ -59,9 +59,9 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         ClusterHost(directory / "b", "beta") as beta,
     ):
         port = free_port()
-        agent = alpha.rig.start("agent", "agent", f"--metrics=127.0.0.1:{port}").ready()
+        agent = alpha.start("agent", "agent", f"--metrics=127.0.0.1:{port}").ready()
         assert "checkpointd_cluster_frozen{" not in scrape(port)
-        second = alpha.rig.start("second", "agent", "--no-metrics")
+        second = alpha.start("second", "agent", "--no-metrics")
         assert (second.wait(), "is in use by another checkpointd" in second.tail()) == (1, True)
         for host in (alpha, beta):
             host.join(",".join(etcd.urls))
@@ -76,20 +76,20 @@ def test_agent_restarts_switchover_and_power_failure_lose_no_write(
         load = KvLoad(transport, seed=1, pause=0.01, timeout=TIMEOUT, disk=True)
         load.start()
 
-        daemons = registry.running(alpha.rig.run_dir)
+        daemons = registry.running(alpha.run_dir)
         assert agent.stop() == 0
         etcd.kill(0)
-        agent = alpha.rig.start("agent", "agent", "--no-metrics").ready()
+        agent = alpha.start("agent", "agent", "--no-metrics").ready()
         until(lambda: is_protected(alpha, info.uuid), "a report without etcd")
         agent.kill()
-        assert registry.running(alpha.rig.run_dir) == daemons
+        assert registry.running(alpha.run_dir) == daemons
         etcd.restart(0)
         alpha.power_on()
 
         alpha.wait_for(lambda status: status["protected"], "protection")  # both agents must have etcd again
         alpha.run("switchover", "web")
         until(lambda: is_protected(beta, info.uuid), "protection on beta")
-        until(lambda: alpha.rig.status("secondary")["domains"][0]["state"] == "standby", "a replica on alpha")
+        until(lambda: alpha.status("secondary")["domains"][0]["state"] == "standby", "a replica on alpha")
         beta.power_off()
         time_out_owner(alpha)
         result = load.stop()  # reads all its keys once more
@@ -111,7 +111,7 @@ def test_daemons_follow_changed_addresses_and_ports(directory: Path, monkeypatch
             beta.run("cluster", "join", "--etcd", ",".join(etcd.urls), "--no-start", option)
 
         def wait_for_replication(text: str) -> None:
-            until(lambda: text in alpha.rig.status("primary").get("secondary", ""), f"a primary for {text}")
+            until(lambda: text in alpha.status("primary").get("secondary", ""), f"a primary for {text}")
             alpha.wait_for(lambda status: status["protected"], "protection")
 
         for host in (alpha, beta):

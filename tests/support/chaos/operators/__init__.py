@@ -2,7 +2,6 @@
 
 operations    the seeded sequence of operations (pure)
 checks        invariants over the clients' replies and the surviving copies (pure)
-machines      hosts as namespaces of this machine, with network links
 power_switch  the fencing device
 clients       the guests' clients
 deployment    the hosts, their daemons and guests, and the documented recovery after each fault

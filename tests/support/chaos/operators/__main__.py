@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 
 from tests.support.chaos.operators.campaign import Campaign
-from tests.support.chaos.operators.machines import parse_in_box
 from tests.support.chaos.operators.storage import CONFIGURATIONS, SEQUENCES, StorageCampaign
 from tests.support.rigs.fork_server import forking
+from tests.support.rigs.machines import parse_in_box
 
 
 def main() -> int:

@@ -10,10 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.deployment import CLONE, DISKS, Deployment, Guest, GuestProcess
-from tests.support.chaos.operators.machines import DROP_ALL, Machine, Program
 from tests.support.chaos.operators.operations import HARMLESS, Action, Operation, bursts
 from tests.support.processes import send_signal
+from tests.support.rigs.machines import DROP_ALL, Machine
 
 GUESTS = 3
 MOVE_EVERY = 5  # bursts; then a guest is shut down and cold-started on the other host
@@ -172,7 +173,7 @@ class Campaign:
         when = time.monotonic() + seconds
         self._due.append((lambda: time.monotonic() >= when, action))
 
-    def _on_exit(self, program: Program, action: Callable[[], None]) -> None:
+    def _on_exit(self, program: Daemon, action: Callable[[], None]) -> None:
         """Schedule `action` for the daemon's exit. Skipped if it keeps running, as a secondary with the only copy
         does.
         """
@@ -222,7 +223,7 @@ class Campaign:
                 host.signal_all(signal.SIGSTOP)
                 self._after(operation.duration, lambda: host.signal_all(signal.SIGCONT))
             case Action.CUT_POWER:
-                host.cut_power()
+                host.power_off()
                 deployment.died(host, "power cut")
             case Action.CUT_LINK | Action.CUT_CLIENTS:
                 cable = "link" if operation.action is Action.CUT_LINK else "users"
@@ -249,7 +250,7 @@ class Campaign:
             case Action.DUPLICATE_SECONDARY:
                 self._start_secondary(host)
             case Action.LOSE_SECONDARY:
-                host.cut_power()
+                host.power_off()
                 deployment.died(host, "power cut")
                 self._after(LOSS_DETECTED, lambda: self._force_standalone(host, alone=alone))
             case Action.CLONE_GUEST if first and processes:
@@ -265,19 +266,19 @@ class Campaign:
             guest.copies.runs(process.place, self.deployment.secondary_place(process.host))
             guest.copies.killed(process.place, "killed")
 
-    def _kill_secondary(self, host: Machine, secondary: Program) -> None:
+    def _kill_secondary(self, host: Machine, secondary: Daemon) -> None:
         place = self.deployment.secondary_place(host)
         secondary.signal(signal.SIGKILL)
         with self.deployment.lock:
             for guest in self.deployment.guests:
                 guest.copies.killed(place, "killed")
 
-    def _stop_engine(self, guest: Guest, engine: Program) -> None:
+    def _stop_engine(self, guest: Guest, engine: Daemon) -> None:
         with self.deployment.lock:
             guest.copies.stopped_cleanly("its primary was stopped cleanly")
         engine.signal(signal.SIGTERM)
 
-    def _stop_secondary(self, host: Machine, secondary: Program) -> None:
+    def _stop_secondary(self, host: Machine, secondary: Daemon) -> None:
         place = self.deployment.secondary_place(host)
         with self.deployment.lock:
             for guest in self.deployment.guests:
@@ -300,7 +301,7 @@ class Campaign:
     def _override_falsely(self, host: Machine, guest: Guest) -> None:
         """Check that an override is refused while both hosts are healthy."""
         command = "standalone" if host is self.deployment.primary_host(guest) else "failover"
-        code, text = host.call(command, command, guest.uuid, "--force")
+        code, text = host.call(command, guest.uuid, "--force")
         if code == 0 and "Nothing was changed" not in text:
             self._violation(f"{host.name} accepted an override although its peer is reachable: {text.strip()}")
 
@@ -315,7 +316,7 @@ class Campaign:
         if lost.on or not guests:
             return
         for guest in guests:
-            code, text = host.call("standalone", "standalone", guest.uuid, "--force")
+            code, text = host.call("standalone", guest.uuid, "--force")
             self._log(f"{guest.name}: standalone --force on {host.name}: {code} {text.strip()}")
         forced_at = time.monotonic()
 

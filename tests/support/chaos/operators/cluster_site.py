@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
-from deploy.demos.etcd import EtcdCluster, Member
-from tests.support.chaos.operators.machines import BRIDGE, PROGRAM, Machine, run
+from deploy.demos.etcd import Member
 from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
+from tests.support.rigs.machines import BRIDGE, Machine, run
+from tests.support.rigs.namespace_cluster import TlsEtcd
 
 ETCD_ADDRESS = "10.77.0.100"
 RESYNC_VISIBLE = 1.0  # s from the secondary's admission of a session until its status shows that
@@ -25,12 +26,9 @@ class ClusterSite(Site):
     def __init__(self, directory: Path, log: Callable[[str], None], mode: str) -> None:
         super().__init__(directory, log, mode)
         run("ip", "addr", "add", f"{ETCD_ADDRESS}/24", "dev", BRIDGE)
-        run("mount", "--mkdir", "-t", "tmpfs", "etcd", str(directory / "etcd"))
-        self._bundles, self._renewed = directory / "tls", directory / "renewed"
-        machines = (f"etcd={ETCD_ADDRESS}", *(f"{host.name}={host.link}" for host in self.machines))
-        run(str(PROGRAM), "cluster", "certificates", *machines, "--out", str(self._bundles))
-        member = Member("etcd", ETCD_ADDRESS, certificates=self._bundles / "etcd")
-        self._etcd = EtcdCluster(directory / "etcd", [member]).start()
+        self._renewed = directory / "renewed"
+        clients = [f"{host.name}={host.link}" for host in self.machines]
+        self._etcd = TlsEtcd(directory, [Member("etcd", ETCD_ADDRESS)], clients).start()
 
     def close(self) -> None:
         super().close()
@@ -40,11 +38,10 @@ class ClusterSite(Site):
         if self._credentials:  # of an earlier installation
             self._etcd.rebuild()
         for host in self.machines:
-            self.command(host, *self._join(host))
+            host.run(*self._join(host))
 
     def _join(self, host: Machine) -> tuple[str, ...]:
-        names = ("--name", host.name, "--address", host.link, "--certificates", str(self._bundles / host.name))
-        return "cluster", "join", "--etcd", self._etcd.endpoints, *names, "--no-start"
+        return *self._etcd.join_command(host), "--address", host.link
 
     def namespace(self, host: Machine) -> str:
         return host.name
@@ -110,7 +107,7 @@ class ClusterSite(Site):
 
     def renew_certificates(self, host: Machine, words: Sequence[str]) -> None:
         """Renew a copy of the bundles, because the next installation needs complete ones."""
-        shutil.copytree(self._bundles, self._renewed, dirs_exist_ok=True)
+        shutil.copytree(self._etcd.bundles, self._renewed, dirs_exist_ok=True)
         self.call(host, *words)
 
     def remove_peer(self, host: Machine, words: Sequence[str]) -> None:
@@ -132,7 +129,7 @@ class ClusterSite(Site):
     def replace_member(self, host: Machine, words: Sequence[str]) -> None:
         """Reboot a host without its agent, and let it take its own place. The new credentials are backed up."""
         self.interruption = None  # or neither the old nor the new ones might be valid
-        host.cut_power()
+        host.power_off()
         self._restore_credentials(host)
         host.boot()
         if not self.call(host, *words)[0]:
@@ -177,7 +174,7 @@ class ClusterSite(Site):
 
     def _status(self) -> str:
         """Return the guest's state in `checkpointd status`, with the reason and the advice."""
-        text = self.machines[0].call("status", "status", "--json", timeout=START_TIMEOUT)[1]
+        text = self.machines[0].call("status", "--json", timeout=START_TIMEOUT)[1]
         try:
             status = json.loads(text)
             guests = [each for each in status["guests"] if each["arbiter"] == "cluster"]

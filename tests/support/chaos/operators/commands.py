@@ -14,9 +14,9 @@ from typing import Any
 
 from tests.support.chaos.operators.cluster_site import ClusterSite
 from tests.support.chaos.operators.forms import forms_in
-from tests.support.chaos.operators.machines import Machine
 from tests.support.chaos.operators.pair_site import PairSite
 from tests.support.chaos.operators.site import SECONDARY, Site
+from tests.support.rigs.machines import Machine
 
 
 class Risk(Enum):
@@ -66,7 +66,7 @@ def _has_no_primary(site: PairSite, host: Machine) -> bool:
 def _start_primary(site: PairSite, host: Machine, words: list[str]) -> None:
     if primary := site.primary(host):
         site.stop(primary)
-    site.settle(site.start_primary(host, options=words[1:]))
+    site.settle(host, site.start_primary(host, options=words[1:]))
 
 
 def _restart_secondary(site: PairSite, host: Machine, words: list[str]) -> None:
@@ -76,7 +76,7 @@ def _restart_secondary(site: PairSite, host: Machine, words: list[str]) -> None:
 
 def _drain_and_power_off(site: Site, host: Machine, words: list[str]) -> None:
     site.call(host, *words)
-    host.cut_power()
+    host.power_off()
 
 
 _HERE = "{guest} --namespace {namespace}"

@@ -15,11 +15,12 @@ from pathlib import Path
 from checkpointd.hypervisor.embedded import protocol
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import CheckpointdError
+from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.checks import Copies
 from tests.support.chaos.operators.clients import ClientGroup
-from tests.support.chaos.operators.machines import Machine, Program, create_bridge
 from tests.support.chaos.operators.power_switch import PowerSwitch
 from tests.support.processes import until
+from tests.support.rigs.machines import Machine, create_bridge
 
 HOSTS = "ab"
 SECONDARY = "secondary"
@@ -117,15 +118,10 @@ class Deployment(Closing):
 
     def _exchange_keys(self) -> None:
         for one in self.machines:
-            key = self.command(one, "keys", "show", "--quiet").strip()
+            key = one.run("keys", "show", "--quiet").strip()
             for other in self.machines:
                 if one is not other:
-                    self.command(other, "keys", "trust", one.link, key)
-
-    def command(self, machine: Machine, *arguments: str) -> str:
-        code, text = machine.call(arguments[0], *arguments)
-        assert code == 0, f"{machine.name}: checkpointd {' '.join(arguments)}: {code}: {text}"
-        return text
+                    other.run("keys", "trust", one.link, key)
 
     # ------------------------------------------------------------ inspection
 
@@ -139,7 +135,7 @@ class Deployment(Closing):
         """Return all processes that run this guest, on any host."""
         found = []
         for machine in self.machines:
-            copies = [program.pid for program in machine.programs if program.name == CLONE]
+            copies = [program.pid for program in machine.daemons if program.name == CLONE]
             pids = {inner: outer for outer, inner in machine.pids() if outer not in copies}
             for path in machine.files("run/checkpointd/embedded/*/*/domain.json"):
                 with suppress(OSError, ValueError):
@@ -154,12 +150,12 @@ class Deployment(Closing):
         processes = self.processes(guest)
         return processes[0].host if processes else next(m for m in self.machines if m.name == guest.primary_host)
 
-    def engine(self, guest: Guest) -> Program | None:
+    def engine(self, guest: Guest) -> Daemon | None:
         """Return the guest's oldest running primary. Any later one must be refused."""
         found = [machine.running(guest.engine_name) for machine in self.machines]
         return next(filter(None, found), None)
 
-    def secondary(self, machine: Machine) -> Program | None:
+    def secondary(self, machine: Machine) -> Daemon | None:
         return machine.running(SECONDARY)
 
     def secondary_place(self, machine: Machine) -> str:
@@ -174,7 +170,7 @@ class Deployment(Closing):
         self._boot(guest, machine)
         self._start_clients(guest)
 
-    def _boot(self, guest: Guest, machine: Machine) -> Program:
+    def _boot(self, guest: Guest, machine: Machine) -> Daemon:
         guest.primary_host = machine.name
         guest.gone_since = None
         guest.copies = Copies()
@@ -205,7 +201,7 @@ class Deployment(Closing):
         )
         if WRITES_MISSING in engine.text():
             self.violations.append(f"{guest.name} was protected, and its last writes are missing on the secondary")
-        self.command(there, "failover", guest.uuid, "--force")
+        there.run("failover", guest.uuid, "--force")
         self._boot(guest, there).has_booted()
         self.log(f"{guest.name} was shut down on {process.host.name}, and runs from its disk on {there.name}")
         found = guest.clients.booted()
@@ -225,7 +221,7 @@ class Deployment(Closing):
         self.log(f"{machine.name} was fenced")
         self.died(machine, "fenced")
 
-    def start_secondary(self, machine: Machine) -> Program:
+    def start_secondary(self, machine: Machine) -> Daemon:
         """Start a secondary with the options that the manual recommends for two hosts that protect each other."""
         self._secondary_since[machine.name] = time.monotonic()
         return machine.start(SECONDARY, *self.secondary_arguments(machine))
@@ -237,7 +233,7 @@ class Deployment(Closing):
             *("--engine-restart-timeout", "5s", "--namespace", NAMESPACE),
         ]
 
-    def start_engine(self, guest: Guest, process: GuestProcess) -> Program:
+    def start_engine(self, guest: Guest, process: GuestProcess) -> Daemon:
         guest.engine_since = time.monotonic()
         return process.host.start(guest.engine_name, *self.engine_arguments(guest, process))
 
@@ -287,7 +283,7 @@ class Deployment(Closing):
         engine = process.host.running(guest.engine_name)
         if engine is None:
             if now - guest.engine_since > RETRY_AFTER:
-                codes = [program.code for program in process.host.programs if program.name == guest.engine_name]
+                codes = [program.code for program in process.host.daemons if program.name == guest.engine_name]
                 self.log(f"{guest.name}: primary started on {process.host.name}; previous exit codes there: {codes}")
                 self.start_engine(guest, process)
             return f"{guest.name} has no primary"
@@ -334,7 +330,7 @@ class Deployment(Closing):
             if state in ("peer-lost", "failed", "engine-lost") and now - guest.confirmed > RETRY_AFTER:
                 guest.confirmed = now
                 # The override is safe: no process runs the guest.
-                code, text = machine.call("failover", "failover", guest.uuid, "--force")
+                code, text = machine.call("failover", guest.uuid, "--force")
                 self.log(f"{guest.name}: failover --force on {machine.name}: {code} {text.strip()}")
             if state in ("peer-lost", "claiming", "claimed", "promoting", "failed", "engine-lost"):
                 return f"{guest.name} is {state} on {machine.name}"

@@ -7,16 +7,17 @@ from collections.abc import Sequence
 
 from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import SplitBrainError
+from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.deployment import NAMESPACE, GuestProcess
-from tests.support.chaos.operators.machines import Machine, Program
 from tests.support.chaos.operators.site import PEER_TIMEOUT, PRIMARY, SETTLE, START_TIMEOUT, WITH_REPLICA, Site, wait
 from tests.support.processes import until
+from tests.support.rigs.machines import Machine
 
 
 class PairSite(Site):
     def _install(self) -> None:
         self._exchange_keys()
-        self._keys = {host: self.command(host, "keys", "show", "--quiet").strip() for host in self.machines}
+        self._keys = {host: host.run("keys", "show", "--quiet").strip() for host in self.machines}
 
     def _placeholders(self, host: Machine) -> dict[str, object]:
         return super()._placeholders(host) | {"peer_key": self._keys[self.other(host)]}
@@ -46,29 +47,29 @@ class PairSite(Site):
 
     def start_primary(
         self, host: Machine, name: str = "", namespace: str = NAMESPACE, options: Sequence[str] = ()
-    ) -> Program:
+    ) -> Daemon:
         return host.start(
             name or self.guest.engine_name,
             *("primary", "--uuid", self.guest.uuid, "--namespace", namespace, "--secondary", self.other(host).link),
             *(*self.primary_options, "--no-metrics", *options),
         )
 
-    def primary(self, host: Machine) -> Program | None:
+    def primary(self, host: Machine) -> Daemon | None:
         return host.running(self.guest.engine_name)
 
-    def settle(self, primary: Program) -> None:
+    def settle(self, host: Machine, primary: Daemon) -> None:
         """Wait until a new primary protects its guest, has exited, or waits for a secondary."""
         wait(lambda: primary.code is not None or primary.last_state(), START_TIMEOUT)
 
         def reachable() -> bool:
-            return self.secondary(self.other(primary.host)) is not None and not self.is_partitioned
+            return self.secondary(self.other(host)) is not None and not self.is_partitioned
 
         wait(lambda: primary.code is not None or primary.last_state() == "protected" or not reachable())
         outcome = primary.last_state() if primary.code is None else f"{primary.code}: {primary.text().strip()[-400:]}"
-        self.log(f"  {primary.host.name}: {primary.name}: {' '.join(outcome.split())}")
+        self.log(f"  {host.name}: {primary.name}: {' '.join(outcome.split())}")
         self.counts["split brains reported"] += primary.code == SplitBrainError.exit_code
 
-    def stop(self, program: Program, number: int = signal.SIGTERM) -> None:
+    def stop(self, program: Daemon, number: int = signal.SIGTERM) -> None:
         """Signal a daemon, and wait for its exit. A daemon that waits for its peer keeps running."""
         program.signal(number)
         wait(lambda: program.code is not None, SETTLE / 2)
@@ -86,7 +87,7 @@ class PairSite(Site):
     def _protect(self, process: GuestProcess) -> str:
         host, peer = process.host, self.other(process.host)
         primary = self.primary(host) or self.start_primary(host)
-        self.settle(primary)
+        self.settle(host, primary)
         if primary.code is None:
             return self._verify(host) if self.is_protected(host) else f"the primary is {primary.last_state()}"
         if process.ask("info").get("paused"):

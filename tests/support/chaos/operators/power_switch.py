@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from checkpointd.util.closing import Closing
 
 if TYPE_CHECKING:
-    from tests.support.chaos.operators.machines import Machine
+    from tests.support.rigs.machines import Machine
 
 COMMAND = """#!{python} -IS
 import os, socket, sys
@@ -73,7 +73,7 @@ class PowerSwitch(Closing):
                 for machine in found:
                     # A request for an earlier boot is already satisfied, and must not affect the current one.
                     if machine.boot_id == boot_id and machine.on:
-                        machine.cut_power()
+                        machine.power_off()
                         self._on_off(machine)
                 requester.setblocking(True)
                 requester.sendall(b"off" if found else b"no such host")

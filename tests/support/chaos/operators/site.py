@@ -27,14 +27,14 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.embedded.volume import NAME as DISK_NAME
 from checkpointd.util.errors import NoSuchDomainError, OwnershipError
-from deploy.demos.rig import RigError
+from deploy.demos.rig import Daemon, RigError
 from tests.support.chaos.operators.deployment import Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
-from tests.support.chaos.operators.machines import Machine, Program, is_gone, run
 from tests.support.processes import becomes_true, command_line, send_signal
 from tests.support.rigs.fork_server import running
 from tests.support.rigs.kv_clients import Addresses, RecordingTransport
+from tests.support.rigs.machines import Machine, is_gone, run
 
 # Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
 # while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.
@@ -163,7 +163,7 @@ class Site(Deployment, ABC):
     def reset(self) -> None:
         """Reinstall both hosts, and protect a new guest."""
         for host in self.machines:
-            host.cut_power()
+            host.power_off()
         for host in self.machines:
             for path in (*host.state_dir.iterdir(), *host.volumes.iterdir()):
                 shutil.rmtree(path) if path.is_dir() else path.unlink()
@@ -308,7 +308,7 @@ class Site(Deployment, ABC):
         for pid in pids:
             send_signal(pid, number)
         # A process is a zombie before it has an exit code, and power_on() restarts only a daemon that has one.
-        programs = [program for program in host.programs if program.pid in pids]
+        programs = [program for program in host.daemons if program.pid in pids]
         wait(lambda: all(map(is_gone, pids)) and all(each.code is not None for each in programs), SETTLE / 2)
         return bool(pids)
 
@@ -391,7 +391,7 @@ class Site(Deployment, ABC):
             return [path.read_bytes() for path in host.state_dir.rglob("commands.jsonl")]
         return []
 
-    def start_guest(self, host: Machine, name: str, namespace: str, port: int, *, disk: bool = True) -> Program:
+    def start_guest(self, host: Machine, name: str, namespace: str, port: int, *, disk: bool = True) -> Daemon:
         """Start a guest process with the guest's UUID, and wait until it runs or has been refused."""
         program = host.start(
             name,
@@ -403,7 +403,7 @@ class Site(Deployment, ABC):
         self.log(f"  {host.name}: {name}: {program.code}: {' '.join(program.text().split())}")
         return program
 
-    def boot(self, host: Machine, *, disk: bool = True) -> Program:
+    def boot(self, host: Machine, *, disk: bool = True) -> Daemon:
         """Cold-start the guest, and check that the start gate has admitted neither a stale disk nor a second copy."""
         self.audit()
         others = self.running(self.other(host))
@@ -488,7 +488,7 @@ class Site(Deployment, ABC):
                 if step == REBOOT_AT and host.boot_name in self._tampered:
                     self.log(f"  {host.name}: reboot")
                     self.counts["repairs that needed a reboot"] += 1
-                    host.cut_power()
+                    host.power_off()
                 self.power_on(host)
             self.undo = [(host, line) for host, line in self.undo if not self._undo(host, line)]
             if not (problem := self._repair_step()):
@@ -506,7 +506,7 @@ class Site(Deployment, ABC):
         files = self._credentials[host]
         if any(not path.exists() or path.read_bytes() != content for path, content in files.items()):
             self.log(f"  {host.name}: credentials restored")
-            host.cut_power()
+            host.power_off()
             for path, content in files.items():
                 restore(path, content, in_place=False)
 

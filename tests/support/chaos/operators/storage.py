@@ -28,7 +28,6 @@ from tests.support.chaos.operators.cluster_site import ClusterSite
 from tests.support.chaos.operators.commands import COMMANDS, Command, Risk
 from tests.support.chaos.operators.deployment import CLONE, NAMESPACE
 from tests.support.chaos.operators.forms import forms_in
-from tests.support.chaos.operators.machines import Machine, is_gone
 from tests.support.chaos.operators.pair_site import PairSite
 from tests.support.chaos.operators.site import (
     DISK_MAX,
@@ -48,6 +47,7 @@ from tests.support.chaos.operators.site import (
 )
 from tests.support.processes import send_signal, state_of
 from tests.support.rigs.fork_server import forking
+from tests.support.rigs.machines import Machine, is_gone
 
 if TYPE_CHECKING:
     Operations = dict[str, tuple[int, Callable[[Machine], bool]]]  # by name: the weight, and the method
@@ -336,7 +336,7 @@ class StorageCampaign:
         site.counts["losses of both VMs with confirmed writes after the last checkpoint"] += bool(ahead)
         site.end(peer, SECONDARY_VM, signal.SIGKILL)
         if self._coin():
-            host.cut_power()
+            host.power_off()
         for pid in (processes[0].pid, *primaries):
             send_signal(pid, signal.SIGKILL)
         self._maybe_await_failover(host)
@@ -349,7 +349,7 @@ class StorageCampaign:
         if not host.on:
             return False
         had_guest = self.site.running(host)
-        host.cut_power()
+        host.power_off()
         if had_guest:
             self._maybe_await_failover(host)
         return True
@@ -382,7 +382,7 @@ class StorageCampaign:
             site.counts["kills that hit a partly overwritten volume"] += written and site.keys(peer) != site.keys(host)
         site.configure_next_primary(host, {})
         for victim in self._random.choice(([host], [peer], [host, peer])):
-            victim.cut_power()
+            victim.power_off()
         for pid in site.pids(host, PRIMARY):
             send_signal(pid, signal.SIGCONT if state_of(pid) == "T" else signal.SIGKILL)
         return True
@@ -444,7 +444,7 @@ class StorageCampaign:
     def _lose_state(self, host: Machine) -> bool:
         """Remove the state with the host off, or under its running daemons."""
         if self._coin():
-            host.cut_power()
+            host.power_off()
         self.site.tamper(host, "a lost state directory")
         shutil.rmtree(self.site.state(host), ignore_errors=True)
         return True
@@ -453,7 +453,7 @@ class StorageCampaign:
         """Restore the state with the host off: into an empty directory, or over the existing files."""
         if (backup := self._backup_of(host)) is None:
             return False
-        host.cut_power()
+        host.power_off()
         self.site.ambiguity = "a restored state directory"
         if self._coin():
             shutil.rmtree(self.site.state(host), ignore_errors=True)
@@ -470,7 +470,7 @@ class StorageCampaign:
         ]
         (name,) = self._random.choices(names, weights)
         if self._coin():
-            host.cut_power()
+            host.power_off()
         self._log(f"  {host.name} ({'on' if host.on else 'off'}): {name}")
         site.tamper(host, "a deleted or restored state file")
         kind = f"`*{name.suffix}`" if name in of_guest else "keys, locks and others"
@@ -517,7 +517,7 @@ class StorageCampaign:
             return False
         power_off = not site.is_stopped() if isinstance(site, ClusterSite) else self._coin()
         if self._user_of_volume(host) or site.running() or power_off:
-            host.cut_power()
+            host.power_off()
         site.change_volume(host, (backup / "volume").read_bytes(), in_place=True)
         return True
 
@@ -550,7 +550,7 @@ class StorageCampaign:
         clone = site.start_guest(host, CLONE, CLONE, site.guest.port + 1)
         if clone.code is None:
             primary = site.start_primary(host, "copy-primary", CLONE)
-            site.settle(primary)
+            site.settle(host, primary)
             if primary.code is None:
                 site.ambiguity = "a clone that was not refused"
             site.counts["clones refused"] += primary.code is not None

@@ -10,27 +10,21 @@ import argparse
 import json
 import os
 import shutil
-import signal
 import subprocess
 import sys
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from checkpointd.daemon import control
 from checkpointd.daemon.registry import DaemonEntry
-from checkpointd.ha import requests
-from checkpointd.util.closing import Closing
-from checkpointd.util.errors import CheckpointdError
-from deploy.demos.rig import Daemon
+from deploy.demos.rig import Rig
 from tests.support import ROOT
 from tests.support.lab import requirements
 from tests.support.processes import TIMEOUT, send_signal, state_of, until
 from tests.support.rigs.fork_server import in_namespaces_of
 
-PROGRAM = Path(sys.executable).with_name("checkpointd")
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.
 BOX = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
 WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")  # kills a command when the thread that has started it ends
@@ -90,61 +84,28 @@ def is_gone(pid: int) -> bool:
     return state_of(pid) in ("", "Z", "X")
 
 
-class Program(Daemon):
-    """A command that runs on a host. Its PID is that in the outer namespace."""
-
-    def __init__(self, host: Machine, name: str, arguments: tuple[str, ...]) -> None:
-        self.host, number = host, len(host.history) + 1
-        mine = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
-        mine |= {"CHECKPOINTD_DISK_JOURNAL": JOURNAL, "PYTHONUNBUFFERED": "1", **host.environment}
-        log = host.directory / "logs" / f"{number:04}-{name}.log"
-        super().__init__(name, arguments, mine, log, host.directory / f"n{number}")
-
-    def _spawn(self, **options: Any) -> subprocess.Popen[bytes]:
-        with suppress(OSError), in_namespaces_of(self.host._init):
-            return super()._spawn(cwd="/", **options)
-        until(self.host._is_off, f"the power-off of {self.host.name}, on which a process cannot start")
-        return subprocess.Popen(["sh", "-c", "kill -KILL $$"])
-
-    def signal(self, number: int) -> None:
-        """Signal the command, if it still runs."""
-        self.process.send_signal(number)
-
-    def last_state(self) -> str:
-        """Return the last state that the daemon has reported."""
-        if self.notify.fileno() >= 0:
-            self.catch_up()
-        states = [word for word in self.notifications if word.startswith("STATUS=")]
-        return states[-1].removeprefix("STATUS=") if states else ""
-
-    def is_ready(self) -> bool:
-        """Return whether the daemon has reported readiness."""
-        self.last_state()
-        return "READY=1" in self.notifications
-
-
-class Machine(Closing):
+class Machine(Rig):
     """A host. Only its state (`directory`/state) and its guests' volumes (`directory`/volumes) survive a power cut."""
+
+    command_limit = TIMEOUT
 
     def __init__(self, name: str, number: int, directory: Path, *, disk: str = DISK) -> None:
         """`disk`: the size of its state file system."""
-        self.name = name
+        super().__init__(directory / name)
         self.number = number
-        self.directory = directory / name
         self.link = f"10.77.0.{number}"  # its address on the replication link
         self.client_address = f"10.78.0.{number}"  # its address for the guests' clients
         self.boot_id = ""
         self.boots = 0
-        self.environment: dict[str, str] = {}  # further variables of the programs that start from now on
-        self.programs: list[Program] = []
-        self.history: list[Program] = []  # of all boots
+        # Unlike a plain Rig, it has the default directories and options.
+        self.environment = {key: value for key, value in os.environ.items() if not key.startswith("CHECKPOINTD_")}
+        self.environment |= {"CHECKPOINTD_DISK_JOURNAL": JOURNAL, "PYTHONUNBUFFERED": "1"}
         self._power: subprocess.Popen[bytes] | None = None
         self._init = 0
-        self.state_dir, self.volumes = self.directory / "state", self.directory / "volumes"
+        self.volumes = self.directory / "volumes"
         for path, size in ((self.state_dir, disk), (self.volumes, VOLUMES)):
-            path.mkdir(mode=0o700, parents=True)
+            path.mkdir(mode=0o700, exist_ok=True)
             run("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", str(path))
-        (self.directory / "logs").mkdir()
 
     # ------------------------------------------------------------ power
 
@@ -179,6 +140,7 @@ class Machine(Closing):
         )
         self._expect("mounted")
         self._init = int(Path(f"/proc/{self._power.pid}/task/{self._power.pid}/children").read_text())
+        self.run_dir = Path(f"/proc/{self._init}/root/run/checkpointd")
         for port, inside in enumerate(("link", "users")):
             interface = self.interface(inside)
             mac = f"02:00:00:00:{self.number:02x}:{port:02x}"  # stable across boots, so that ARP caches stay valid
@@ -200,7 +162,7 @@ class Machine(Closing):
         line = self._power.stdout.readline().decode().strip()
         assert line == word, f"{self.name} does not boot: {line!r} instead of {word!r}"
 
-    def cut_power(self) -> None:
+    def power_off(self) -> None:
         """Cut the host's power, and wait until all its processes have exited. Idempotent and thread-safe."""
         if self._init:
             send_signal(self._init)
@@ -208,7 +170,7 @@ class Machine(Closing):
 
     def _is_off(self) -> bool:
         """Return whether its init process has exited, which is the last to do so."""
-        for program in list(self.programs):
+        for program in list(self.daemons):
             program.process.poll()  # init exits only after they have been reaped
         return is_gone(self._init)
 
@@ -217,44 +179,25 @@ class Machine(Closing):
         if power is None:
             return
         power.communicate()
-        for program in self.programs:
-            program.process.wait(TIMEOUT)
-            program.notify.close()
-        self.programs.clear()
+        for program in self.daemons:
+            program.close()
+        self.daemons.clear()
         for kind in ("link", "users"):
             _try("ip", "link", "del", self.interface(kind))
 
     def close(self) -> None:
-        self.cut_power()
+        self.power_off()
         self._clean_up()
         run("umount", str(self.state_dir), str(self.volumes))
 
     # ------------------------------------------------------------ processes
 
-    def start(self, name: str, *arguments: str) -> Program:
-        """Run `checkpointd ARGUMENTS` with this host's default directories. If the host is off, it exits at once."""
-        self.programs.append(program := Program(self, name, arguments))
-        self.history.append(program)
-        return program
-
-    def running(self, name: str) -> Program | None:
-        """Return the oldest running program with this name."""
-        return next((p for p in self.programs if p.name == name and p.code is None), None)
-
-    def call(self, name: str, *arguments: str, timeout: float = TIMEOUT) -> tuple[int, str]:
-        """Run a command to completion. Return its exit code and output."""
-        return self.finish(self.start(name, *arguments), timeout)
-
-    def finish(self, program: Program, timeout: float) -> tuple[int, str]:
-        """Wait for the exit of a command, and return its exit code and output. Raises RigError after `timeout` s."""
-        try:
-            code = program.wait(timeout)
-        finally:
-            program.signal(signal.SIGKILL)
-        text = program.text()
-        self.programs.remove(program)
-        program.notify.close()
-        return code, text
+    def _spawn(self, arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+        """The PID is that in the outer namespace. If the host is off, the process exits at once."""
+        with suppress(OSError), in_namespaces_of(self._init):
+            return super()._spawn(arguments, cwd="/", **options)
+        until(self._is_off, f"the power-off of {self.name}, on which a process cannot start")
+        return subprocess.Popen(["sh", "-c", "kill -KILL $$"])
 
     def tracebacks(self) -> list[str]:
         """Return the exception line of each traceback in this host's logs, with the log's name."""
@@ -287,18 +230,16 @@ class Machine(Closing):
         """Return the secondary's state for each guest by UUID, or {} if no secondary responds."""
         return {domain["uuid"]: domain["state"] for domain in self.status("secondary").get("domains", ())}
 
-    def status(self, role: str) -> dict[str, Any]:
-        """Return the status of the secondary or of a primary, or {} if none responds."""
+    def entries(self, role: str) -> list[DaemonEntry]:
+        """Return the daemons' entries with the outer paths of their sockets. Those of killed daemons are included."""
+        found = []
         for path in self.files(f"run/checkpointd/daemons/{role}-*.json"):
-            with suppress(OSError, ValueError, CheckpointdError):
+            with suppress(OSError, ValueError):
                 fields = json.loads(path.read_text())
                 del fields["schema"]
-                seen_from_here = str(path.with_name(Path(fields["control_socket"]).name))
-                status = control.send_command(
-                    DaemonEntry(**{**fields, "control_socket": seen_from_here}), requests.Status()
-                )
-                return dict(status)
-        return {}
+                fields["control_socket"] = str(path.with_name(Path(fields["control_socket"]).name))
+                found.append(DaemonEntry(**fields))
+        return found
 
     def files(self, pattern: str) -> list[Path]:
         """Return the matching files of this host as outer paths; none if it is powered off meanwhile."""
