@@ -42,7 +42,7 @@ def run_seed(directory: Path, seed: int, *arguments: str) -> dict[str, Any]:
     assert done.returncode == 0, done.stderr[-4000:]
     result: dict[str, Any] = json.loads(done.stdout)
     if result["violations"]:
-        kept = FAILURES / f"{result.get('configuration', 'random')}-{seed}"
+        kept = FAILURES / f"{result.get('configuration', 'random')}-{seed}{'-planted' * ('--plant' in arguments)}"
         shutil.rmtree(kept, ignore_errors=True)
         for logs in where.glob("*/logs"):
             shutil.copytree(logs, kept / logs.parent.name)
