@@ -20,7 +20,7 @@ from checkpointd.util.errors import OwnershipError, SplitBrainError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.oracles.resources import get, url_of
-from tests.support.processes import state_of, until, wait_stopped
+from tests.support.processes import state_of, stop_process, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire
 from tests.support.rigs.embedded_hosts import (
     NAME,
@@ -50,6 +50,25 @@ def fail_over(beta: Host, guest: Daemon, primary: Daemon, secondary: Daemon) -> 
     guest.kill()
     expire(secondary, "active")
     beta.write(NEWER)
+
+
+def test_second_domain_before_the_session_is_refused_and_changes_no_record(hosts: Hosts) -> None:
+    """The secondary has no replica yet, so it does not object. Without a disk, no volume is in use either."""
+    alpha, beta = hosts
+    guest, primary, secondary = protected(alpha, beta)
+    assert (primary.stop(), secondary.stop()) == (0, 0)
+    primary = alpha.start_primary(beta, "--interval=20ms").ready()
+    stop_process(primary.pid)
+    secondary, before = beta.start_secondary(), alpha.record
+    second = alpha.guest(5, "--name", NAME, "--uuid", UUID, "--listen", alpha.address)
+    second.wait()
+    assert_refused(second, "still has a domain on this host")
+    assert alpha.record == before
+    primary.signal(signal.SIGCONT)
+    primary.state("protected")
+    fail_over(beta, guest, primary, secondary)
+    alpha.start_secondary()
+    beta.protect(alpha)
 
 
 # -------------------------------------------------------------------- ancestry

@@ -20,7 +20,7 @@ from checkpointd.ha import start_gate
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, HostIdentity
 from checkpointd.hypervisor.embedded import volume
-from checkpointd.hypervisor.embedded.domain_dir import DomainDir
+from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.domain_info import DOMID_MAX, identity_of
@@ -136,6 +136,7 @@ def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
         disks,
         prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk, guest.disk_data) if prepare else None,
         run_dir=run_dir,
+        exists=lambda domain: domain in map(identity_of, read_domains(namespace)),
     )
 
 

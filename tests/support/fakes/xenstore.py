@@ -40,6 +40,9 @@ class FakeXenstore:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(value)
 
+    def remove(self, node: str) -> None:
+        (self._nodes / node.lstrip("/")).unlink()
+
     def read(self, node: str) -> str | None:
         path = self._nodes / BACKEND / node
         return path.read_text() if path.exists() else None

@@ -88,6 +88,19 @@ def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig, script: str) 
     assert not rig.state(rig.b, guest.name)
 
 
+def test_second_domain_of_a_guest_is_refused_and_its_reboot_is_not(rig: Rig) -> None:
+    running, primary = protect(rig)
+    created = rig.a.ssh(f"""xl create -q {rig.configure(running.guest, rig.a)} 'name="copy"'""", check=False)
+    assert "still has a domain on this host" in created.out + created.err, created
+    assert not rig.state(rig.a, "copy")
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
+    rig.protected(running, primary)
+
+    running = rig.reboot(running)
+    rig.protected(running, primary, limit=REBOOT_LIMIT)
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
+
+
 def test_reboot_disk_hotplug_and_save_allow_protection_to_restart(rig: Rig) -> None:
     """Protection follows a reboot. Attaching or detaching a disk stops it, and so does a save. A restarted primary
     protects the guest with its current disks.

@@ -64,6 +64,19 @@ def test_admit_devices_of_one_domain_share_a_generation(host: OwnedHost, peer: M
     assert (host.record.generations[:-1], host.record.replicated, peer.call_count) == (before, False, 1)
 
 
+def test_admit_refuses_a_domain_if_another_has_started_during_its_query(host: OwnedHost, peer: Mock) -> None:
+    host.protect()
+
+    def start_first(*_: object) -> None:
+        peer.side_effect = None
+        start_gate.admit(host.records, WEB, "web", "first", {})
+
+    peer.side_effect = start_first
+    with pytest.raises(OwnershipError, match="still has a domain"):
+        start_gate.admit(host.records, WEB, "web", "second", {}, exists=lambda domain: domain == "first")
+    assert host.record.domain == "first"
+
+
 def test_admit_peer_objects_prepares_and_stores_nothing(host: OwnedHost, peer: Mock) -> None:
     host.protect()
     before, prepare, peer.return_value = host.record, Mock(), RUNNING

@@ -165,19 +165,38 @@ def _admit(
     *,
     exclusive: bool = True,
 ) -> None:
-    domain = domain_identity(HostIdentity(machine_boot(), 0, 0), domid)
     start_gate.admit(
         records,
         uuid,
         name.removesuffix(INCOMING),
-        domain,
+        _identity(domid),
         disks,
         incoming=name.endswith(INCOMING),
         exclusive=exclusive,
         run_dir=run_dir,
         # xl may recreate a rebooting guest before its primary has invalidated the old replica.
         patience=start_gate.REBOOT_TIMEOUT if has_primary(records.state_dir, uuid) else 0.0,
+        exists=lambda domain: _has_domain(uuid, domain),
     )
+
+
+def _identity(domid: int) -> str:
+    return domain_identity(HostIdentity(machine_boot(), 0, 0), domid)
+
+
+def _has_domain(uuid: str, identity: str) -> bool:
+    """Return whether the guest has the domain with this identity. At a reboot, libxl first removes the old domain's
+    nodes, or gives it another UUID (`rename-restart`). Raises HypervisorError.
+    """
+    domid = identity.rpartition(" ")[2]
+    if not domid.isdecimal() or identity != _identity(int(domid)):
+        return False  # of another host or boot
+    try:
+        return _run("xenstore-read", f"/local/domain/{domid}/vm") == [f"/vm/{uuid}"]
+    except HypervisorError as error:
+        if "couldn't read path" in str(error):
+            return False
+        raise
 
 
 def remove(backend: str, state_dir: Path, run_dir: Path) -> None:

@@ -254,6 +254,35 @@ def test_add_replaces_device_of_earlier_domain(dom0: Dom0) -> None:
     assert dom0.mapper.devices == {DEVICE: ("linear", "/dev/loop7")}
 
 
+@pytest.mark.parametrize("device", ["disk", "vif"])
+@pytest.mark.parametrize("end", ["destroy", "rename-restart", "reboot of the host"])
+def test_second_domain_is_refused_until_the_first_has_ended(
+    dom0: Dom0, monkeypatch: pytest.MonkeyPatch, device: str, end: str
+) -> None:
+    def start_second() -> None:
+        if device == "disk":
+            hotplug.attach(5, (f"/vm/{WEB}", "copy"), "xvda", str(dom0.image), dom0.state_dir, dom0.run_dir, dom0.root)
+        else:
+            hotplug.admit_vif("backend/vif/5/0", dom0.state_dir)
+
+    dom0.add()
+    before = dom0.records.load(WEB)
+    dom0.store.write("/local/domain/5/vm", f"/vm/{WEB}")
+    dom0.store.write("/local/domain/5/name", "copy")
+    with pytest.raises(OwnershipError, match="still has a domain"):
+        start_second()
+    assert dom0.records.load(WEB) == before
+
+    if end == "destroy":
+        dom0.store.remove("/local/domain/4/vm")
+    elif end == "rename-restart":
+        dom0.store.write("/local/domain/4/vm", "/vm/another")
+    else:
+        monkeypatch.setattr(hotplug, "machine_boot", lambda: "another")
+    start_second()
+    assert dom0.records.load(WEB).domain != before.domain
+
+
 def test_add_replica_is_refused(dom0: Dom0) -> None:
     dom0.stand_by()
     with pytest.raises(OwnershipError, match="is the secondary of web"):
