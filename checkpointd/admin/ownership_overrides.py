@@ -21,9 +21,9 @@ from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha import consent, permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.ownership import TRACKED, AcceptedVolume, Ownership, VolumeContent, VolumeRecord
+from checkpointd.ha.ownership import TRACKED, AcceptedVolume, Copy, Ownership, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.ha.store import DamagedRecordError, OwnershipStore
+from checkpointd.ha.store import DamagedRecordError, OwnershipStore, has_primary
 from checkpointd.ha.term import Cause
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.hypervisor.factory import blocked_outputs, choose_hypervisor
@@ -494,6 +494,7 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     def assigned(record: Ownership) -> Ownership:
         replaced = record.volume(str(path))
         if replaced and replaced.identity != probe.identity:  # or the start gate would take its disk for a new one
+            _require_unprotected(records, record, path)
             record = record.without_volume(replaced.identity)
         if same := next((each for each in record.volumes if each.identity == probe.identity), None):
             return record.with_volumes([replace(same, path=str(path))])  # only its name has changed
@@ -512,6 +513,17 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
     )
 
 
+def _require_unprotected(records: OwnershipStore, record: Ownership, path: Path) -> None:
+    """Raise VolumeError if a primary replicates the volume that was at `path`. A guest keeps a renamed one open."""
+    known = record.volume(str(path))
+    is_attached = record.copy is Copy.CURRENT and known is not None and known.content is VolumeContent.GUEST
+    if is_attached and has_primary(records.state_dir, record.uuid):
+        raise VolumeError(
+            f"{record.display_name} is protected with the volume that was at {path}. Nothing was changed. Put that "
+            "volume back, or shut the guest down and retry."
+        )
+
+
 def unassign(guest: StoredGuest, path: Path) -> bool:
     """Remove a volume from a guest's record, and leave its content as it is. Returns False if it was not assigned.
     Raises VolumeError and StateError.
@@ -522,6 +534,7 @@ def unassign(guest: StoredGuest, path: Path) -> bool:
         start_gate.require_unused(path)
 
     def without(record: Ownership) -> Ownership:
+        _require_unprotected(guest.records, record, path)
         # The volume may come back with other data, and a replica with a disk missing is of no use.
         rest = tuple(each for each in record.volumes if each.path != str(path))
         removed = record.volume(str(path))

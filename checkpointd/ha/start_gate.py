@@ -78,7 +78,7 @@ def admit(
     patience: float = 0.0,
     prepare: Callable[[], object] = lambda: None,
     run_dir: Path | None = None,
-    exists: Callable[[str], bool] = lambda _: False,
+    require_alone: Callable[[Ownership], object] = lambda _: None,
 ) -> None:
     """Permit a domain to run with these volumes, by the guest's names for them, and store that it begins a generation.
     Call it again for each further device of the domain.
@@ -86,7 +86,7 @@ def admit(
     `domain`: its identity_of(). `incoming`: see StartAttempt. `exclusive`: refuse a volume that is in use.
     `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
     grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a guest of a
-    cluster is refused. `exists` returns whether the guest still has the domain with an identity on this host.
+    cluster is refused. `require_alone` raises second_domain() if the record's guest has another domain on this host.
 
     Raises OwnershipError, VolumeError or StateError, and then no valid record of this guest has changed.
     """
@@ -96,16 +96,6 @@ def admit(
         record = records.update(uuid, lambda old: lost_record(old, name, probe_paths(disks)))
     if record.copy is not Copy.UNKNOWN and not (record.term or record.volumes or disks):
         return  # never protected, and without disks: there is nothing to decide or to store
-
-    def require_only_domain(current: Ownership) -> None:
-        # The record describes one domain, whose primary relies on its generations and on `replicated`.
-        if not incoming and current.copy is Copy.CURRENT and current.domain != domain and exists(current.domain):
-            raise OwnershipError(
-                f"{current.display_name} ({uuid}) still has a domain on this host, so a second one is not started. "
-                "Shut that one down first. A copy of a guest needs its own UUID and its own volumes."
-            )
-
-    require_only_domain(record)
     # In a failover the secondary has just verified the volumes against its journal.
     found = [
         replace(each, evidence=INTACT) if incoming else inspected(records, record, each) for each in probe_paths(disks)
@@ -132,7 +122,7 @@ def admit(
 
     def started(current: Ownership) -> Ownership:
         # Again under the record's lock: a session of the secondary, or another domain, may have begun since.
-        require_only_domain(current)
+        require_alone(current)
         if refusal := _check_locally(records, replace(current, name=name), start, run_dir):
             raise OwnershipError(str(refusal))
         new = _started(current, name, start, trusted=True)
@@ -148,6 +138,16 @@ def admit(
     records.update(uuid, started)
     for path in disks.values():
         volumes.set_label(path, uuid)
+
+
+def second_domain(uuid: str, domid: int) -> OwnershipError:
+    """Return the refusal of a guest that already has this domain. The record describes only one, whose primary relies
+    on its generations and on `replicated`. Before that primary has a session, the secondary would not object.
+    """
+    return OwnershipError(
+        f"The guest {uuid} still has domain {domid} on this host, so a second one is not started. Shut that domain "
+        "down first, or destroy it if it has crashed. A copy of a guest needs its own UUID and its own volumes."
+    )
 
 
 def _is_lost(record: Ownership, disks: Mapping[str, Path]) -> bool:

@@ -62,13 +62,27 @@ def test_second_domain_before_the_session_is_refused_and_changes_no_record(hosts
     secondary, before = beta.start_secondary(), alpha.record
     second = alpha.guest(5, "--name", NAME, "--uuid", UUID, "--listen", alpha.address)
     second.wait()
-    assert_refused(second, "still has a domain on this host")
+    assert_refused(second, "still has domain")
     assert alpha.record == before
     primary.signal(signal.SIGCONT)
     primary.state("protected")
     fail_over(beta, guest, primary, secondary)
+    beside_promoted = beta.guest(9, "--uuid", UUID, "--namespace", beta.namespace)
+    assert not beside_promoted.has_booted()
+    assert not beta.hypervisor.has_crashed(UUID, NAME, 0)
     alpha.start_secondary()
     beta.protect(alpha)
+
+
+def test_renamed_volume_of_a_protected_guest_stays_assigned(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    protected(alpha, beta)
+    before = alpha.record
+    moved = alpha.volume.rename(alpha.volume.with_suffix(".moved"))
+    assert "is protected with" in alpha.call("disk", "unassign", NAME, str(alpha.volume)).stdout
+    shutil.copy(moved, alpha.volume)
+    assert "is protected with" in alpha.call("disk", "assign", NAME, str(alpha.volume)).stdout
+    assert alpha.record == before
 
 
 # -------------------------------------------------------------------- ancestry

@@ -98,6 +98,7 @@ def build(guest: BootConfig) -> GuestHost:
             },
             disks={volume.NAME: guest.disk} if guest.disk else {},
         )
+        _require_alone(namespace, info.uuid)
         domain_dir.record(info.uuid)
         _check_start_gate(guest, replace(info, host=domain_dir.identity()))
         memory_fd = os.memfd_create(f"checkpointd-guest-{domain_dir.domid}", os.MFD_CLOEXEC)
@@ -115,6 +116,12 @@ def build(guest: BootConfig) -> GuestHost:
         host.close()
         raise
     return host
+
+
+def _require_alone(namespace: Path, uuid: str) -> None:
+    for other in read_domains(namespace):
+        if other.uuid == uuid:
+            raise start_gate.second_domain(uuid, other.domid)
 
 
 def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
@@ -136,7 +143,7 @@ def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
         disks,
         prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk, guest.disk_data) if prepare else None,
         run_dir=run_dir,
-        exists=lambda domain: domain in map(identity_of, read_domains(namespace)),
+        require_alone=lambda _: _require_alone(namespace, info.uuid),
     )
 
 

@@ -91,7 +91,7 @@ def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig, script: str) 
 def test_second_domain_of_a_guest_is_refused_and_its_reboot_is_not(rig: Rig) -> None:
     running, primary = protect(rig)
     created = rig.a.ssh(f"""xl create -q {rig.configure(running.guest, rig.a)} 'name="copy"'""", check=False)
-    assert "still has a domain on this host" in created.out + created.err, created
+    assert "still has domain" in created.out + created.err, created
     assert not rig.state(rig.a, "copy")
     wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
     rig.protected(running, primary)

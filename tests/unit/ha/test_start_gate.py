@@ -71,9 +71,13 @@ def test_admit_refuses_a_domain_if_another_has_started_during_its_query(host: Ow
         peer.side_effect = None
         start_gate.admit(host.records, WEB, "web", "first", {})
 
+    def require_alone(record: Ownership) -> None:
+        if record.domain == "first":
+            raise start_gate.second_domain(WEB, 4)
+
     peer.side_effect = start_first
-    with pytest.raises(OwnershipError, match="still has a domain"):
-        start_gate.admit(host.records, WEB, "web", "second", {}, exists=lambda domain: domain == "first")
+    with pytest.raises(OwnershipError, match="still has domain"):
+        start_gate.admit(host.records, WEB, "web", "second", {}, require_alone=require_alone)
     assert host.record.domain == "first"
 
 

@@ -24,6 +24,7 @@ from checkpointd.devices.block.journal_superblock import journal_of, read_superb
 from checkpointd.devices.block.tracking import dm_era
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
+from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore, has_primary
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
 from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
@@ -80,6 +81,7 @@ def attach(
     elif guest:
         name = guest[1]
         device = dm.device_name(uuid, disk)
+        _require_alone(records.load(uuid), domid, name)  # first, because that domain has the same device
         stays = _is_protected(device, state_dir, run_dir)  # the guest is rebooting, and keeps its device
         if stays and not _maps(device, Path(target)):
             raise VolumeError(
@@ -176,7 +178,7 @@ def _admit(
         run_dir=run_dir,
         # xl may recreate a rebooting guest before its primary has invalidated the old replica.
         patience=start_gate.REBOOT_TIMEOUT if has_primary(records.state_dir, uuid) else 0.0,
-        exists=lambda domain: _has_domain(uuid, domain),
+        require_alone=lambda record: _require_alone(record, domid, name),
     )
 
 
@@ -184,19 +186,20 @@ def _identity(domid: int) -> str:
     return domain_identity(HostIdentity(machine_boot(), 0, 0), domid)
 
 
-def _has_domain(uuid: str, identity: str) -> bool:
-    """Return whether the guest has the domain with this identity. At a reboot, libxl first removes the old domain's
-    nodes, or gives it another UUID (`rename-restart`). Raises HypervisorError.
+def _require_alone(record: Ownership, domid: int, name: str) -> None:
+    """Raise OwnershipError if the record has another domain, which still exists. At a reboot, libxl first removes the
+    old domain's nodes, or gives it another UUID (`rename-restart`). Raises HypervisorError.
     """
-    domid = identity.rpartition(" ")[2]
-    if not domid.isdecimal() or identity != _identity(int(domid)):
-        return False  # of another host or boot
+    last = record.domain.rpartition(" ")[2]
+    is_local = last.isdecimal() and record.domain == _identity(int(last))  # not of another host or boot
+    if not is_local or int(last) == domid or name.endswith(INCOMING):
+        return
     try:
-        return _run("xenstore-read", f"/local/domain/{domid}/vm") == [f"/vm/{uuid}"]
+        if _run("xenstore-read", f"/local/domain/{last}/vm") == [f"/vm/{record.uuid}"]:
+            raise start_gate.second_domain(record.uuid, int(last))
     except HypervisorError as error:
-        if "couldn't read path" in str(error):
-            return False
-        raise
+        if "couldn't read path" not in str(error):
+            raise
 
 
 def remove(backend: str, state_dir: Path, run_dir: Path) -> None:

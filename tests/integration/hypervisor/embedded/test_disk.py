@@ -220,7 +220,7 @@ def test_mismatched_disk_is_refused(primary: Side, secondary: Side) -> None:
     primary.processes[-1].wait()
     info = primary.guest(disk=SIZE)
     for options, what in (
-        ({"uuid": info.uuid, "disk": SIZE}, "is in use by process"),
+        ({"uuid": info.uuid, "disk": SIZE}, f"still has domain {info.domid}"),
         ({"uuid": stopped.uuid, "disk": SIZE // 2}, f"has {SIZE} bytes, not {SIZE // 2}"),
         ({"program": "disk:3000", "disk": SIZE}, "does not fit"),
         ({"program": "disk:30"}, "does not fit"),

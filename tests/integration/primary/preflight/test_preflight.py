@@ -63,10 +63,10 @@ def check(pair: Pair, ports: tuple[int, int], timeout: float = LONG, **options: 
 
 
 @contextmanager
-def copy_of(guest: Guest, domid: int = 4) -> Iterator[None]:
+def copy_of(guest: Guest, domid: int = 4, namespace: str = "primary") -> Iterator[None]:
     """Run a second guest with the same UUID."""
     fresh = BootConfig(
-        str(namespace_directory("primary", guest.run_dir)),
+        str(namespace_directory(namespace, guest.run_dir)),
         "kv",
         2 << 20,
         domid=domid,
@@ -152,8 +152,8 @@ def test_failed_over_guest_passes_and_its_copy_is_refused(pair: Pair, guest: Gue
 def test_copy_of_a_protected_guest_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
-    with copy_of(guest, domid=5):
-        there = refused(check(pair, secondary.ports, domid=5))["peer guest"]
+    with copy_of(guest, domid=5, namespace="other"):
+        there = refused(check(pair, secondary.ports, domid=5, namespace="other"))["peer guest"]
     assert "from 127.0.0.1 (domain 4, guest-4)" in there.message
 
 

@@ -269,7 +269,7 @@ def test_second_domain_is_refused_until_the_first_has_ended(
     before = dom0.records.load(WEB)
     dom0.store.write("/local/domain/5/vm", f"/vm/{WEB}")
     dom0.store.write("/local/domain/5/name", "copy")
-    with pytest.raises(OwnershipError, match="still has a domain"):
+    with pytest.raises(OwnershipError, match="still has domain"):
         start_second()
     assert dom0.records.load(WEB) == before
 
@@ -281,6 +281,15 @@ def test_second_domain_is_refused_until_the_first_has_ended(
         monkeypatch.setattr(hotplug, "machine_boot", lambda: "another")
     start_second()
     assert dom0.records.load(WEB).domain != before.domain
+
+
+def test_second_domain_keeps_the_nbd_server_of_the_first(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:
+    dom0.add()
+    dom0.mapper.devices[DEVICE] = ("mirror", "/dev/loop7")
+    monkeypatch.setattr(NbdServer, "remove", remove := Mock())
+    with pytest.raises(OwnershipError, match="still has domain"):
+        hotplug.attach(5, (f"/vm/{WEB}", "copy"), "xvda", str(dom0.image), dom0.state_dir, dom0.run_dir, dom0.root)
+    remove.assert_not_called()
 
 
 def test_add_replica_is_refused(dom0: Dom0) -> None:
