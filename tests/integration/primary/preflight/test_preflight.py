@@ -153,6 +153,8 @@ def test_copy_of_a_protected_guest_is_refused(pair: Pair, guest: Guest, secondar
     engine = pair.engine(guest, secondary)
     engine.wait("protected")
     with copy_of(guest, domid=5, namespace="other"):
+        original, clone = (OwnershipStore(pair.directory / "state", name) for name in ("primary", "other"))
+        clone.update(guest.info.uuid, lambda _: original.load(guest.info.uuid))  # so that it is no split brain
         there = refused(check(pair, secondary.ports, domid=5, namespace="other"))["peer guest"]
     assert "from 127.0.0.1 (domain 4, guest-4)" in there.message
 
