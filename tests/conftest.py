@@ -13,7 +13,8 @@ import pytest
 
 from checkpointd.daemon import malloc, paths
 from deploy.demos.ports import free_port
-from tests.support import ROOT, timeouts
+from tests.support import ROOT
+from tests.support.harness import timeouts
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

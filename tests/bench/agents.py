@@ -30,8 +30,8 @@ from deploy.demos.ports import free_port
 from tests.bench.results import Goal, Measurement, Spread
 from tests.bench.runner import Size
 from tests.support import ROOT
-from tests.support.host_info import HostInfo
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.measurement.host_info import HostInfo
 from tests.support.rigs import etcd
 
 TEXT = "idle agents, with real guests and in a simulated cluster of 16 hosts and 200 guests; needs etcd"

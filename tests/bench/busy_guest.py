@@ -12,7 +12,7 @@ from tests.bench.embedded_guest import DOMID, POLL_INTERVAL, SYNC_TIMEOUT, Bench
 from tests.bench.engine import PAGE, BenchError
 from tests.bench.results import Goal, Measurement, Spread, compare, percentile
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 from tests.support.rigs.network import Host, skip_reason
 
 TEXT = "a guest that rewrites its memory at full speed: its client's wait, its speed, and a neighbour's latency"

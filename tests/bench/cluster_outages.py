@@ -13,9 +13,9 @@ from checkpointd.daemon import history
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.bench.results import Goal, Measurement, Spread
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.harness.processes import until
+from tests.support.measurement.host_info import HostInfo
 from tests.support.oracles.durability import DurabilityClient
-from tests.support.processes import until
 
 TEXT = "a client's longest wait at a switchover and at the loss of a host; three hosts, real etcd, default settings"
 

@@ -16,8 +16,8 @@ from tests.bench.embedded_guest import BenchGuest
 from tests.bench.latency import answers, request_rate
 from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "COLO mode beside Remus: latency, request rate and checkpoints, divergences, and the rollback"
 

@@ -16,9 +16,9 @@ from tests.bench.baselines import Evictor, PlainCopies, scattered
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
-from tests.support.deltas import HEAD, base_sum
 from tests.support.fakes.page_parts import local_replica
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
+from tests.support.oracles.deltas import HEAD, base_sum
 
 TEXT = "the secondary's commit of an epoch, compared with a memcpy of its pages"
 

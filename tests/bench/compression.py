@@ -14,7 +14,7 @@ from tests.bench.engine import PAGE
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, compare, interleave, repeating
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "bytes sent compared with pages written, and the epoch rate with and without compression"
 

@@ -21,7 +21,7 @@ from tests.bench.null_domain import NullDomain
 from tests.bench.results import Measurement, compare, interleave
 from tests.bench.runner import Size
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 from tests.support.rigs import device_model
 
 TEXT = "the pause of an HVM guest, whose device model saves its state meanwhile, compared with a PVH guest"

@@ -30,7 +30,7 @@ from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the secondary's disk path: scattered writes and a first copy, compared with plain writes and CURVE alone"
 

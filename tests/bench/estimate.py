@@ -15,7 +15,7 @@ from tests.bench.engine import BenchError
 from tests.bench.latency import request_rate
 from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the estimate of `checkpointd check`, beside real protection of a quiet, a moderate and a heavy guest"
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.results import Goal, Measurement, Spread, percentile
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "from SIGKILL of a guest's host and primary to the replica's first response; heartbeats every 20 ms"
 

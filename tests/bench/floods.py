@@ -24,9 +24,9 @@ from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.results import Goal, Measurement, Spread
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.harness.processes import until
+from tests.support.measurement.host_info import HostInfo
 from tests.support.oracles.durability import DurabilityClient
-from tests.support.processes import until
 from tests.support.rigs.network import Host
 
 TEXT = "a failover during floods of the standby's ports, relative to one without; a pair and a cluster"

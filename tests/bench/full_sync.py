@@ -10,7 +10,7 @@ from tests.bench.embedded_guest import BenchGuest
 from tests.bench.lib import ffi, lib
 from tests.bench.results import Goal, Measurement, compare
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the full sync, compared with bare connections, and its effect on a running guest"
 

@@ -10,7 +10,7 @@ from tests.bench.baselines import Evictor
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "an epoch with nothing dirty, of sparse maps of up to 64 GiB"
 

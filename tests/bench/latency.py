@@ -13,7 +13,7 @@ from deploy.demos.kv import KvClient
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the latency that protection adds to a request, by default and at fixed intervals"
 

@@ -16,7 +16,7 @@ from deploy.demos.rig import Rig
 from tests.bench.embedded_guest import SYNC_TIMEOUT
 from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "many guests on one secondary at a constant total dirty rate: median pause, memory, CPU"
 

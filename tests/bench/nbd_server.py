@@ -24,7 +24,7 @@ from checkpointd.native.write_log import WriteLog, format_memory
 from tests.bench.lib import lib as bench
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 if TYPE_CHECKING:
     from checkpointd._native import CData

@@ -29,7 +29,7 @@ from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputD
 from tests.bench.engine import BenchError
 from tests.bench.results import Measurement, Spread
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 from tests.support.rigs.network import GUEST, Network
 
 TEXT = "TCP latency and throughput while output is buffered"

@@ -13,7 +13,7 @@ from tests.bench.engine import PAGE
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the pause for each dirty page, mappings cached, against a cold memcpy of the same pages"
 

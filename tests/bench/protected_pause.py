@@ -14,7 +14,7 @@ from tests.bench.embedded_guest import BenchGuest, fetch
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, compare, repeating
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "complete pauses of a protected guest, compared with a cold memcpy, and while metrics are scraped"
 

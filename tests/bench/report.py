@@ -9,7 +9,7 @@ from typing import Any
 
 from checkpointd.util.errors import UsageError
 from tests.bench.results import Measurement, Spread
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 SCHEMA = 1
 

@@ -13,7 +13,7 @@ from checkpointd.devices.block.regions import unpack_bits
 from tests.bench.results import Goal, Measurement, Spread
 from tests.bench.runner import Size
 from tests.support.fakes.sparse_pair import SparsePair
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the CPU time of a resync of a sparse disk of 2 TiB"
 REGIONS = 2 << 20

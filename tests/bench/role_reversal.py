@@ -18,8 +18,8 @@ from deploy.demos.rig import PATIENCE
 from tests.bench.cluster_outages import protected_since
 from tests.bench.results import Goal, Measurement, Spread
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the unprotected time after a switchover, by the guest's memory; three hosts, real etcd, default settings"
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from checkpointd.util.errors import UsageError
 from tests.bench import report
 from tests.bench.results import Measurement
-from tests.support.host_info import HostInfo, StealTime, host_info
+from tests.support.measurement.host_info import HostInfo, StealTime, host_info
 
 
 class Size(Enum):

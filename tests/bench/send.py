@@ -26,7 +26,7 @@ from checkpointd.wire.sockets import Endpoint, new_context
 from tests.bench import sink
 from tests.bench.results import Goal, Measurement, compare, interleave
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the sender, compared with bare sockets that send frames of 1 MiB"
 

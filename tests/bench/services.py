@@ -19,10 +19,10 @@ from tests.bench import clients, network
 from tests.bench.engine import BenchError
 from tests.bench.results import Goal, Measurement, Spread
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.harness.processes import until
 from tests.support.lab import database, requirements
 from tests.support.lab.paths import LabError, Place
-from tests.support.processes import until
+from tests.support.measurement.host_info import HostInfo
 from tests.support.rigs.network import CLIENT, GUEST, Network
 
 TEXT = "HTTPS, PostgreSQL and SSH clients, if a checkpoint takes 12 ms; builds the lab's database guest"

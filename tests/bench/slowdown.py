@@ -9,7 +9,7 @@ from checkpointd.util.proc import cpu_time
 from tests.bench.embedded_guest import BenchGuest
 from tests.bench.results import Goal, Measurement, Spread, compare
 from tests.bench.runner import Size
-from tests.support.host_info import HostInfo
+from tests.support.measurement.host_info import HostInfo
 
 TEXT = "the speed of a CPU-bound guest that is protected at 50 ms, or runs beside a protected one"
 

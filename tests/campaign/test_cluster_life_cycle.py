@@ -10,7 +10,7 @@ import pytest
 from checkpointd.cluster.membership import Membership
 from checkpointd.cluster.store import read_copy
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 pytestmark = pytest.mark.campaign
 

@@ -11,7 +11,7 @@ import pytest
 
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from deploy.demos.kv import KvClient, UdpTransport
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 pytestmark = pytest.mark.campaign
 

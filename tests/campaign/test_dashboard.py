@@ -11,8 +11,8 @@ import pytest
 
 from deploy.demos.kv import KvLoad, UdpTransport
 from tests.campaign.runs import Run
-from tests.support.clock import IN_REAL_TIME
-from tests.support.processes import until
+from tests.support.harness.clock import IN_REAL_TIME
+from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.prometheus import DEPLOY, Prometheus, ScrapedPair
 

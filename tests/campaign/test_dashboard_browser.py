@@ -16,8 +16,8 @@ import pytest
 from deploy.demos.cluster_rig import ClusterRig
 from deploy.demos.kv import KvLoad, UdpTransport
 from tests.support import ROOT
-from tests.support.clock import IN_REAL_TIME
-from tests.support.processes import until
+from tests.support.harness.clock import IN_REAL_TIME
+from tests.support.harness.processes import until
 from tests.support.rigs.browser import Browser
 from tests.support.rigs.prometheus import Prometheus, ScrapedPair
 

@@ -17,9 +17,10 @@ from typing import Any
 import pytest
 
 from tests.campaign.runs import CLEAN_ENVIRONMENT, Run
-from tests.support import ROOT, timeouts
+from tests.support import ROOT
 from tests.support.chaos.operators.forms import all_forms
 from tests.support.chaos.operators.storage import CONFIGURATIONS
+from tests.support.harness import timeouts
 from tests.support.rigs.machines import unsupported_reason
 
 SHORT_SEED = 1

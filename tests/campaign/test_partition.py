@@ -9,7 +9,7 @@ import pytest
 
 from tests.campaign.runs import Run
 from tests.support.chaos.partition import PartitionedPair
-from tests.support.clock import IN_REAL_TIME
+from tests.support.harness.clock import IN_REAL_TIME
 from tests.support.rigs.bmc import missing_program
 from tests.support.rigs.namespace_cluster import in_box
 

@@ -12,9 +12,9 @@ import pytest
 from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.rig import Daemon, Rig
 from tests.campaign.runs import Run, table
-from tests.support import clock
+from tests.support.harness import clock
+from tests.support.harness.processes import TIMEOUT
 from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of
-from tests.support.processes import TIMEOUT
 from tests.support.rigs.fork_server import executing
 
 KV, DIRTY = 4, 5  # domids

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.cluster.agent.heartbeat import LEASE_TTL
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.namespace_cluster import Cluster, in_box
 
 

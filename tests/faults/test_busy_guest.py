@@ -17,8 +17,8 @@ from checkpointd.hypervisor.embedded import toolstack
 from deploy.demos.rig import Rig
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, PRIMARY, SECONDARY_ONLY, STALL, Phase, Plan, Victims
 from tests.support.chaos.kills import EpochScenario, Report, Scenario
-from tests.support.clock import NEVER_NS
-from tests.support.processes import TIMEOUT, until, wait_stopped
+from tests.support.harness.clock import NEVER_NS
+from tests.support.harness.processes import TIMEOUT, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire
 from tests.support.rigs.embedded_hosts import NAME, two_hosts
 from tests.support.rigs.installation import FAILOVER_STATES, Installation, resume

@@ -21,12 +21,12 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util.domain_info import DomainInfo
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
+from tests.support.harness.processes import until
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig, expire
 
 UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
-METER = Path(__file__).parents[1] / "support" / "disk_meter"
+METER = Path(__file__).parents[1] / "support" / "measurement" / "disk_meter"
 SAVES = 20  # before the failure, in different regions of a large disk
 SMALL = 64 << 20  # bytes
 DATA = 16 << 20  # bytes of a disk that are no holes; more than any resync here may read

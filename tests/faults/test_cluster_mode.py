@@ -24,10 +24,10 @@ from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos import embedded
 from deploy.demos.rig import PATIENCE, Daemon, Rig
-from tests.support import timeouts
-from tests.support.clock import NEVER
 from tests.support.fakes.local_host import POLL
-from tests.support.processes import until
+from tests.support.harness import timeouts
+from tests.support.harness.clock import NEVER
+from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, wait_for_last_messages
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 

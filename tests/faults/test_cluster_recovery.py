@@ -19,7 +19,7 @@ from checkpointd.ha import requests
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.domain_info import ArbiterKind, DomainInfo
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig, wait_ready
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.etcd import client_of
 

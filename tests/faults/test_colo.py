@@ -28,8 +28,8 @@ from deploy.demos.kv import KvChecker, KvClient, KvReply
 from deploy.demos.proof import prove_guest
 from tests.support.chaos.colo_kills import VM_AND_MACHINE, VM_ONLY, run_plan, steady
 from tests.support.chaos.kill_plans import ENGINE, GUEST, MACHINE, SECONDARY_ONLY, Plan, during_failover
+from tests.support.harness.processes import until
 from tests.support.oracles.kv_history import read_input_logs, surviving_history, unexplained_replies
-from tests.support.processes import until
 from tests.support.rigs.kv_clients import RecordingTransport
 from tests.support.rigs.pair import LIMIT, MS, Pair
 

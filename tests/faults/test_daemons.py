@@ -36,10 +36,10 @@ from checkpointd.util.spawn import module_command
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.proof import prove_guest, prove_image
 from deploy.demos.rig import Daemon, Rig
-from tests.support.clock import DIRECTORY_VARIABLE, TIMED_OUT_NS
+from tests.support.harness.clock import DIRECTORY_VARIABLE, TIMED_OUT_NS
+from tests.support.harness.processes import state_of, stop_process, until, wait_exited
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
-from tests.support.processes import state_of, stop_process, until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of, expire, heartbeat_ages, reported
 from tests.support.rigs.installation import check_exit
 

@@ -27,8 +27,8 @@ from deploy.demos import embedded
 from deploy.demos.proof import prove_guest
 from tests.support.chaos.kill_plans import MACHINE, Phase, Plan
 from tests.support.chaos.kills import Report, Scenario
+from tests.support.harness.processes import TIMEOUT, send_signal, until, wait_exited
 from tests.support.oracles.resources import value_of
-from tests.support.processes import TIMEOUT, send_signal, until, wait_exited
 from tests.support.rigs.installation import Installation, wait_failover
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary, reserved_ports
 

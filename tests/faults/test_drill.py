@@ -14,7 +14,7 @@ from checkpointd.ha import requests
 from checkpointd.util.errors import DrillAbortedError, DrillFailedError
 from checkpointd.util.proc import with_environment
 from deploy.demos.rig import Daemon
-from tests.support.processes import TIMEOUT, command_line, until, wait_stopped
+from tests.support.harness.processes import TIMEOUT, command_line, until, wait_stopped
 from tests.support.rigs.installation import Installation, resume, wait_failover
 
 STEPS = ("created", "pages-written", "copied", "started", "verified", "probed", "removing")

@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.devices.block.volume import user_of
 from checkpointd.util.errors import OwnershipError
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.embedded_hosts import (
     NAME,
     UUID,

@@ -19,7 +19,7 @@ from checkpointd.devices.block.tracking.storage_probe import volume_problem
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.volume import path_of
 from checkpointd.primary.machine import yield_policy
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary
 from tests.support.rigs.small_file_system import filled, small_file_system
 

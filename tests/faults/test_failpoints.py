@@ -12,7 +12,7 @@ import pytest
 
 from checkpointd.util import failpoints
 from checkpointd.util.errors import UsageError
-from tests.support.processes import wait_stopped
+from tests.support.harness.processes import wait_stopped
 
 HITS = 30
 # A worker thread hits the failpoint and then writes a byte. The main thread would receive process-directed signals.

@@ -19,10 +19,10 @@ from checkpointd.wire.frames import Header, Kind
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, dealer, new_context
 from deploy.demos.rig import Daemon, Rig
-from tests.support.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.processes import until
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import get, metrics_of, resource_usage, status_of, url_of
-from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig
 from tests.support.rigs.pair import Pair
 

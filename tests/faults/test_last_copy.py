@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from checkpointd.wire.messages import FromPrimary, Invalidate
-from tests.support.clock import NEVER_NS, ON_REQUEST_NS
-from tests.support.processes import stop_process
+from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.processes import stop_process
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary
 
 PIDFD_GETFD = 438  # system call number, the same on every architecture

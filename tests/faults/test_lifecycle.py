@@ -27,9 +27,9 @@ from checkpointd.secondary.machine.events import OutOfSpace
 from checkpointd.util import failpoints
 from checkpointd.util.errors import HypervisorError, ProtectionLostError, StateError
 from checkpointd.wire.frames import Kind
-from tests.support.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.processes import stop_process, until
 from tests.support.oracles.resources import value_of
-from tests.support.processes import stop_process, until
 from tests.support.rigs.pair import MS, Engine, Guest, Pair, Secondary, Table
 from tests.support.rigs.proxy import Proxy
 

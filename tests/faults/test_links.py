@@ -19,7 +19,7 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.proc import is_stopped
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.kv import KvClient, UdpTransport
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.daemon_clocks import ClockedRig, reported
 from tests.support.rigs.network import Host, skip_reason
 

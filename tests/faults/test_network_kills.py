@@ -15,7 +15,7 @@ import pytest
 
 from checkpointd.devices.net import state, tc
 from checkpointd.devices.net.buffer import NetworkOutput, unplug_orphaned
-from tests.support.processes import wait_stopped
+from tests.support.harness.processes import wait_stopped
 from tests.support.rigs.network import Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes

@@ -15,10 +15,10 @@ from checkpointd.hypervisor.base import SuspendState
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from deploy.demos.kv import KvClient, UdpTransport
-from tests.support.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
+from tests.support.harness.clock import EXPIRY_NS, NEVER, NEVER_NS, ON_REQUEST, ON_REQUEST_NS, SkippingClock
+from tests.support.harness.processes import until
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.oracles.resources import status_of
-from tests.support.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
 from tests.support.rigs.pair import Pair, Table
 from tests.support.rigs.proxy import Proxy

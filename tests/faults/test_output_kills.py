@@ -21,7 +21,7 @@ from checkpointd.devices.net import tc
 from checkpointd.hypervisor.xen.recovery import engine_state, unplug
 from checkpointd.wire.messages import EngineLost, GuestCondition, Invalidate, Invalidated
 from tests.support.fakes.file_domain import DOMID, UUID
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.network import Network, frame, next_text
 from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
 from tests.support.rigs.xen_primary import PrimaryHost, primary_host

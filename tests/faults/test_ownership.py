@@ -19,8 +19,9 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import OwnershipError, SplitBrainError
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.rig import PATIENCE, Daemon, Rig
+from tests.support.chaos.volume_changes import replaced
+from tests.support.harness.processes import state_of, stop_process, until, wait_stopped
 from tests.support.oracles.resources import get, url_of
-from tests.support.processes import state_of, stop_process, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire
 from tests.support.rigs.embedded_hosts import (
     NAME,
@@ -32,7 +33,6 @@ from tests.support.rigs.embedded_hosts import (
     protected,
     two_hosts,
 )
-from tests.support.volume_changes import replaced
 
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")

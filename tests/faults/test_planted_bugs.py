@@ -29,7 +29,7 @@ from deploy.demos.kv import KvChecker, KvReply
 from deploy.demos.replay import replay
 from tests.support.fakes import parts
 from tests.support.fakes.plain_bitmap import PlainBitmap
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.backends import CLEAN, FINAL, PEEK
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary, Table
 

@@ -22,8 +22,8 @@ from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import BytesLike, Header
 from deploy.demos.replay import _newest, disk_step, replay
-from tests.support import planted_merge
-from tests.support.processes import until
+from tests.support.chaos import planted_merge
+from tests.support.harness.processes import until
 from tests.support.rigs.kv_clients import Overwriter
 from tests.support.rigs.pair import Guest, Pair, Secondary, disk_bytes
 

@@ -20,7 +20,7 @@ from checkpointd.primary.machine import events as e
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Pair
 from tests.support.rigs.small_epochs import checkpoints_only_for_output, stopped
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.fakes.scripts import script
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import Guest, Pair, Secondary
 
 PYTHON = sys.executable

@@ -16,8 +16,8 @@ from checkpointd.wire.keys import KeyStore
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from deploy.demos.rig import Daemon, Rig
+from tests.support.harness.processes import until, wait_exited
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.processes import until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, expire
 
 TIMEOUT = 60.0  # s; expires only if the test fails

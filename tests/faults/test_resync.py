@@ -18,8 +18,8 @@ from checkpointd.primary.machine import machine
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.wire.frames import Header
+from tests.support.harness.processes import until
 from tests.support.oracles.resources import value_of
-from tests.support.processes import until
 from tests.support.rigs.pair import DISK_KINDS, Engine, Gate, Guest, Pair, Secondary, reserved_ports
 
 MIB = REGION_BYTES

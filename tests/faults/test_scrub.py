@@ -13,7 +13,7 @@ from checkpointd.util.errors import SplitBrainError
 from deploy.demos.cluster_rig import ClusterRig
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import COMMAND_LIMIT, PATIENCE
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
 from tests.support.rigs.embedded_hosts import NAME, Hosts, two_hosts
 

@@ -6,7 +6,7 @@ import pytest
 
 from checkpointd.devices.block.sparse import allocated_bytes
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import Pair
 from tests.support.rigs.small_file_system import filled, small_file_system
 

@@ -18,7 +18,7 @@ from checkpointd.devices.block.capture import resize
 from checkpointd.ha import requests
 from checkpointd.util import codec
 from deploy.demos.rig import Rig
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"

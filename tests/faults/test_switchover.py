@@ -19,12 +19,12 @@ from checkpointd.util.proc import boot_id
 from deploy.demos import embedded
 from deploy.demos.replay import replay
 from tests.support.chaos.switchover_kills import ENGINE, SOURCE, START_FAILS, TARGET, interrupt
-from tests.support.clock import ON_REQUEST_NS
-from tests.support.processes import until
+from tests.support.harness.clock import ON_REQUEST_NS
+from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, expire
 from tests.support.rigs.embedded_hosts import NAME, UUID, two_hosts
 
-METER = Path(__file__).parents[1] / "support" / "disk_meter"
+METER = Path(__file__).parents[1] / "support" / "measurement" / "disk_meter"
 DISK = 64 << 20  # bytes
 
 

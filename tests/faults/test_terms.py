@@ -9,7 +9,7 @@ import pytest
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import RefusedError
 from tests.support.chaos.kills import stale_engine_refused
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.daemon_clocks import expire, reported
 from tests.support.rigs.installation import FAILOVER_STATES, QUIET, Installation, check_exit, wait_failover
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import checkpointd
 from tests.support import ROOT
-from tests.support.sanitizers import ASAN_OPTIONS, CFLAGS
+from tests.support.harness.sanitizers import ASAN_OPTIONS, CFLAGS
 
 if TYPE_CHECKING:
     from tests.fuzz.targets import Target

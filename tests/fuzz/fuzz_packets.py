@@ -12,7 +12,7 @@ from dataclasses import replace
 from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.devices.net.packets import RST, Datagram, Purpose, Segment, parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
-from tests.support.ethernet import ACK, FIN, SYN, TIMESTAMPS, V4, V6, sack, virtio
+from tests.support.examples.ethernet import ACK, FIN, SYN, TIMESTAMPS, V4, V6, sack, virtio
 
 LIMITS = ComparatorLimits(flows=6, size=24_000)  # small, so that they are reached
 BYTES = (0, 1, 2, 4, 5, 6, 8, 17, 43, 44, 58, 60, 0x45, 0x4F, 0x50, 0x80, 0x81, 0x87, 0xF0, 0xFF)

@@ -48,7 +48,8 @@ from checkpointd.wire.compression import FrameCodec, ZstdCodec
 from checkpointd.wire.frames import FrameError, Kind
 from checkpointd.wire.versions import SUPPORTED
 from tests.fuzz import fuzz_packets, fuzz_stream
-from tests.support import ROOT, protocol_frames, state_examples
+from tests.support import ROOT
+from tests.support.examples import protocol_frames, state_examples
 
 # The CPU time that one input may take, with instrumentation, which makes Python tens of times slower.
 SECONDS_PER_INPUT = 0.2

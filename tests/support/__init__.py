@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support import timeouts
+from tests.support.harness import timeouts
 
 ROOT = Path(__file__).parents[2]  # of the checkout
 DATA = Path(__file__).with_name("data")

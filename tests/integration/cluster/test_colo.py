@@ -20,7 +20,7 @@ from checkpointd.util.proc import with_environment
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import COMMAND_LIMIT
-from tests.support.processes import stop_process, until
+from tests.support.harness.processes import stop_process, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 
 OPTIONS = ("--mode", "colo", "--interval", "500ms")  # a long interval, so that a busy machine causes no fallback

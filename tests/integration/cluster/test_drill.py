@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from deploy.demos.cluster_rig import ClusterRig
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 
 

@@ -17,7 +17,7 @@ from checkpointd.ha.term import Cause
 from checkpointd.util.errors import ClusterError, UsageError
 from checkpointd.util.problem import Problem
 from deploy.demos.etcd import EtcdCluster
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.etcd import client_of, etcd_cluster, example_guest, example_host, join, store_of, write_bundle
 
 A, B = example_host("alpha", 1), example_host("beta", 2)

@@ -24,7 +24,7 @@ from checkpointd.util import codec
 from checkpointd.util.errors import ClusterError, NoSuchDomainError, UsageError
 from checkpointd.wire import sockets
 from checkpointd.wire.keys import KeyPair
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 LONG = 120.0  # s; a timeout that no test waits for
 

@@ -11,8 +11,8 @@ from unittest.mock import patch
 import pytest
 
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
-from tests.support import timeouts
-from tests.support.processes import until
+from tests.support.harness import timeouts
+from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.disk_counter import count_on
 

@@ -22,9 +22,9 @@ from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.spawn import module_command
 from deploy.demos import scenario
 from deploy.demos.rig import Daemon
-from tests.support import timeouts
-from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
-from tests.support.processes import until
+from tests.support.harness import timeouts
+from tests.support.harness.clock import DIRECTORY_VARIABLE, SkippingClock
+from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 
 LIMIT = 60.0  # s; clients would retry for half an hour if they were not stopped

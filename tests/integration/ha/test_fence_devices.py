@@ -22,7 +22,7 @@ from checkpointd.secondary.guest.fencer import Fencer
 from checkpointd.util.clock import Clock
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fence_device import FenceDevice
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.bmc import PASSWORD, Bmc, missing_program
 
 pytestmark = pytest.mark.skipif(bool(missing_program()), reason=missing_program())

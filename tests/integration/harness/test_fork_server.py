@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from checkpointd.util.spawn import module_command
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 from tests.support.rigs.fork_server import MODULE_VARIABLE, running
 
 MODULE = "tests.integration.harness.test_fork_server"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.fork_server import forking
 from tests.support.rigs.machines import Machine, create_bridge, is_gone
 from tests.support.rigs.namespace_cluster import in_box

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from deploy.demos.rig import Daemon, Rig
 from tests.support.chaos.operators.clients import ClientGroup
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 
 def guest(rig: Rig, domid: int, port: int) -> Daemon:

@@ -18,7 +18,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.util.errors import HypervisorError
-from tests.support.processes import stop_process
+from tests.support.harness.processes import stop_process
 from tests.support.rigs.backends import CLEAN, FINAL, NOTAB, PEEK, XTAB, EmbeddedRig, page, sender
 from tests.support.rigs.host_processes import free_port, wait_step
 

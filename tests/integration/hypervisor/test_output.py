@@ -11,7 +11,7 @@ import pytest
 
 from checkpointd.devices.net.base import OutputBuffer
 from checkpointd.hypervisor.embedded.lib import ffi
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.backends import EmbeddedRig, nothing_received, sender, wait_buffered
 from tests.support.rigs.host_processes import free_port, wait_step
 

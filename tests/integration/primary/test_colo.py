@@ -19,7 +19,7 @@ from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.mirror_client import MirrorLink
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair, pair_in
 
 HOUR = 3_600_000 * MS

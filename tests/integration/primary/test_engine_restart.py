@@ -28,9 +28,9 @@ from checkpointd.util.errors import NoSuchDomainError, RefusedError
 from checkpointd.util.proc import identify
 from checkpointd.wire import messages
 from checkpointd.wire.frames import BytesLike, Header
-from tests.support.clock import NEVER_NS
-from tests.support.processes import until
-from tests.support.records import failed_over
+from tests.support.examples.records import failed_over
+from tests.support.harness.clock import NEVER_NS
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
 ARENA_PAGES = 512  # all of the guest's memory

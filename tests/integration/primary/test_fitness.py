@@ -8,7 +8,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from checkpointd.ha import state_probe
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import Pair
 
 

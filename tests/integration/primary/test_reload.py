@@ -9,7 +9,7 @@ import pytest
 from checkpointd.daemon.config import RELOADABLE
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util.errors import UsageError
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair
 
 HOUR = 3_600_000 * MS

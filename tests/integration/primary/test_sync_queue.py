@@ -8,7 +8,7 @@ from checkpointd.daemon import sync_queue
 from checkpointd.primary import sync_driver
 from checkpointd.primary.machine import full_sync
 from checkpointd.wire.messages import SyncRequest
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import Pair
 
 MIB = 1 << 20

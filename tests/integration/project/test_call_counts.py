@@ -16,8 +16,8 @@ import pytest
 from checkpointd.daemon.status_snapshot import StatusSnapshot
 from checkpointd.util.wake import Wake
 from checkpointd.wire.sockets import send_message
-from tests.support.call_counts import OS_CALL, Calls, counting_calls, top_callers
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.measurement.call_counts import OS_CALL, Calls, counting_calls, top_callers
 from tests.support.rigs.pair import MS, pair_in
 from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, small_epochs
 

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT, clock
+from tests.support import ROOT
+from tests.support.harness import clock
 
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
 LIMIT = 600.0  # s; the tutorial takes about 30 s, most of it for two heartbeat timeouts

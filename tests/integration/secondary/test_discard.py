@@ -22,7 +22,7 @@ from checkpointd.util.errors import VolumeError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import zeroed
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 
 SIZE = 1 << 20

@@ -19,10 +19,10 @@ from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import CheckpointdError, OwnershipError
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Kind
+from tests.support.examples.status import problem_text
 from tests.support.fakes.disk_writes import written, zeroed
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
-from tests.support.status import problem_text
 
 MIB = 1 << 20
 SIZE = 4 * MIB

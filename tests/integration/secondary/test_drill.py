@@ -21,7 +21,7 @@ from checkpointd.util import failpoints
 from checkpointd.util.errors import DrillAbortedError
 from checkpointd.util.proc import identify
 from deploy.demos.kv import KvClient, UdpTransport
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.pair import Pair
 
 SETTINGS = DrillSettings(timeout_ns=86400 * SECOND, buffer=1 << 20)

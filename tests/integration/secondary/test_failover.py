@@ -30,11 +30,11 @@ from checkpointd.util.proc import HostIdentity, boot_id
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.supervisor_client import SupervisorLink
-from tests.support.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS
-from tests.support.deltas import entry
-from tests.support.processes import until
+from tests.support.examples.status import problem_text
+from tests.support.harness.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS
+from tests.support.harness.processes import until
+from tests.support.oracles.deltas import entry
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, TAIL, SecondaryLab, page_of
-from tests.support.status import problem_text
 
 
 def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:

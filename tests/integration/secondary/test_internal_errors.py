@@ -23,9 +23,9 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.util.errors import DaemonError, OwnershipError
 from checkpointd.wire import messages as m
+from tests.support.chaos.internal_errors import bug, fail_at_instruction, recover_quickly
 from tests.support.fakes.disk_writes import written, zeroed
-from tests.support.internal_errors import bug, fail_at_instruction, recover_quickly
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, ScriptedEngine, SecondaryLab, lab_in
 
 SIZE = 1 << 20

@@ -28,15 +28,15 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
 from deploy.demos.ports import free_port
 from tests.support import ROOT
-from tests.support.clock import SkippingClock, long_timeouts
+from tests.support.examples.status import problem_text
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.fakes.xl import FakeDomains, install
 from tests.support.fakes.xl_guest import INFO, STATIC, UUID, tail
-from tests.support.processes import TIMEOUT, stop_process, until
+from tests.support.harness.clock import SkippingClock, long_timeouts
+from tests.support.harness.processes import TIMEOUT, stop_process, until
 from tests.support.rigs import xen_secondary
 from tests.support.rigs.secondary import LIMIT_S, ScriptedEngine
 from tests.support.rigs.xen_secondary import XenSecondary
-from tests.support.status import problem_text
 
 EPOCH = 2  # the last acked one
 

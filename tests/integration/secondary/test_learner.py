@@ -48,7 +48,7 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.wire import learner_client
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Kind
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, SecondaryLab, lab_in
 
 MIB = 1 << 20

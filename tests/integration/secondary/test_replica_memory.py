@@ -16,7 +16,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, SecondaryLab
 
 ON_XEN = replace(INFO, host=HostIdentity(INFO.host.boot_id, 0, 0))

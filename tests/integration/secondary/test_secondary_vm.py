@@ -30,10 +30,10 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Header, Kind, OutputAck
 from checkpointd.wire.sockets import Endpoint
+from tests.support.chaos.internal_errors import fail_at_instruction, recover_quickly
 from tests.support.fakes.disk_writes import zeroed
 from tests.support.fakes.xl_guest import STATIC
-from tests.support.internal_errors import fail_at_instruction, recover_quickly
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 

@@ -22,10 +22,10 @@ from checkpointd.util.errors import UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import HEADER_BYTES, Header, Kind
-from tests.support.clock import NEVER_NS
-from tests.support.processes import until
+from tests.support.examples.status import problem_text
+from tests.support.harness.clock import NEVER_NS
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, SecondaryLab
-from tests.support.status import problem_text
 
 
 def test_audit_mismatch_requests_resync(lab: SecondaryLab) -> None:

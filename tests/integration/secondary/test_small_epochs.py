@@ -25,9 +25,9 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.frames import Kind
 from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
-from tests.support.clock import ON_REQUEST_NS
 from tests.support.fakes.disk_writes import written, zeroed
-from tests.support.processes import until
+from tests.support.harness.clock import ON_REQUEST_NS
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 
 SIZE = 1 << 20

@@ -20,10 +20,10 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import StateError, VolumeError
 from checkpointd.wire import messages as m
+from tests.support.examples.status import problem_text
 from tests.support.fakes.disk_writes import written, zeroed
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
-from tests.support.status import problem_text
 
 MIB = 1 << 20
 SIZE = 4 * MIB

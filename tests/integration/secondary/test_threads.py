@@ -16,7 +16,7 @@ from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.util.errors import OwnershipError, StateError
 from checkpointd.wire import messages as m
 from tests.support.fakes.disk_writes import zeroed
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 
 SIZE = 1 << 20

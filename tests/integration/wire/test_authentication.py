@@ -18,7 +18,7 @@ from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import encode
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, new_context, receive_message
 from checkpointd.wire.zap import Authenticator
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig
 
 

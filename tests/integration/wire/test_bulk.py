@@ -13,7 +13,7 @@ from checkpointd.wire.credit import MAX_CREDIT
 from checkpointd.wire.frames import HEADER_BYTES, MESSAGE_FRAMES_MAX, Header, Kind
 from checkpointd.wire.server import _BULK_BATCH, Peer, SendResult
 from checkpointd.wire.sockets import Endpoint
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.wire import HELLO, LIMIT_S, MIB, SESSION, TERM, Rig, pages
 

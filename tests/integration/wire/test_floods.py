@@ -18,7 +18,7 @@ from checkpointd.wire import listener, rate_limit, sockets
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.server import ReplicationServer
 from tests.support import ROOT
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.network import Host
 
 GREETING = (b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE").ljust(64, b"\0")

@@ -11,7 +11,7 @@ from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind, deco
 from checkpointd.wire.frames import OutputAck
 from checkpointd.wire.mirror_client import BACKLOG, BATCH, WINDOW, WINDOW_TIMEOUT_NS, MirrorLink
 from checkpointd.wire.sockets import BULK, Endpoint, dealer
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.wire import LIMIT_S, SESSION, TERM, Rig
 
 

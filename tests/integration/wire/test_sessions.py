@@ -19,8 +19,8 @@ from checkpointd.wire.messages import Ack, EngineLost, GuestCondition, Hello, He
 from checkpointd.wire.server import ReplicationServer, SendResult
 from checkpointd.wire.sockets import CLIENT_HANDSHAKE_MS, CONNECT_MS, Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
-from tests.support.clock import ON_REQUEST_NS
-from tests.support.processes import until
+from tests.support.harness.clock import ON_REQUEST_NS
+from tests.support.harness.processes import until
 from tests.support.rigs.wire import HELLO, INFO, LIMIT_S, MIB, SESSION, TERM, Rig, Secondary, descriptors, pages
 
 

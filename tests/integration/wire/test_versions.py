@@ -1,4 +1,4 @@
-"""This release against a simulated next one (tests/support/next_version), with real daemons and real sockets."""
+"""This release against a simulated next one (tests/support/rigs/next_version), with real daemons and real sockets."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from checkpointd.wire.messages import EngineLost, EngineLostAck, GuestCondition,
 from checkpointd.wire.sockets import Endpoint, new_context
 from checkpointd.wire.supervisor_client import SupervisorLink
 from checkpointd.wire.versions import VersionRange
-from tests.support.clock import NEVER
-from tests.support.processes import until
+from tests.support.harness.clock import NEVER
+from tests.support.harness.processes import until
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host, two_hosts
 
-NEXT = Path(__file__).parents[2] / "support" / "next_version"
+NEXT = Path(__file__).parents[2] / "support" / "rigs" / "next_version"
 OLDEST, NEWEST = versions.SUPPORTED
 
 pytestmark = pytest.mark.slow

@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from tests.support.processes import command_line, send_signal, until
+from tests.support.harness.processes import command_line, send_signal, until
 from tests.support.rigs.namespace_cluster import HOSTS, SETTLE_LIMIT, Cluster, Host, Repair
 
 COMMANDS = ("switchover", "drain", "undrain")

@@ -44,9 +44,9 @@ from tests.support.chaos.kills import (
     interval_of,
     run_and_close,
 )
-from tests.support.clock import NEVER
+from tests.support.harness.clock import NEVER
+from tests.support.harness.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
 from tests.support.oracles.kv_history import read_input_logs
-from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire, reported
 from tests.support.rigs.fork_server import running
 from tests.support.rigs.host_processes import wait_exit

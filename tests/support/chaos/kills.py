@@ -43,8 +43,8 @@ from tests.support.chaos.kill_plans import (
     Plan,
     Victims,
 )
-from tests.support.clock import NEVER, NEVER_NS, TIMED_OUT_NS
-from tests.support.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
+from tests.support.harness.clock import NEVER, NEVER_NS, TIMED_OUT_NS
+from tests.support.harness.processes import TIMEOUT, send_signal, state_of, until, wait_stopped
 from tests.support.rigs.daemon_clocks import clock_of, expire, heartbeat_ages, reported
 from tests.support.rigs.installation import (
     DOMID,

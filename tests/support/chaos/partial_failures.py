@@ -30,8 +30,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.support.chaos.cluster import stamped
+from tests.support.harness.processes import WaitTimeoutError, until
 from tests.support.oracles import advice
-from tests.support.processes import WaitTimeoutError, until
 from tests.support.rigs import network
 from tests.support.rigs.faulty_storage import FaultyStorage
 from tests.support.rigs.fork_server import forking

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.support.chaos.cluster import log_line
 from tests.support.chaos.operators.deployment import HOSTS, NAMESPACE, Deployment, Guest, GuestProcess
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.bmc import Bmc
 from tests.support.rigs.machines import GATEWAY, Machine
 

@@ -12,8 +12,8 @@ from checkpointd.ha.ownership import Copy
 from checkpointd.ha.store import has_primary
 from checkpointd.util.errors import DaemonError
 from deploy.demos.rig import PATIENCE
-from tests.support.clock import NEVER
-from tests.support.processes import until, wait_stopped
+from tests.support.harness.clock import NEVER
+from tests.support.harness.processes import until, wait_stopped
 from tests.support.rigs.daemon_clocks import expire
 from tests.support.rigs.embedded_hosts import UUID, two_hosts
 

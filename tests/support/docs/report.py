@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support import ROOT
-from tests.support.host_info import commit, host_info
+from tests.support.measurement.host_info import commit, host_info
 
 __all__ = ["commit", "machine", "merge_rows", "processor", "read_section", "write_section"]
 

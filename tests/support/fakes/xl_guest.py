@@ -29,7 +29,7 @@ from checkpointd.wire.stream.writer import headers, record
 from tests.support.fakes.page_parts import space_of
 from tests.support.fakes.parts import part
 from tests.support.fakes.xl import FakeDomains
-from tests.support.timeouts import LONG
+from tests.support.harness.timeouts import LONG
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 NR_PFNS = 1200  # three extents

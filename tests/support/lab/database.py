@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.harness.processes import until
 from tests.support.lab import bootdisk, image, ramdisk, requirements
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, VIRTIO_MODULES, VIRTIO_NIC, VIRTIO_SETTINGS, Guest
@@ -21,7 +22,6 @@ from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, LabError, Place, digest
 from tests.support.lab.requirements import run
 from tests.support.lab.rig import FAILOVER_LIMIT, Rig, RunningGuest
-from tests.support.processes import until
 
 FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"

@@ -6,8 +6,8 @@ import re
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
+from tests.support.harness.processes import until
 from tests.support.lab.guests import STORE_UUID, Guest
-from tests.support.processes import until
 
 if TYPE_CHECKING:
     from tests.support.lab.console import Console, Line

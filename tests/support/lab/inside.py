@@ -8,10 +8,10 @@ from xml.etree import ElementTree as ET
 
 import pytest
 
+from tests.support.harness.timeouts import WITH_PRODUCT_TIMEOUTS
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT
-from tests.support.timeouts import WITH_PRODUCT_TIMEOUTS
 
 CHECKOUT = "/root/checkout"  # without the product's sources, so that the tests use what pip has installed
 LIMIT = 5400  # s for one file; the slowest, test_xl_restorer, takes 35 minutes on two idle cores

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import zmq
 
-from tests.support.processes import TIMEOUT, becomes_true
+from tests.support.harness.processes import TIMEOUT, becomes_true
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi, lib
 from tests.support.fakes.plain_bitmap import PlainBitmap
-from tests.support.processes import stop_process, until
+from tests.support.harness.processes import stop_process, until
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE, SECOND, wait_step
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from checkpointd.util.closing import Closing
 from checkpointd.util.fence_device import FenceDevice
 from deploy.demos.ports import free_port
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 AGENT = "fence_ipmilan"
 PASSWORD = "open-sesame"

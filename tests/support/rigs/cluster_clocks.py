@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from tests.support import clock
+from tests.support.harness import clock
 
 if TYPE_CHECKING:
     import pytest

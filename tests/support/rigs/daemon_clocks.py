@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from deploy.demos.rig import Daemon, Rig
-from tests.support.clock import SkippingClock, environment
-from tests.support.processes import WaitTimeoutError, until
+from tests.support.harness.clock import SkippingClock, environment
+from tests.support.harness.processes import WaitTimeoutError, until
 
 CLOSE_WAIT = "08"  # the state in /proc/net/tcp of a connection that only the peer has closed
 

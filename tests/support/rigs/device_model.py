@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.fakes.libxen import DOMID
-from tests.support.processes import stop_process, until
+from tests.support.harness.processes import stop_process, until
 
 PROGRAM = Path("/usr/libexec/xen-qemu-system-i386")  # of the package qemu-system-xen
 # The devices of a typical guest installed from a CD: 200 KB of state.

@@ -10,7 +10,7 @@ from random import Random
 from checkpointd.native.write_log import WriteLog, WriteLogOverflowError
 from checkpointd.util.errors import NativeError
 from tests.support.fakes.disks import records
-from tests.support.processes import POLL_INTERVAL
+from tests.support.harness.processes import POLL_INTERVAL
 
 BLOCK = 4096  # bytes
 MOST = 40  # blocks of one write: more than a socket buffer takes

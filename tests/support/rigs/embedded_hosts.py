@@ -17,7 +17,7 @@ from checkpointd.util.errors import HypervisorError, OwnershipError, SplitBrainE
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
-from tests.support.processes import until, wait_exited
+from tests.support.harness.processes import until, wait_exited
 from tests.support.rigs.daemon_clocks import ClockedRig, reported
 from tests.support.rigs.installation import wait_booted
 

@@ -16,7 +16,7 @@ from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from deploy.demos.etcd import EtcdCluster, Member
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 
 
 def write_bundle(directory: Path, authority: certificates.Credential, address: str = "127.0.0.1") -> Path:

@@ -40,8 +40,8 @@ from unittest.mock import patch
 from checkpointd.util import failpoints
 from checkpointd.util.proc import with_environment
 from checkpointd.util.spawn import module_command
-from tests.support import child_setup
 from tests.support.fakes.library import compile_library
+from tests.support.harness import child_setup
 
 MESSAGE_MAX = 1 << 17  # bytes of a request; the environment has a few KiB
 DESCRIPTORS_MAX = 32  # of a request; the secondary VM, which has the most, needs half

@@ -21,9 +21,8 @@ from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import ProofResult, pair_logs, prove_guest, prove_image
 from deploy.demos.replay import disk_step, replay
 from deploy.demos.rig import Daemon
-from tests.support.clock import NEVER
-from tests.support.oracles.kv_history import read_input_logs, surviving_history, unexplained_replies
-from tests.support.processes import (
+from tests.support.harness.clock import NEVER
+from tests.support.harness.processes import (
     TIMEOUT,
     WaitTimeoutError,
     becomes_true,
@@ -32,6 +31,7 @@ from tests.support.processes import (
     until,
     wait_exited,
 )
+from tests.support.oracles.kv_history import read_input_logs, surviving_history, unexplained_replies
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of
 from tests.support.rigs.kv_clients import Clients, Overwriter
 

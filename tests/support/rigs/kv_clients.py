@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from deploy.demos.kv import KvLoad, KvTimeoutError, UdpTransport
-from tests.support.processes import TIMEOUT, becomes_true
+from tests.support.harness.processes import TIMEOUT, becomes_true
 
 # s between a reply and the next request. A few hundred requests per second dirty a few pages per epoch, and keep the
 # input logs short enough for a quick replay.

@@ -21,8 +21,8 @@ from typing import Any
 from checkpointd.daemon.registry import DaemonEntry
 from deploy.demos.rig import Rig
 from tests.support import ROOT
+from tests.support.harness.processes import TIMEOUT, send_signal, state_of, until
 from tests.support.lab import requirements
-from tests.support.processes import TIMEOUT, send_signal, state_of, until
 from tests.support.rigs.fork_server import in_namespaces_of
 
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.

@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from checkpointd.daemon import history
 from checkpointd.ha.term import Cause
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.namespace_cluster import SETTLE_LIMIT, Cluster, Guest, Host
 
 COMMAND_LIMIT = 900.0  # s; a drain waits for several slow syncs, one after the other

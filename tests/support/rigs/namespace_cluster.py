@@ -39,8 +39,8 @@ from deploy.demos.cluster_rig import wait_ready
 from deploy.demos.etcd import EtcdCluster, Member
 from deploy.demos.rig import Daemon
 from tests.support import ROOT
+from tests.support.harness.processes import TIMEOUT, command_line, send_signal, until
 from tests.support.oracles.durability import DurabilityClient
-from tests.support.processes import TIMEOUT, command_line, send_signal, until
 from tests.support.rigs.faulty_storage import FaultyStorage
 from tests.support.rigs.machines import BOX, WITH_PARENT, Machine, create_bridge, run, unsupported_reason
 

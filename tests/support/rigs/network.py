@@ -27,7 +27,7 @@ import pytest
 from checkpointd.util import netns
 from checkpointd.util.closing import Closing
 from checkpointd.util.netlink import NetlinkSocket, attribute
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 THIS_NAMESPACE = "/proc/thread-self/ns/net"
 ETH_P_ALL = 3  # <linux/if_ether.h>

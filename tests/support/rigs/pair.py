@@ -61,9 +61,9 @@ from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from deploy.demos.proof import ProofResult, Snapshot
 from tests.support import DISK_JOURNAL
-from tests.support.clock import EXPIRY_NS, ON_REQUEST_NS, OPTIONS, SkippingClock, long_timeouts
+from tests.support.harness.clock import EXPIRY_NS, ON_REQUEST_NS, OPTIONS, SkippingClock, long_timeouts
+from tests.support.harness.processes import until
 from tests.support.oracles.leaks import nothing_leaks
-from tests.support.processes import until
 from tests.support.rigs.published import SecondaryObserver
 
 MS = 1_000_000  # ns

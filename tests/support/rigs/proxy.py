@@ -8,7 +8,7 @@ import threading
 import time
 from contextlib import suppress
 
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 
 CHUNK = 1 << 16  # bytes forwarded at a time
 SLICE = 0.05  # s; a throttled connection forwards this much time's worth of bytes per step

@@ -9,7 +9,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 from unittest.mock import patch
 
-from tests.support.processes import MAX_POLL_INTERVAL, TIMEOUT, WaitTimeoutError, until
+from tests.support.harness.processes import MAX_POLL_INTERVAL, TIMEOUT, WaitTimeoutError, until
 
 if TYPE_CHECKING:
     from checkpointd.daemon.status import ReplicaStatus

@@ -42,9 +42,9 @@ from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
 from checkpointd.wire.supervisor_client import SupervisorLink
 from tests.support import DISK_JOURNAL
-from tests.support.clock import ON_REQUEST_NS, TIMED_OUT_NS, SkippingClock, long_timeouts
+from tests.support.harness.clock import ON_REQUEST_NS, TIMED_OUT_NS, SkippingClock, long_timeouts
+from tests.support.harness.processes import until
 from tests.support.oracles.leaks import send_once_without_copying
-from tests.support.processes import until
 from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.published import SecondaryObserver
 

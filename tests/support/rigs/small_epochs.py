@@ -10,7 +10,7 @@ from unittest.mock import patch
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.util.clock import Clock
 from deploy.demos.kv import KvClient
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Engine, Pair
 
 DISK = 8 << 20  # bytes

@@ -23,7 +23,7 @@ from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.messages import FromSecondary, Heartbeat, HeartbeatAck, Hello, HelloAck, Message, Refused
 from checkpointd.wire.server import Peer, ReplicationServer
 from checkpointd.wire.sockets import CONTROL, Context, Endpoint, Traffic, dealer, new_context
-from tests.support.clock import ON_REQUEST_NS, SkippingClock
+from tests.support.harness.clock import ON_REQUEST_NS, SkippingClock
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.rigs.bulk import BlockingLink
 

@@ -17,10 +17,10 @@ from checkpointd.devices.block.capture.nbd_server import NbdServer
 from checkpointd.hypervisor.xen.recovery.engine_state import DomainLock
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.util.domain_info import ArbiterKind
-from tests.support.clock import DIRECTORY_VARIABLE, SkippingClock
 from tests.support.fakes.file_domain import DOMID, KERNEL, PROGRAM, SERVER, UUID, FileDomain
 from tests.support.fakes.nbd import RemoteDevices
-from tests.support.processes import TIMEOUT, state_of, until
+from tests.support.harness.clock import DIRECTORY_VARIABLE, SkippingClock
+from tests.support.harness.processes import TIMEOUT, state_of, until
 from tests.support.rigs.wire import SESSION, Rig
 
 NO_TIMEOUT = 600.0  # s; a heartbeat timeout that no test reaches

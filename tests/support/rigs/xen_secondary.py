@@ -28,9 +28,9 @@ from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.sockets import new_context
-from tests.support.clock import ON_REQUEST_NS, SkippingClock, long_timeouts
 from tests.support.fakes.xl import FakeDomains
-from tests.support.timeouts import LONG
+from tests.support.harness.clock import ON_REQUEST_NS, SkippingClock, long_timeouts
+from tests.support.harness.timeouts import LONG
 
 # Long enough never to expire.
 PATIENT = XlTimeouts(LONG, LONG, LONG, LONG)

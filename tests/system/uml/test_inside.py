@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 from _pytest.mark import ParameterSet
 
+from tests.support.harness.timeouts import WITH_PRODUCT_TIMEOUTS
 from tests.support.rigs import uml
-from tests.support.timeouts import WITH_PRODUCT_TIMEOUTS
 
 FILES = sorted(Path(__file__).with_name("inside").glob("test_*.py"))
 # For CI: the mechanisms whose failure would lose a guest's data.
@@ -22,7 +22,7 @@ SHORT = {
     "test_overwrite_check",
     "test_storage",
 }
-PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "tests.support.skips")
+PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "tests.support.harness.skips")
 
 
 def marked(path: Path) -> ParameterSet:

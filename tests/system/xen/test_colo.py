@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.harness.processes import until
 from tests.support.lab import daemons, machine
 from tests.support.lab.clients import PACE, Client
 from tests.support.lab.daemons import Daemon
@@ -37,7 +38,6 @@ from tests.support.lab.rig import (
     RunningGuest,
 )
 from tests.support.lab.switch import Wire
-from tests.support.processes import until
 
 # No beacons: a secondary VM sends those of a timer late by the duration of its rollback, and replies would wait behind.
 # The load is light, because each wakeup takes milliseconds of the one emulated processor, on both hosts.

@@ -25,13 +25,13 @@ from typing import Self
 
 import pytest
 
-from tests.support import recorder
 from tests.support.docs.report import commit, machine, write_section
 from tests.support.lab import bare_suspend, suspend_times
 from tests.support.lab.daemons import python_program
 from tests.support.lab.guests import Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.rig import Rig, RunningGuest
+from tests.support.rigs import recorder
 
 pytestmark = [pytest.mark.slow, pytest.mark.campaign]
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.lab import daemons, machine
 from tests.support.lab.console import CONSOLES, Console
 from tests.support.lab.daemons import Daemon
@@ -20,7 +21,6 @@ from tests.support.lab.guests import STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import SUITES
 from tests.support.lab.rig import FAILOVER_LIMIT, PROTECT_LIMIT, REBOOT_LIMIT, Rig, RunningGuest
-from tests.support.processes import TIMEOUT, until
 
 FULL_ROUNDS = 5  # power failures in a campaign
 EXIT_LIMIT = 600  # s from the operation until the daemon exits

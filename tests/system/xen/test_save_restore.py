@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import recorder
 from tests.support.lab.console import TICK_LIMIT
 from tests.support.lab.guests import Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import Machine
 from tests.support.lab.rig import Rig, RunningGuest
+from tests.support.rigs import recorder
 
 SMALL_GUEST = Guest("kept", pages=256, rate=50)
 FILE = "/root/guest.file"

@@ -11,7 +11,7 @@ from checkpointd.admin.drill import Probe, drill, installed_probe
 from checkpointd.daemon.drill import DrillPhase, DrillProgress
 from checkpointd.daemon.paths import CONFIG_VARIABLE
 from checkpointd.util.errors import DaemonError, DrillAbortedError, UsageError
-from tests.support.processes import wait_stopped
+from tests.support.harness.processes import wait_stopped
 
 
 @pytest.fixture

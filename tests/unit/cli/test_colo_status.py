@@ -15,7 +15,7 @@ from checkpointd.daemon.status import ColoStatus, GuestStatus, PrimaryStatus, Re
 from checkpointd.primary.colo import problems
 from checkpointd.primary.colo_driver import history_events
 from checkpointd.secondary.machine.problems import secondary_vm_lost
-from tests.support.status import READY_PRIMARY, READY_REPLICA
+from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 
 MS = 1_000_000
 ACTIVE = ColoStatus(

@@ -52,7 +52,7 @@ from checkpointd.util.domain_info import DomainState, EndReason
 from checkpointd.util.errors import DaemonError, NoSuchDomainError, ProtectionLostError, StateError
 from checkpointd.util.fitness import FIT
 from checkpointd.util.problem import Problem, ProblemCode
-from tests.support.status import READY_PRIMARY
+from tests.support.examples.status import READY_PRIMARY
 
 Run = Callable[..., tuple[int, str]]
 

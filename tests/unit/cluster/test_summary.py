@@ -48,8 +48,8 @@ from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fitness import Evidence, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
+from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.etcd_members import ELSEWHERE
-from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 INFO = DomainInfo(UUID, 4, "web", 1000, 1000, "embedded", HostIdentity("", 1, 1))

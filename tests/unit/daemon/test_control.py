@@ -23,8 +23,8 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.ha import requests
 from checkpointd.util.errors import CheckpointdError, DaemonError, UsageError, VolumeError
 from checkpointd.util.fs import short_socket_path
-from tests.support.processes import TIMEOUT
-from tests.support.timeouts import expiring
+from tests.support.harness.processes import TIMEOUT
+from tests.support.harness.timeouts import expiring
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from checkpointd.daemon import fitness_monitor
 from checkpointd.daemon.fitness_monitor import FitnessMonitor, Probe
 from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence
 from checkpointd.util.problem import Problem
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 
 HUNG = Evidence.of(Problem("state-directory-failed", "It hangs."))
 

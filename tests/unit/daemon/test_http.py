@@ -17,7 +17,7 @@ from checkpointd.daemon import http
 from checkpointd.daemon.http import HealthServer, ListenError
 from checkpointd.util.errors import BUG_HINT, DaemonError, UsageError
 from checkpointd.wire import rate_limit
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 LONG = 60.0  # s; a generous timeout
 

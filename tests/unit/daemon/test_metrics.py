@@ -19,8 +19,8 @@ from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.fitness import NO_EVIDENCE
 from tests.support import ROOT
+from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.driver import publish
-from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 STATES = (PrimaryState.CONNECTING, PrimaryState.PROTECTED)
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"

@@ -9,7 +9,7 @@ from pathlib import Path
 from checkpointd.daemon import registry
 from checkpointd.daemon.registry import Registration
 from checkpointd.util.proc import start_time
-from tests.support.processes import command_line, until
+from tests.support.harness.processes import command_line, until
 
 
 def test_daemon_is_listed_until_closed(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from checkpointd.daemon.signals import exit_on_signal, shutdown_on_signal
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from checkpointd.daemon import systemd
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 
 
 @pytest.fixture(params=["path", "abstract"])

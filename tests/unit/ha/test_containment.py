@@ -19,7 +19,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, Verdict, VolumeProbe, ancestry, compare, compare_memory, extents_of
 from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
-from tests.support.records import failed_over
+from tests.support.examples.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SAMPLE = ExtentSample(4096, 512, crc=7)

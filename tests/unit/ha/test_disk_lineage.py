@@ -19,7 +19,7 @@ from checkpointd.ha.containment import Reason, VolumeProbe, compare
 from checkpointd.ha.ownership import AcceptedVolume, Ownership, PeerAddress, VolumeContent, VolumeRecord
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.util.domain_info import GENERATIONS_MAX
-from tests.support.records import failed_over
+from tests.support.examples.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 HOSTS = "abc"

@@ -14,7 +14,7 @@ from checkpointd.ha.fencing.device import DeviceFence
 from checkpointd.ha.fencing.factory import host_fence
 from checkpointd.util.errors import UsageError
 from checkpointd.util.fence_device import FenceDevice
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 
 PASSWORD = "open-sesame"
 TARGET = FenceTarget("uuid", "web", 4, "192.0.2.1", "a1")

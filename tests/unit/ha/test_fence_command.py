@@ -25,8 +25,8 @@ from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import ProcessWatch, identify
+from tests.support.harness.processes import state_of, until
 from tests.support.oracles.leaks import snapshot
-from tests.support.processes import state_of, until
 
 INFO = DomainInfo(
     "12345678-1234-4234-8234-123456789abc", 4, "web; rm -rf /", 9, 9, "xen", HostIdentity("b0/4026532000", 0, 0)

@@ -11,7 +11,7 @@ from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress, Volu
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt, may_start, objection
 from checkpointd.ha.term import Cause, TermRecord
 from checkpointd.util.errors import OwnershipError
-from tests.support.records import promoting
+from tests.support.examples.records import promoting
 
 BLANK = Ownership("6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11")
 OWNER = BLANK.started("domain", [], inherit=True).protected_by(PeerAddress("b"), [])

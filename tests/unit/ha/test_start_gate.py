@@ -23,9 +23,9 @@ from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.util.errors import OwnershipError, StateError, VolumeError
 from checkpointd.util.problem import Problem
 from tests.support import ROOT
+from tests.support.examples.records import failed_over
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xenstore import FakeXenstore
-from tests.support.records import failed_over
 from tests.support.rigs.owned_host import WEB, OwnedHost
 
 SHOP = "7a2d2ce5-6d0c-4c52-9a53-1c1f6f7d0a12"

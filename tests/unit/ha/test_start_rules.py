@@ -30,7 +30,7 @@ from checkpointd.ha.ownership import (
 from checkpointd.ha.start_rules import RefusalCode, StartAttempt
 from checkpointd.util.domain_info import GENERATIONS_MAX
 from checkpointd.util.problem import Problem, ProblemCode
-from tests.support.records import failed_over
+from tests.support.examples.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=INTACT)

@@ -19,7 +19,7 @@ from tests.bench.engine import BenchError
 from tests.bench.lib import ffi
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
-from tests.support.host_info import host_info
+from tests.support.measurement.host_info import host_info
 from tests.support.rigs import device_model
 from tests.support.rigs.network import skip_reason
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from checkpointd.secondary.machine.failure_detector import FailureDetector
 from checkpointd.secondary.service import TICK_NS
-from tests.support.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS, SkippingClock
+from tests.support.harness.clock import MAX_LIVE_AGE_NS, NEVER_NS, ON_REQUEST_NS, SkippingClock
 
 TICKS_PER_POLL = 100  # more than one expiry takes
 

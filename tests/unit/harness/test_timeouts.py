@@ -10,8 +10,8 @@ from checkpointd.daemon import control, dispatch
 from checkpointd.ha import requests
 from checkpointd.hypervisor.embedded import incoming
 from tests.support import ROOT
-from tests.support.clock import FIXED_TIMEOUTS
-from tests.support.timeouts import ALL, LONG, expiring
+from tests.support.harness.clock import FIXED_TIMEOUTS
+from tests.support.harness.timeouts import ALL, LONG, expiring
 
 SHORT = 30.0  # s; a machine that delays a process for longer also exceeds the limits of the tests
 DEFINITION = re.compile(r"^(\w*(?:TIMEOUT|GRACE|PATIENCE))(?:: Final)? = (\S+)", re.MULTILINE)

@@ -14,7 +14,7 @@ import pytest
 from checkpointd.native import CopyThreads
 from checkpointd.native.library import ffi, lib
 from tests.support.fakes.hypervisor import NR_PFNS, ZERO, Guest, staged, text, words_of
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 EPOCHS = 30
 SPIN = 0.0003  # s of CPU time; much more than the return from a callback takes

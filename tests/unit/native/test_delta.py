@@ -14,8 +14,8 @@ from checkpointd.primary.machine.hot_set import HotSet
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.frames import AUDIT_ENTRY
 from checkpointd.wire.stream.records import PFN_MASK
-from tests.support.deltas import apply
 from tests.support.fakes.hypervisor import CALLS, EXTENT, KEY, NR_PFNS, PAGE, ZERO, Guest, staged, text, words_of
+from tests.support.oracles.deltas import apply
 
 MAX_WORDS = library.lib.CK_CHANGED_WORDS_MAX
 

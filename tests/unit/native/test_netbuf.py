@@ -6,7 +6,7 @@ import socket
 from contextlib import closing
 
 from checkpointd.native.netbuf import NetBuffer
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 
 def test_oversized_frame_is_dropped_and_not_truncated() -> None:

@@ -14,8 +14,8 @@ from checkpointd import native
 from checkpointd.native import address_of
 from checkpointd.secondary.receive.content import PAGES
 from checkpointd.wire.stream.bodies import iter_words
-from tests.support.deltas import HEAD, decode, encode, with_words
 from tests.support.fakes.page_parts import KEY, load, page
+from tests.support.oracles.deltas import HEAD, decode, encode, with_words
 
 PAGE = 4096
 OLD = {pfn: page(pfn) for pfn in range(4)}

@@ -15,7 +15,7 @@ from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, Wr
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 from tests.support.fakes.disks import Writer, listed, records
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 DISKS = (8 << 20, 3 << 20)  # bytes
 RING = 2 << 20  # bytes

@@ -11,7 +11,7 @@ from random import Random
 import pytest
 
 from checkpointd.native.write_log import FRAME_BYTES, WriteLog, check_records, format_memory
-from tests.support import planted_merge
+from tests.support.chaos import planted_merge
 from tests.support.fakes.disk_writes import written
 from tests.support.fakes.disks import Writer, records
 

@@ -16,7 +16,7 @@ from checkpointd.primary.fencer import SecondaryFencer
 from checkpointd.primary.machine import events as e
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.messages import HelloAck
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 MS = 1_000_000
 S = 1000 * MS

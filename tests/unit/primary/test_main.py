@@ -30,8 +30,8 @@ from checkpointd.util.domain_info import ArbiterKind, identity_of
 from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.keys import KeyStore
-from tests.support.processes import TIMEOUT
-from tests.support.records import failed_over
+from tests.support.examples.records import failed_over
+from tests.support.harness.processes import TIMEOUT
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
-from tests.support.outages import OUTAGES
+from tests.support.examples.outages import OUTAGES
 from tests.support.rigs.prometheus import DEPLOY, promtool
 
 RULES = DEPLOY / "prometheus" / "alerts.yml"

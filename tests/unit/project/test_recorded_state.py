@@ -13,7 +13,7 @@ from checkpointd.cluster.store import Snapshot, decode_state
 from checkpointd.devices.block.journal_superblock import Superblock
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import state_file
-from tests.support import state_examples as examples
+from tests.support.examples import state_examples as examples
 
 pytestmark = pytest.mark.parametrize("version", range(max(state_file.VERSION - 1, 1), state_file.VERSION + 1))
 

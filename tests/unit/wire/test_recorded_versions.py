@@ -12,7 +12,7 @@ from checkpointd.native import DigestKey
 from checkpointd.wire import messages, versions
 from checkpointd.wire.frames import Channel, FrameError, Kind, OutputAck, check_digest, unpack_message
 from checkpointd.wire.versions import AddedField, VersionRange
-from tests.support.protocol_frames import CONTROL, RECORDINGS, SEED, SESSION, TERM, frames
+from tests.support.examples.protocol_frames import CONTROL, RECORDINGS, SEED, SESSION, TERM, frames
 
 OLDEST, NEWEST = versions.SUPPORTED
 FIRST_NEGOTIABLE = 17

@@ -31,7 +31,7 @@ from deploy.demos.cluster_rig import ClusterHost
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support import ROOT
-from tests.support.processes import TIMEOUT, send_signal, until
+from tests.support.harness.processes import TIMEOUT, send_signal, until
 from tests.support.rigs.etcd import store_of
 
 # Runs etcd with the environment file that the unit's drop-in names.

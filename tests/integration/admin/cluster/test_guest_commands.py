@@ -56,9 +56,9 @@ from checkpointd.util.errors import NoSuchDomainError, OwnershipError, UsageErro
 from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
+from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.etcd_members import ELSEWHERE, LOCAL
 from tests.support.rigs import etcd as rig
-from tests.support.status import READY_PRIMARY, READY_REPLICA
 
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
 CHANGED = replace(WEB, config={"memory": "larger"})

@@ -27,7 +27,7 @@ from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.verify import Shape, verify
 from deploy.demos.kv import UdpTransport
 from deploy.demos.proof import Snapshot, read_guest
-from tests.support.rebuild import rebuild
+from tests.support.oracles.rebuild import rebuild
 from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 

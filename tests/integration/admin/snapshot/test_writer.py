@@ -15,8 +15,8 @@ from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.util.errors import ProtectionLostError
 from checkpointd.wire.stream.verify import verify
 from deploy.demos.proof import Snapshot
-from tests.support import recorder
-from tests.support.rebuild import rebuild
+from tests.support.oracles.rebuild import rebuild
+from tests.support.rigs import recorder
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import wait_step
 

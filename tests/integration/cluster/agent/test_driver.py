@@ -39,9 +39,9 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import free_port
-from tests.support.clock import SkippingClock, long_timeouts
 from tests.support.fakes.local_host import FakeLocalHost
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.clock import SkippingClock, long_timeouts
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, no_space_alarm, post, store_of
 
 

@@ -19,7 +19,7 @@ from checkpointd.wire.keys import KeyStore
 from deploy.demos.cluster_rig import ClusterHost, wait_ready
 from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.ports import free_port
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.cluster_clocks import time_out_owner, use_skipping_clocks
 from tests.support.rigs.etcd import etcd_cluster
 

@@ -19,7 +19,7 @@ from checkpointd.cluster.membership import Membership, directory_of
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.store import read_snapshot
 from deploy.demos.etcd import EtcdCluster, Member
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs import etcd as rig
 from tests.support.rigs import network
 

@@ -45,7 +45,7 @@ from deploy.demos import embedded, inputlog
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support.fakes.local_host import POLL
-from tests.support.processes import TIMEOUT, send_signal, state_of, stop_process, until
+from tests.support.harness.processes import TIMEOUT, send_signal, state_of, stop_process, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.consent import overwriting
 

@@ -19,7 +19,7 @@ from checkpointd.devices.net import state, tc
 from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.native.library import lib
 from checkpointd.util.errors import HypervisorError
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.network import CLIENT, CLIENT6, CLIENT_MAC, GUEST_MAC, SO_RCVBUFFORCE, Network, frame, next_text
 
 LIMIT = 1 << 20  # bytes

@@ -14,7 +14,7 @@ from checkpointd.devices.net.address_probe import AddressProbe
 from checkpointd.devices.net.uplink import Attachment, Bridged, Routed
 from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence
 from checkpointd.wire.messages import ClientNetwork
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
 
 VIF = Bridged("br0", "vif1.0")

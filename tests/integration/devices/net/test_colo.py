@@ -19,7 +19,7 @@ from checkpointd.devices.net.isolated_port import IsolatedPort
 from checkpointd.devices.net.packet_mirror import MAX_RECORD, MirrorRecord, RecordKind, decode_records
 from checkpointd.devices.net.topology import LinkEvents
 from checkpointd.util.errors import HypervisorError
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, KIND, Host, Network, frame, next_text
 
 PATIENCE = 60  # s

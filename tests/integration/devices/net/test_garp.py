@@ -11,7 +11,7 @@ import pytest
 from checkpointd.devices.net import tc
 from checkpointd.devices.net.garp import announce, request
 from checkpointd.util.problem import Problem
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.network import GUEST_MAC, Network
 
 

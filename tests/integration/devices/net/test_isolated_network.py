@@ -10,7 +10,7 @@ import pytest
 from checkpointd.devices.net.isolated_network import IsolatedNetwork
 from checkpointd.util import netns
 from checkpointd.util.errors import HypervisorError, UsageError
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 from tests.support.rigs.network import CLIENT, CLIENT6, GUEST, GUEST6, Network, frame, network, next_text
 
 ROUTER = "10.0.0.254"

@@ -15,7 +15,7 @@ from checkpointd.devices.net import tc
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.native.library import ffi
 from checkpointd.native.netbuf import NetBuffer
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT, CLIENT_MAC, GUEST_MAC, SO_RCVBUFFORCE, Network, network
 
 KIND = b"\x88\xb5"  # an ethertype for experiments (IEEE 802), which no other program uses

@@ -17,7 +17,7 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire.keys import KeyPair
 from checkpointd.wire.listener import Listener
 from checkpointd.wire.sockets import BULK, CONTROL, Endpoint, Traffic, dealer, new_context
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 from tests.support.rigs.network import CLIENT, CLIENT6, Network, network
 
 TC_PRIO_INTERACTIVE = 6  # <linux/pkt_sched.h>

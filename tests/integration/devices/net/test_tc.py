@@ -16,7 +16,7 @@ from checkpointd.devices.net import tc
 from checkpointd.devices.net.rtnetlink import EGRESS, INGRESS, Netlink
 from checkpointd.devices.net.tc import Filter
 from checkpointd.native import bpf_redirect
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.network import KIND, Network, frame, network, next_text
 
 

@@ -25,8 +25,8 @@ from checkpointd.util.errors import HypervisorError
 from deploy.demos.kv import UdpTransport
 from deploy.demos.replay import disk_step, replay
 from tests.support.fakes.disks import listed
+from tests.support.harness.processes import until
 from tests.support.oracles.shadow_disk import ShadowDisk
-from tests.support.processes import until
 from tests.support.rigs.backends import Table
 from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step

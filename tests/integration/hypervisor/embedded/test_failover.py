@@ -27,7 +27,7 @@ from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UsageErr
 from checkpointd.util.problem import Problem
 from deploy.demos.kv import UdpTransport
 from deploy.demos.replay import replay
-from tests.support.processes import command_line, stop_process, until
+from tests.support.harness.processes import command_line, stop_process, until
 from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 

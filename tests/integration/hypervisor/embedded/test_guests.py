@@ -24,7 +24,7 @@ from checkpointd.util.errors import UsageError
 from checkpointd.util.proc import is_alive
 from deploy.demos.kv import KvLoad, UdpTransport
 from tests.support.fakes.plain_bitmap import PlainBitmap
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.embedded_guests import capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_exit, wait_step
 

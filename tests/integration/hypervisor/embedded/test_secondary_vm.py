@@ -23,7 +23,7 @@ from checkpointd.hypervisor.embedded.protocol import NotStartedError
 from checkpointd.native import Bitmap
 from checkpointd.util.errors import HypervisorError
 from deploy.demos.kv import KvClient
-from tests.support.processes import stop_process, until
+from tests.support.harness.processes import stop_process, until
 from tests.support.rigs.backends import wait_buffered
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step

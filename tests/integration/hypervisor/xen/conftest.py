@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import clock
+from tests.support.harness import clock
 from tests.support.rigs.xen_primary import PrimaryHost, primary_host
 
 

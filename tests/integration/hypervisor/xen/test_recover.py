@@ -15,7 +15,7 @@ from checkpointd.hypervisor.xen.recovery.cleanup import DomainState, clean_up, r
 from checkpointd.util.errors import DomainBusyError, HypervisorError
 from checkpointd.util.proc import identify
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID, FileDomain
-from tests.support.processes import TIMEOUT, stop_process
+from tests.support.harness.processes import TIMEOUT, stop_process
 from tests.support.rigs.xen_primary import PrimaryHost
 
 

@@ -34,9 +34,9 @@ from checkpointd.wire.messages import (
     Message,
     Refused,
 )
-from tests.support.clock import STEP_NS
 from tests.support.fakes.file_domain import DOMID, SERVER, UUID
-from tests.support.processes import TIMEOUT, command_line, delayed_exit, stop_process, until
+from tests.support.harness.clock import STEP_NS
+from tests.support.harness.processes import TIMEOUT, command_line, delayed_exit, stop_process, until
 from tests.support.rigs.wire import SESSION, Rig, answer, received, wire_rig
 from tests.support.rigs.xen_primary import PrimaryHost
 

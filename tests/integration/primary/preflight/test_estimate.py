@@ -22,7 +22,7 @@ from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.primary.preflight import guest_sample, link_sample
 from checkpointd.util.errors import DomainBusyError
 from deploy.demos.rig import Rig
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.pair import Pair
 
 Check = Callable[[Path, tuple[int, int]], Any]

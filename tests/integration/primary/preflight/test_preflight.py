@@ -35,9 +35,9 @@ from checkpointd.wire.keys import KeyStore
 from checkpointd.wire.one_shot_client import RequestConnection
 from deploy.demos import embedded
 from deploy.demos.ports import free_port
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.harness.timeouts import LONG
 from tests.support.rigs.pair import Guest, Pair, Secondary
-from tests.support.timeouts import LONG
 
 SHORT = 0.1  # s; for a wait that must time out
 

@@ -17,9 +17,9 @@ from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.wire import messages as m
 from checkpointd.wire.one_shot_client import connect
 from checkpointd.wire.sockets import Endpoint
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.harness.timeouts import LONG
 from tests.support.rigs.secondary import INFO, SecondaryLab
-from tests.support.timeouts import LONG
 
 CPU = CpuPolicy((0b11,), (13,))
 GUEST = replace(INFO, nr_pfns=4096, ram_pages=4096, config={"xen": "4.17", "vcpus": 64}).requiring(CPU, None)

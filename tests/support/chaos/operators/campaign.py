@@ -13,7 +13,7 @@ from pathlib import Path
 from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.deployment import CLONE, DISKS, Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.operations import HARMLESS, Action, Operation, bursts
-from tests.support.processes import send_signal
+from tests.support.harness.processes import send_signal
 from tests.support.rigs.machines import DROP_ALL, Machine
 
 GUESTS = 3

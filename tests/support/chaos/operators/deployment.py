@@ -19,7 +19,7 @@ from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.checks import Copies
 from tests.support.chaos.operators.clients import ClientGroup
 from tests.support.chaos.operators.power_switch import PowerSwitch
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.machines import Machine, create_bridge
 
 HOSTS = "ab"

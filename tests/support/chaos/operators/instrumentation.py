@@ -14,7 +14,7 @@ from checkpointd.cluster.local import services
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import containment
 from checkpointd.util import failpoints
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 # In a host's /run: further environment variables for the next primary there. While it is `null`, that primary waits.
 NEXT_PRIMARY = "next-primary.json"

@@ -10,7 +10,7 @@ from checkpointd.util.errors import SplitBrainError
 from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.deployment import NAMESPACE, GuestProcess
 from tests.support.chaos.operators.site import PEER_TIMEOUT, PRIMARY, SETTLE, START_TIMEOUT, WITH_REPLICA, Site, wait
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.machines import Machine
 
 

@@ -31,7 +31,7 @@ from deploy.demos.rig import Daemon, RigError
 from tests.support.chaos.operators.deployment import Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
-from tests.support.processes import becomes_true, command_line, send_signal
+from tests.support.harness.processes import becomes_true, command_line, send_signal
 from tests.support.rigs.fork_server import running
 from tests.support.rigs.kv_clients import Addresses, RecordingTransport
 from tests.support.rigs.machines import Machine, is_gone, run

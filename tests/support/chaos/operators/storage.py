@@ -45,7 +45,7 @@ from tests.support.chaos.operators.site import (
     restore,
     wait,
 )
-from tests.support.processes import send_signal, state_of
+from tests.support.harness.processes import send_signal, state_of
 from tests.support.rigs.fork_server import forking
 from tests.support.rigs.machines import Machine, is_gone
 

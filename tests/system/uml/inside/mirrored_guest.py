@@ -26,8 +26,8 @@ from checkpointd.util.errors import NativeError
 from checkpointd.util.problem import Problem
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.file_domain import DEAD_TIMEOUT
+from tests.support.harness.processes import until
 from tests.support.oracles.shadow_disk import ShadowDisk
-from tests.support.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
 
 KEY = DigestKey(bytes(32))

@@ -12,7 +12,7 @@ from checkpointd.devices.block import allocation, geometry, sparse, volume
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.util.errors import VolumeError
 from tests.support.fakes.proof import ANY_VOLUME
-from tests.support.lvm import LVM_CONF, sh
+from tests.support.rigs.lvm import LVM_CONF, sh
 
 NEW = Path("/dev/my-vg/checkpointd-6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11-xvda")
 LV = Path("/dev/mapper/my--vg-web")

@@ -9,7 +9,7 @@ import pytest
 
 from checkpointd.devices.net.checks import policer_bursts
 from checkpointd.devices.net.garp import announce, request
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.network import GUEST_MAC, Host, Network
 
 VIF = "vif1.0"

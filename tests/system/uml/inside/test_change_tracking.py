@@ -32,7 +32,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from tests.support.fakes.disks import listed
 from tests.support.fakes.sparse_pair import get
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.xen_primary import PrimaryHost
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"

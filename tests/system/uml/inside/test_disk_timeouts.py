@@ -19,7 +19,7 @@ from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture.nbd_server import RING_FULL_TIMEOUT, NbdServer, detach_unserved
 from checkpointd.devices.block.nbd_device import TIMEOUT
 from checkpointd.devices.block.regions import RegionSet
-from tests.support.processes import until, wait_stopped
+from tests.support.harness.processes import until, wait_stopped
 from tests.system.uml.inside.mirrored_guest import DEVICE, SIZE, Guest
 
 

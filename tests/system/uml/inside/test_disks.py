@@ -15,7 +15,7 @@ from checkpointd.devices.block.capture.mirror import POLL_INTERVAL, WRITE_LOG_DE
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.native.write_log import REGION_BYTES, WriteLogOverflowError
 from checkpointd.util.errors import HypervisorError
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.system.uml.inside.mirrored_guest import DEVICE, INFO, REGIONS, SIZE, UUID, Guest
 
 

@@ -13,7 +13,7 @@ import pytest
 from checkpointd.devices.block import dm
 from checkpointd.devices.block.capture import dm_mirror_log
 from checkpointd.native.write_log import REGION_BYTES
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 SIZE = 8 << 20
 

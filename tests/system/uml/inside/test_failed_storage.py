@@ -18,8 +18,8 @@ from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.devices.block.tracking.storage_probe import StorageProbe
 from checkpointd.util.errors import HypervisorError
-from tests.support.lvm import sh
-from tests.support.processes import until
+from tests.support.harness.processes import until
+from tests.support.rigs.lvm import sh
 from tests.system.uml.inside.mirrored_guest import DEVICE, INFO, SIZE, UUID, Guest
 from tests.system.uml.inside.test_storage import MIB, Host, loop_device, write
 

@@ -16,7 +16,7 @@ from checkpointd.native.write_log import REGION_BYTES
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.util.errors import VolumeError
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = f"ckpt-{WEB}-xvda"

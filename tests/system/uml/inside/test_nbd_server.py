@@ -13,7 +13,7 @@ import pytest
 
 from checkpointd.devices.block.capture.nbd_server import WriteLogClient
 from checkpointd.devices.block.nbd_device import MARGIN, KernelNbd
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.disk_load import Load, Replica
 from tests.support.rigs.xen_primary import PrimaryHost
 

@@ -18,7 +18,7 @@ from checkpointd.devices.net.buffer import NetworkOutput
 from checkpointd.devices.net.checks import check_interfaces
 from checkpointd.devices.net.garp import announce, request
 from checkpointd.native.library import lib
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.network import CLIENT_MAC, GUEST_MAC, Network, frame, next_text
 
 VIF = "vif1.0"

@@ -24,7 +24,7 @@ from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.util.errors import OwnershipError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 UUID = "6d1b8a4e-0000-4000-8000-000000000002"
 DEVICE = dm.device_name(UUID, "xvda")

@@ -21,7 +21,7 @@ from checkpointd.hypervisor.xen.toolstack import storage_paths
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import SplitBrainError, VolumeError
-from tests.support.lvm import LVM_CONF, sh
+from tests.support.rigs.lvm import LVM_CONF, sh
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"

@@ -24,13 +24,13 @@ from checkpointd.primary.disk.resync import DiskResync
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import HypervisorError
+from tests.support.chaos.volume_changes import CHANGES
 from tests.support.fakes.disks import FakeComparison
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.lvm import LVM_CONF, sh
+from tests.support.harness.processes import until
 from tests.support.oracles.shadow_disk import ShadowDisk
-from tests.support.processes import until
+from tests.support.rigs.lvm import LVM_CONF, sh
 from tests.support.rigs.xen_primary import PrimaryHost
-from tests.support.volume_changes import CHANGES
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = dm.device_name(UUID, "xvda")

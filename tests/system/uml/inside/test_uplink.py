@@ -7,7 +7,7 @@ import pytest
 from checkpointd.devices.net.topology import read_interfaces
 from checkpointd.devices.net.uplink import Bridged, UplinkCheck
 from checkpointd.util.fitness import Evidence
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs.network import Network
 
 

@@ -35,10 +35,10 @@ from checkpointd.wire.stream.libxl import XlHeader
 from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
 from checkpointd.wire.stream.writer import encode
-from tests.support import recorder
 from tests.support.fakes.page_parts import space_of
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks
+from tests.support.rigs import recorder
 
 NAME = "xl-restorer"
 EPOCHS = 4

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 
 from checkpointd.cluster.local.probes import Probes
-from tests.support.processes import TIMEOUT
+from tests.support.harness.processes import TIMEOUT
 
 
 def test_late_query_is_neither_repeated_nor_awaited_and_its_result_is_used_once() -> None:

@@ -16,7 +16,7 @@ from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.net.uplink import Bridged
 from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 OTHER = "0b0e5f0c-7a55-4a0e-8d3c-2d1f3a9b7c22"

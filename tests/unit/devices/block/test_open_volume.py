@@ -20,8 +20,8 @@ from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import ArbiterKind, DiskLineage, DomainInfo, HostIdentity
 from checkpointd.util.errors import VolumeError
+from tests.support.chaos.volume_changes import CHANGES, linked_to_copy, replaced
 from tests.support.rigs.owned_host import SIZE, WEB
-from tests.support.volume_changes import CHANGES, linked_to_copy, replaced
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from checkpointd.devices.block.geometry import Geometry
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.util.errors import StateError
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 SECTOR = 512  # bytes, as are the following
 SIZE = 64 * SECTOR

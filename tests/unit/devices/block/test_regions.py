@@ -13,7 +13,7 @@ from checkpointd.devices.block.regions import PACKED_MAX, WINDOW, RegionBitmap, 
 from checkpointd.devices.block.tracking import era_map
 from checkpointd.devices.block.tracking.baseline import compress, decompress
 from tests.support.fakes.disks import listed
-from tests.support.python_cost import cost_of
+from tests.support.measurement.python_cost import cost_of
 
 
 @pytest.mark.parametrize("length", [0, 1, 7, 8, 9, WINDOW - 1, WINDOW, WINDOW + 9])

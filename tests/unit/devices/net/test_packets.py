@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from checkpointd.devices.net.packets import Datagram, Segment, Station, parse_ethernet
 from tests.fuzz import fuzz_packets as fuzz
-from tests.support.ethernet import ACK, FIN, PSH, SYN, TIMESTAMPS, URG, V4, V6, Flow, sack, virtio
+from tests.support.examples.ethernet import ACK, FIN, PSH, SYN, TIMESTAMPS, URG, V4, V6, Flow, sack, virtio
 
 SAMPLES = [frame for group in fuzz.samples() for frame in group]
 

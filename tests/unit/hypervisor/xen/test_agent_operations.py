@@ -46,7 +46,7 @@ from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.local_host import POLL
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import disk, virtio_config, xl_config
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 NAME = f"/local/domain/{DOMID}/name"
 DEAD = HostIdentity("an earlier boot", 1, 1)

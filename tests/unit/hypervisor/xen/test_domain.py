@@ -37,7 +37,7 @@ from tests.support import ROOT
 from tests.support.fakes.dom0 import NOTHING, NR_PFNS, RAM, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
 from tests.support.fakes.libxen import ANSWERS_ONLY, DOMID, FREEZES, NODE
 from tests.support.fakes.xl_configs import xl_config
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 
 OTHER = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 CONFIG = xl.XlConfig.of('{"c_info": {"type": "pvh"}}')

@@ -25,7 +25,7 @@ from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
-from tests.support.processes import until
+from tests.support.harness.processes import until
 from tests.support.rigs import device_model
 from tests.support.rigs.device_model import SECTOR, DeviceModel
 

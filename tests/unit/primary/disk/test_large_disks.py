@@ -17,7 +17,7 @@ from checkpointd.primary.disk.resync import PART_REGIONS, REQUESTS_MAX
 from checkpointd.primary.disk.scrub import BATCH, DurableEpoch, Scrub
 from checkpointd.secondary.disk import DiskError
 from tests.support.fakes.sparse_pair import SparsePair, get, put
-from tests.support.python_cost import cost_of
+from tests.support.measurement.python_cost import cost_of
 
 SMALL, LARGE = 64, 2 << 20  # regions; 2 TiB
 # What the large disk may cost more. One Python step or object for each region exceeds these several times.

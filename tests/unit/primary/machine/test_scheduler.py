@@ -8,7 +8,7 @@ import random
 import pytest
 
 from checkpointd.primary.machine.scheduler import BURST_EPOCHS, Fixed, IntervalPolicy, OutputDriven, Scheduler, Trigger
-from tests.support.traces import FIRST, Trace
+from tests.support.examples.traces import FIRST, Trace
 
 MS = 1_000_000
 S = 1_000_000_000

@@ -46,9 +46,9 @@ from checkpointd.util.errors import (
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id
 from checkpointd.wire.messages import CheckReply, CheckRequest, FenceStatus
+from tests.support.examples.records import failed_over
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
-from tests.support.records import failed_over
 
 MIB, GIB = 1 << 20, 1 << 30
 CONFIG = PrimaryConfig(32 * MIB, GIB, 256 * MIB, "standby:10946:10947", has_peer_fence=True)

@@ -11,7 +11,7 @@ from checkpointd.devices.net.packet_mirror import MirrorRecord, RecordKind
 from checkpointd.devices.net.packets import parse_ethernet
 from checkpointd.secondary.colo.comparator import Comparator, ComparatorLimits
 from checkpointd.wire.messages import Divergence
-from tests.support.ethernet import ACK, FIN, RST, SYN, V4, V6, sack, virtio
+from tests.support.examples.ethernet import ACK, FIN, RST, SYN, V4, V6, sack, virtio
 
 tcp, udp, PEER = V4.tcp, V4.udp, V4.reverse()
 OTHER_MAC = replace(V4, destination_mac=b"\2" * 6)

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from checkpointd.secondary.colo.comparator import ComparatorLimits
-from tests.support.ethernet import ACK, FIN, RST, SYN, URG, V4, V6, Flow
+from tests.support.examples.ethernet import ACK, FIN, RST, SYN, URG, V4, V6, Flow
 from tests.unit.secondary.colo.test_comparator import Rig
 
 INTERVAL = 100  # ns

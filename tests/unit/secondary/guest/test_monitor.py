@@ -10,7 +10,7 @@ import pytest
 
 from checkpointd.secondary.guest.monitor import CHECK_HUNG_NS, CHECK_PENDING, FailoverMonitor, HostChecked
 from checkpointd.util.problem import Problem
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 LIMIT = 60.0  # s
 MISSING = Problem("requirements-missing", "A file is missing.")

@@ -13,7 +13,7 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import Hello
-from tests.support.records import failed_over, promoting
+from tests.support.examples.records import failed_over, promoting
 from tests.support.rigs.secondary import INFO, SEED
 from tests.support.rigs.secondary_machine import POLICY, UUID, committed, feed, final, hello, of_kind, timeout
 

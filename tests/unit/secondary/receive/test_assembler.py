@@ -33,8 +33,8 @@ from checkpointd.wire.messages import Ack, Missing
 from checkpointd.wire.stream.libxl import Emulator, EmulatorId, LibxlType
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
-from tests.support.deltas import entry
 from tests.support.fakes.disk_writes import written, zeroed
+from tests.support.oracles.deltas import entry
 
 INFO = DomainInfo(
     "12345678-1234-4234-8234-123456789abc",

@@ -33,9 +33,9 @@ from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd
 from checkpointd.wire.messages import Hello
 from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
-from tests.support.deltas import entry
 from tests.support.fakes.disk_writes import no_disks, no_record
 from tests.support.fakes.page_parts import SPILL_DIR
+from tests.support.oracles.deltas import entry
 
 NR_PFNS = 600
 SEED = bytes(range(32))

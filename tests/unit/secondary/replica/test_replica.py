@@ -33,7 +33,6 @@ from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.verify import verify
 from checkpointd.wire.stream.writer import headers, record
 from deploy.demos.image import read_image
-from tests.support.deltas import encode, entry, with_words
 from tests.support.fakes.page_parts import (
     KEY,
     MODEL,
@@ -48,6 +47,7 @@ from tests.support.fakes.page_parts import (
     space_of,
     words,
 )
+from tests.support.oracles.deltas import encode, entry, with_words
 
 UUID = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 NR_PFNS = 700  # more than one extent, and not a multiple of 64

@@ -15,7 +15,7 @@ from checkpointd.secondary.replica import retention
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import HypervisorError, StateError
 from tests.support.fakes.xl_guest import INFO, UUID
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 SIZE = 4096  # bytes
 TIMEOUT_NS = 100

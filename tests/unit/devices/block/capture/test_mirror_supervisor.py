@@ -17,7 +17,7 @@ from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.wake import Wake
 from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FakeKernel
-from tests.support.processes import stop_process, until
+from tests.support.harness.processes import stop_process, until
 from tests.support.rigs.xen_primary import PrimaryHost
 
 SIZE = 8 << 20

@@ -34,7 +34,7 @@ from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.disks import listed, records
 from tests.support.fakes.file_domain import KERNEL, UUID
 from tests.support.fakes.nbd import FLUSH, READ, TRIM, WRITE, WRITE_ZEROES, FakeKernel
-from tests.support.processes import TIMEOUT, stop_process, until
+from tests.support.harness.processes import TIMEOUT, stop_process, until
 from tests.support.rigs.disk_load import BLOCK, MOST, Load, Replica
 from tests.support.rigs.xen_primary import PrimaryHost
 

@@ -29,10 +29,10 @@ from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.hypervisor.xen.restore.disks import IncomingDisks
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support import ROOT
+from tests.support.chaos.volume_changes import replaced
+from tests.support.examples.records import promoting
 from tests.support.fakes.scripts import script as program
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.records import promoting
-from tests.support.volume_changes import replaced
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = f"ckpt-{WEB}-xvda"

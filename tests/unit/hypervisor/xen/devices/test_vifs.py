@@ -21,7 +21,7 @@ from checkpointd.hypervisor.xen.devices.vifs import vifs_among
 from checkpointd.util.errors import UnsupportedGuestError
 from tests.support.fakes.dom0 import UUID, Attached, Dom0
 from tests.support.fakes.libxen import DOMID
-from tests.support.processes import TIMEOUT, until
+from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.backends import Table
 from tests.support.rigs.network import CLIENT, Network, attach_program, network
 

@@ -24,7 +24,7 @@ from checkpointd.util.errors import HypervisorError
 from tests.support.fakes.xl import PAGE, FakeDomains
 from tests.support.fakes.xl_configs import xl_config
 from tests.support.fakes.xl_guest import INFO, NR_PFNS, PATIENT, STATIC, devices, tail
-from tests.support.timeouts import LONG
+from tests.support.harness.timeouts import LONG
 
 SPEC = CopySpec(replace(INFO, config={"xl": xl_config("hvm")}, disks={"hda": 1 << 20}), STATIC, 3, None)
 A, B, ZERO = b"a" * PAGE, b"b" * PAGE, bytes(PAGE)

@@ -40,7 +40,7 @@ from tests.support.fakes.xl_guest import (
     runs,
     with_three_epochs,
 )
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 EPOCH = 3  # the epoch that is promoted
 

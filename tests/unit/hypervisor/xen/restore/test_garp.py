@@ -17,7 +17,7 @@ from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import INFO, UUID, Guest, failover_log_in, fenced, runs
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 CARDS = {"vif3.0": "00:16:3e:00:00:01"}
 

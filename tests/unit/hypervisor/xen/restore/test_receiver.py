@@ -18,7 +18,7 @@ from checkpointd.wire.stream.writer import record
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl import FakeDomains
 from tests.support.fakes.xl_guest import CONFIG, PATIENT, STATIC, UUID, devices, tail
-from tests.support.processes import stop_process, until
+from tests.support.harness.processes import stop_process, until
 
 
 @pytest.fixture

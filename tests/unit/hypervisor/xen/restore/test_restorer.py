@@ -39,7 +39,7 @@ from tests.support.fakes.xl_guest import (
     maintain,
     runs,
 )
-from tests.support.processes import until
+from tests.support.harness.processes import until
 
 
 def configured(**build: int) -> DomainInfo:

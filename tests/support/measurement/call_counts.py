@@ -13,7 +13,7 @@ from typing import TypeAlias
 
 Calls: TypeAlias = Counter[tuple[CodeType, CodeType]]  # by function and caller
 
-_TESTS = str(Path(__file__).parents[1])
+_TESTS = str(Path(__file__).parents[2])
 _INLINED = {"<listcomp>", "<dictcomp>", "<setcomp>"}  # no calls from Python 3.12 on
 OS_CALL = compile("", "", "exec").replace(co_name="<os>")  # represents each function of `os` and `fcntl` that is in C
 

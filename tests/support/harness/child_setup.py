@@ -1,6 +1,6 @@
 """Applies a test's settings in a process that the fork server has started."""
 
-from tests.support import clock, timeouts
+from tests.support.harness import clock, timeouts
 
 
 def prepare() -> None:

@@ -1,6 +1,6 @@
 """An example of each JSON state file and etcd value.
 
-`python -m tests.support.state_examples` records a new state version. The recording of a released one never changes.
+`python -m tests.support.examples.state_examples` records a new state version. A released recording never changes.
 """
 
 from __future__ import annotations

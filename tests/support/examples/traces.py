@@ -1,6 +1,6 @@
 """Recorded dirty-page traces of guests. They give the exact dirty set size for any interval.
 
-`python tests/support/traces.py` records them again on embedded guests, which takes half a minute.
+`python tests/support/examples/traces.py` records them again on embedded guests, which takes half a minute.
 """
 
 from __future__ import annotations

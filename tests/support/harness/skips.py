@@ -1,4 +1,4 @@
-"""A pytest plugin that turns an unexpected skip into a failure. .ci/run loads it with `-p tests.support.skips`.
+"""A pytest plugin that turns an unexpected skip into a failure. .ci/run loads it with `-p tests.support.harness.skips`.
 
 CI runs as root and installs every tool, so a test is skipped there only for something that cannot be installed.
 """
@@ -24,7 +24,7 @@ def _checked(report: _Report) -> _Report:
         reason = report.longrepr[2].removeprefix("Skipped: ")
         if not reason.startswith(EXPECTED):
             report.outcome = "failed"
-            report.longrepr = f"Unexpected skip: {reason}. tests/support/skips.py lists the expected ones."
+            report.longrepr = f"Unexpected skip: {reason}. tests/support/harness/skips.py lists the expected ones."
     return report
 
 

@@ -1,4 +1,4 @@
-"""One message of each kind, and the recording of their frames: `python -m tests.support.protocol_frames`.
+"""One message of each kind, and the recording of their frames: `python -m tests.support.examples.protocol_frames`.
 
 A recording is made once, when its protocol version is introduced, and is never changed after a release.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import struct
-from pathlib import Path
 
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
@@ -21,8 +20,9 @@ from checkpointd.wire import messages as m
 from checkpointd.wire import versions
 from checkpointd.wire.frames import AUDIT_ENTRY, UNCHANGED_ENTRY, Header, Kind, OutputAck, PartEnd, pack_message, seal
 from checkpointd.wire.resync_state import ResumePoint, Span
+from tests.support import DATA
 
-RECORDINGS = Path(__file__).parent / "data" / "protocol"
+RECORDINGS = DATA / "protocol"
 SESSION, TERM = 0x1122334455667788, 5
 SEED = bytes(range(32))
 

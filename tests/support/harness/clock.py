@@ -18,7 +18,7 @@ from unittest.mock import patch
 
 from checkpointd.secondary.machine.failure_detector import SLACK_DIVISOR
 from checkpointd.util.clock import Clock
-from tests.support import processes
+from tests.support.harness import processes
 
 # The two values for a failure timeout, as an option and in ns.
 ON_REQUEST, ON_REQUEST_NS = "5m", 300 * 10**9  # expires by SkippingClock.expire()

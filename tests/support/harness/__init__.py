@@ -1,0 +1,1 @@
+"""How the suite runs: tiers, skips, clocks, timeouts, waits and sanitizers."""
