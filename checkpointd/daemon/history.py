@@ -123,7 +123,8 @@ def add_command(state_dir: Path, event: StateChange) -> str:
     "". Does nothing unless `state_dir` exists and belongs to this user, because the daemons must be able to read it.
 
     A child process writes, for at most CLOSE_TIMEOUT: `recover` and `switchover` are needed when the file system hangs,
-    and a thread that waits for it would keep them from exiting.
+    and a thread that waits for it would keep them from exiting. The fork is safe although the command may have threads:
+    the child only encodes and writes, so it needs none of their locks.
     """
     reader, writer = os.pipe()
     with open(reader, "rb", buffering=0) as reply:

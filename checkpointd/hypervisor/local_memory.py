@@ -8,6 +8,7 @@ import threading
 
 from checkpointd import native
 from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, NoSpaceError
+from checkpointd.util import syscalls
 from checkpointd.util.fs import punch_hole
 
 
@@ -22,7 +23,7 @@ class LocalMemory:
         self._nr_pfns = nr_pfns
         self.fd = -1
         try:
-            self.fd = os.memfd_create(f"checkpointd-{name}", os.MFD_CLOEXEC)
+            self.fd = syscalls.memfd_create(f"checkpointd-{name}")
             os.ftruncate(self.fd, nr_pfns * PAGE_SIZE)
             self._map = mmap.mmap(self.fd, nr_pfns * PAGE_SIZE)
         except (OSError, OverflowError) as error:

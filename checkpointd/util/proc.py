@@ -11,6 +11,7 @@ from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 
+from checkpointd.util import syscalls
 from checkpointd.util.domain_info import HostIdentity as HostIdentity
 
 # Inodes of the PID and time namespaces outside all containers: Linux, PROC_PID_INIT_INO and PROC_TIME_INIT_INO.
@@ -182,7 +183,7 @@ def kill(identity: HostIdentity, number: int = signal.SIGKILL) -> None:
     if pidfd is None:
         return
     try:
-        signal.pidfd_send_signal(pidfd, number)
+        syscalls.pidfd_send_signal(pidfd, number)
     except ProcessLookupError:
         pass  # the process has ended meanwhile
     finally:
@@ -211,7 +212,7 @@ def open_pidfd(identity: HostIdentity) -> int | None:
     not count as gone. Its pidfd becomes readable once it has exited.
     """
     try:
-        pidfd = os.pidfd_open(identity.pid)
+        pidfd = syscalls.pidfd_open(identity.pid)
     except OSError as error:
         # Some kernels raise the other two if the number still names a group, or a thread of another process.
         if identity.pid > 0 and error.errno in (errno.ESRCH, errno.EINVAL, errno.ENOENT):

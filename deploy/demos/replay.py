@@ -17,6 +17,7 @@ from typing import Any
 from checkpointd.devices.block.volume import data_extents
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
+from checkpointd.util import syscalls
 from checkpointd.util.closing import Closing
 from checkpointd.util.errors import StateError
 from deploy.demos import inputlog
@@ -200,7 +201,7 @@ def _newest(data: bytes) -> tuple[int, int]:
 
 
 def _boot(log: inputlog.InputLog) -> ReplayedGuest:
-    fd = os.memfd_create("checkpointd-replay", os.MFD_CLOEXEC)
+    fd = syscalls.memfd_create("checkpointd-replay")
     try:
         os.truncate(fd, log.nr_pfns * PAGE_SIZE)
         machine = lib.machine_new(fd, log.nr_pfns, ffi.NULL, 1)

@@ -21,6 +21,7 @@ from checkpointd.devices.block.capture.nbd_server import fork_server
 from checkpointd.devices.block.nbd_device import MARGIN
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import WriteLog, format_memory
+from checkpointd.util import syscalls
 from tests.bench.lib import lib as bench
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave
 from tests.bench.runner import Size
@@ -102,7 +103,7 @@ def _used(pid: int) -> int:
 @contextmanager
 def _memory() -> Iterator[tuple[CData, WriteLog]]:
     """Create a write log for one disk. Yields the writer's end and the engine's."""
-    memory = os.memfd_create("recorder")
+    memory = syscalls.memfd_create("recorder")
     format_memory(memory, [DISK], RING)
     out = ffi.new("struct ck_write_log **")
     assert lib.ck_write_log_map(memory, -1, out) == 0

@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterable
 
 from checkpointd.native import Bitmap
+from checkpointd.util import syscalls
 from tests.bench.baselines import NOISE
 from tests.bench.engine import PAGE, BenchEngine, BenchError
 from tests.bench.lib import ffi, lib
@@ -18,7 +19,7 @@ class NullDomain(BenchEngine):
 
     def __init__(self, nr_pfns: int, *, memory_pages: int | None = None, arena_pages: int = 0) -> None:
         self.memory_pages = nr_pfns if memory_pages is None else memory_pages
-        self._fd = os.memfd_create("bench")
+        self._fd = syscalls.memfd_create("bench")
         os.ftruncate(self._fd, nr_pfns * PAGE)
         self._populate()
         populated = Bitmap(nr_pfns)

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from checkpointd.util import syscalls
 from checkpointd.wire.messages import FromPrimary, Invalidate
 from tests.support.harness.clock import NEVER_NS, ON_REQUEST_NS
 from tests.support.harness.processes import stop_process
@@ -61,7 +62,7 @@ def sockets_kept_open(pid: int) -> Iterator[None]:
     kernel does the same while it unmaps a large guest.
     """
     held = []
-    process = os.pidfd_open(pid)
+    process = syscalls.pidfd_open(pid)
     for fd in Path(f"/proc/{pid}/fd").iterdir():
         if os.readlink(fd).startswith("socket:"):
             copy = socket.socket(fileno=ctypes.CDLL(None).syscall(PIDFD_GETFD, process, int(fd.name), 0))

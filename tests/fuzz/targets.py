@@ -40,7 +40,7 @@ from checkpointd.hypervisor.xen.toolstack.permissions import require_allowed
 from checkpointd.native import patching, write_log
 from checkpointd.native.checksums import PageChecksums
 from checkpointd.secondary.receive.content import SECTIONS
-from checkpointd.util import codec
+from checkpointd.util import codec, syscalls
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.errors import CheckpointdError, HypervisorError, UsageError
 from checkpointd.wire import device_state, frames, messages
@@ -122,7 +122,7 @@ NBD_REQUESTS = b"".join(
 def nbd_server(data: bytes) -> bool:
     """The primary's server, its write log, and the secondary's merge of the records."""
     ours, theirs = socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    with ours, theirs, open(os.memfd_create("log"), "rb") as file:
+    with ours, theirs, open(syscalls.memfd_create("log"), "rb") as file:
         write_log.format_memory(file.fileno(), [DISK_BYTES], 2 << 20)
         with closing(write_log.WriteLog(file.fileno())) as log:
             log.start()

@@ -15,6 +15,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from checkpointd.util import syscalls
+
 OUTPUT_KEPT: Final = 256 << 10  # bytes at the end of the output; the metadata of a fence agent has about 10 KiB
 READ_SIZE: Final = 64 << 10  # bytes; the capacity of a pipe
 POLL_INTERVAL: Final = 0.05  # s between two checks whether the program was cancelled
@@ -79,7 +81,7 @@ def run_program(
 
 def _start(command: Sequence[str], environment: Mapping[str, str], stdin: bytes) -> subprocess.Popen[bytes]:
     # The input may contain a password, so it is passed in a file without a name.
-    with open(os.memfd_create("fence-input"), "wb", buffering=0) as file:
+    with open(syscalls.memfd_create("fence-input"), "wb", buffering=0) as file:
         file.write(stdin)
         return subprocess.Popen(
             ["/bin/sh", "-c", WATCHDOG, "sh", f"/proc/self/fd/{file.fileno()}", *command],
@@ -98,7 +100,7 @@ def _wait(process: subprocess.Popen[bytes], timeout: float, cancelled: Callable[
     This waits for the process and not for the end of its output, which a background child may keep open.
     """
     assert process.stdout is not None, "it is a pipe"
-    with process.stdout, open(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd:
+    with process.stdout, open(syscalls.pidfd_open(process.pid), "rb", buffering=0) as pidfd:
         output = process.stdout.fileno()
         os.set_blocking(output, False)
         deadline = time.monotonic() + timeout

@@ -23,6 +23,7 @@ from checkpointd.hypervisor.embedded import volume
 from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig
 from checkpointd.hypervisor.embedded.lib import ffi, lib
+from checkpointd.util import syscalls
 from checkpointd.util.domain_info import DOMID_MAX, identity_of
 from checkpointd.util.errors import CheckpointdError, UsageError
 from checkpointd.util.spawn import module_command, set_process_title
@@ -101,7 +102,7 @@ def build(guest: BootConfig) -> GuestHost:
         _require_alone(namespace, info.uuid)
         domain_dir.record(info.uuid)
         _check_start_gate(guest, replace(info, host=domain_dir.identity()))
-        memory_fd = os.memfd_create(f"checkpointd-guest-{domain_dir.domid}", os.MFD_CLOEXEC)
+        memory_fd = syscalls.memfd_create(f"checkpointd-guest-{domain_dir.domid}")
         try:
             os.truncate(memory_fd, guest.memory)
             host = GuestHost(domain_dir, HostConfig(info, memory_fd, guest.state_dir))

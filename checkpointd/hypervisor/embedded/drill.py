@@ -22,7 +22,7 @@ from checkpointd.hypervisor.embedded import protocol, volume
 from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.secondary_host import SecondaryGuest
-from checkpointd.util import codec
+from checkpointd.util import codec, syscalls
 from checkpointd.util.errors import HostLostError, HypervisorError
 from checkpointd.util.spawn import module_command
 
@@ -53,7 +53,7 @@ class EmbeddedCopy:
 
     def create(self) -> None:
         info, overlay = self._spec.info, self._spec.overlay
-        self._memory = os.memfd_create("checkpointd-drill", os.MFD_CLOEXEC)
+        self._memory = syscalls.memfd_create("checkpointd-drill")
         self._resources.callback(os.close, self._memory)
         os.truncate(self._memory, info.nr_pfns * PAGE_SIZE)
         self._channel, channel = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -13,6 +13,7 @@ from typing import Any, Final
 from checkpointd.ha.fencing.base import Fence, FenceResult, HostProbe
 from checkpointd.hypervisor.base import HostIdentity
 from checkpointd.hypervisor.embedded import protocol
+from checkpointd.util import syscalls
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import is_listening
 from checkpointd.util.problem import Problem
@@ -82,7 +83,7 @@ class EmbeddedFence(Fence):
                     "PID namespace. Run `mount -t proc proc /proc`, and restart this daemon",
                 )
             try:
-                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(self._pidfd, signal.SIGKILL)
             except ProcessLookupError:
                 pass  # it has exited meanwhile, which is detected below
             except PermissionError:

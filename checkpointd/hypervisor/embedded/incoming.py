@@ -29,7 +29,7 @@ from checkpointd.hypervisor.embedded.domain_dir import DomainDir, read_domains
 from checkpointd.hypervisor.embedded.host import OUTPUT_LIMIT, GuestHost, HostConfig, bind
 from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.records import GuestContext
-from checkpointd.util import codec, failpoints
+from checkpointd.util import codec, failpoints, syscalls
 from checkpointd.util.errors import BUG_HINT, CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, is_alive, is_this_boot
@@ -258,7 +258,7 @@ def run_promoted(host: GuestHost, build: HostConfig, channel: socket.socket) -> 
 
 def _run_check(namespace: Path) -> int:
     failpoints.arm("")  # they are meant for the real guest
-    memory_fd = os.memfd_create("checkpointd-scratch", os.MFD_CLOEXEC)
+    memory_fd = syscalls.memfd_create("checkpointd-scratch")
     os.truncate(memory_fd, SCRATCH_PAGES * PAGE_SIZE)
     config: dict[str, str | int] = {"program": "dirty:1@1", "address": "0.0.0.0:0", "output_limit": OUTPUT_LIMIT}
     info = DomainInfo(str(uuid4()), 1, "scratch", SCRATCH_PAGES, SCRATCH_PAGES, "embedded", identify(), config)

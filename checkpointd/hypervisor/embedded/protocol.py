@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from checkpointd.util import errors
+from checkpointd.util import errors, syscalls
 from checkpointd.util.errors import HostLostError, HypervisorError
 from checkpointd.util.fs import short_socket_path
 
@@ -86,7 +86,7 @@ def send_parts(connection: socket.socket, message: Message, parts: Sequence[byte
     """Send a message with binary parts. They are in a memfd, because a large guest's bitmap does not fit in a
     message.
     """
-    with os.fdopen(os.memfd_create("checkpointd-parts", os.MFD_CLOEXEC), "wb") as file:
+    with os.fdopen(syscalls.memfd_create("checkpointd-parts"), "wb") as file:
         file.write(b"".join(parts))
         file.flush()
         send(connection, {**message, "sizes": [len(part) for part in parts]}, (file.fileno(),))

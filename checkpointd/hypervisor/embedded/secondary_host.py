@@ -25,7 +25,7 @@ from checkpointd.hypervisor.embedded.host import HostConfig
 from checkpointd.hypervisor.embedded.lib import check, ffi, lib
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.hypervisor.embedded.volume import BLOCK
-from checkpointd.util import codec, failpoints
+from checkpointd.util import codec, failpoints, syscalls
 from checkpointd.util.errors import CheckpointdError, HypervisorError
 
 _STEP = struct.Struct("=QQI4x")  # struct mirrored_step in csrc/nic.h: step, last input, kind. A datagram follows
@@ -51,7 +51,7 @@ class SecondaryGuest:
                 "host."
             )
         self._bitmap_bytes = (info.nr_pfns + 63) // 64 * 8
-        self._input_log = os.memfd_create("checkpointd-inputs", os.MFD_CLOEXEC)
+        self._input_log = syscalls.memfd_create("checkpointd-inputs")
         self._base_step = 0
         self._result = ffi.new("struct step_result *")
 

@@ -24,7 +24,7 @@ from checkpointd.hypervisor.embedded.lib import ffi, lib
 from checkpointd.hypervisor.embedded.protocol import Message
 from checkpointd.hypervisor.embedded.secondary_host import ADDRESS_BYTES, FRAME_MAX, discard_frames
 from checkpointd.native import Bitmap
-from checkpointd.util import codec, failpoints
+from checkpointd.util import codec, failpoints, syscalls
 from checkpointd.util.errors import BUG_HINT, HypervisorError, StateError
 from checkpointd.util.spawn import module_command
 from checkpointd.util.threads import JobThread
@@ -79,7 +79,7 @@ class EmbeddedSecondaryVm:
         return epoch
 
     def _start_process(self) -> None:
-        self._memory = os.memfd_create("checkpointd-secondary-vm", os.MFD_CLOEXEC)
+        self._memory = syscalls.memfd_create("checkpointd-secondary-vm")
         self._resources.callback(os.close, self._memory)
         os.truncate(self._memory, self._info.nr_pfns * PAGE_SIZE)
         with ExitStack() as theirs:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from checkpointd.hypervisor.embedded import inputlog
 from checkpointd.hypervisor.embedded.lib import ffi, lib
+from checkpointd.util import syscalls
 from deploy.demos.replay import ReplayedGuest
 
 UUID = "12345678-9abc-4ef0-8123-456789abcdef"
@@ -19,7 +20,7 @@ class Guest:
     """A guest that runs one step for each input."""
 
     def __init__(self, program: str = "kv", nr_pfns: int = 64, disk_blocks: int = 0) -> None:
-        fd = os.memfd_create("test-guest")
+        fd = syscalls.memfd_create("test-guest")
         os.truncate(fd, nr_pfns * 4096)
         self.machine = lib.machine_new(fd, nr_pfns, ffi.NULL, 1)
         os.close(fd)

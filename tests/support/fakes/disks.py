@@ -17,6 +17,7 @@ from checkpointd.native import DigestKey
 from checkpointd.native.library import ffi, lib
 from checkpointd.native.write_log import REGION_BYTES, WriteLog, format_memory
 from checkpointd.primary.disk.checksums import LocalChecksums, RegionComparer
+from checkpointd.util import syscalls
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import IN_MEMORY, UNREADABLE, HolesReply, HolesRequest, RegionsReply, RegionsRequest
 
@@ -74,7 +75,7 @@ class FakeDisks:
 
     def __init__(self, sizes: Iterable[int], ring_bytes: int = 2 << 20) -> None:
         self.content = [bytearray(size) for size in sizes]
-        self._memory, self._wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
+        self._memory, self._wanted = syscalls.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
         format_memory(self._memory, [len(disk) for disk in self.content], ring_bytes)
         self._writer = Writer(self._memory, self._wanted)
         self.write_log = WriteLog(self._memory)

@@ -20,7 +20,7 @@ from checkpointd.primary.disk.capture import DiskCapture
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive import content
 from checkpointd.secondary.receive.budget import Budget
-from checkpointd.util import codec
+from checkpointd.util import codec, syscalls
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.wire.messages import HolesReply, HolesRequest, RegionsReply, SyncedDisks
 from tests.support.fakes.disks import FakeComparison, Writer
@@ -60,7 +60,7 @@ class SparsePair:
             volume.touch()
             os.truncate(volume, size)
         self._info = DomainInfo(UUID, 4, "web", 1, 1, "fake", HostIdentity("boot", 1, 1), disks={"xvda": size})
-        with open(os.memfd_create("write-log"), "rb") as memory:
+        with open(syscalls.memfd_create("write-log"), "rb") as memory:
             format_memory(memory.fileno(), [size], 4 << 20)
             self._writer, self.write_log = Writer(memory.fileno()), WriteLog(memory.fileno())
         self._wanted = RegionBitmap(0)

@@ -11,6 +11,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Self
 
+from checkpointd.util import syscalls
 from tests.support.lab.paths import LabError
 
 WAIT_LIMIT = 60.0  # s; SIGKILL can take this long while the machine writes memory back to disk
@@ -34,20 +35,20 @@ class Process:
     def kill(self, limit: float = WAIT_LIMIT) -> None:
         """Send SIGKILL, and wait for the exit."""
         try:
-            handle = os.pidfd_open(self.pid)
+            handle = syscalls.pidfd_open(self.pid)
         except ProcessLookupError:
             return
         try:
             if self.alive():  # checked after pidfd_open, so that the PID cannot have been reused
                 with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(handle, signal.SIGKILL)
+                    syscalls.pidfd_send_signal(handle, signal.SIGKILL)
                 self._wait(handle, limit)
         finally:
             os.close(handle)
 
     def wait(self, limit: float) -> None:
         try:
-            handle = os.pidfd_open(self.pid)
+            handle = syscalls.pidfd_open(self.pid)
         except ProcessLookupError:
             return
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import subprocess
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE, Domain, DomainInfo
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.hypervisor.embedded.lib import ffi
+from checkpointd.util import syscalls
 from deploy.demos import embedded
 from deploy.demos.kv import RETRY, KvClient, UdpTransport
 from tests.support.rigs.host_processes import PATIENCE, SECOND, free_port, wait_exit
@@ -33,7 +33,7 @@ class Image:
         return int.from_bytes(self.memory[8:16], "little")
 
     def memfd(self) -> int:
-        fd = os.memfd_create("test-replica", os.MFD_CLOEXEC)
+        fd = syscalls.memfd_create("test-replica")
         with open(fd, "wb", closefd=False) as file:
             file.write(self.memory)
         return fd

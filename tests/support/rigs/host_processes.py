@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import select
-import signal
 import time
 from contextlib import suppress
 
 from checkpointd.hypervisor.base import DomainInfo
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.util import syscalls
 from deploy.demos.rig import Rig
 
 PATIENCE = 60.0  # s; generous, and only reached by a failing test
@@ -24,13 +24,13 @@ def free_port() -> int:
 def wait_exit(pid: int, kill: int | None = None) -> None:
     """Wait until the process `pid` has exited, reaped or not."""
     try:
-        pidfd = os.pidfd_open(pid)
+        pidfd = syscalls.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:
         if kill is not None:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(pidfd, kill)
+                syscalls.pidfd_send_signal(pidfd, kill)
         assert select.select([pidfd], [], [], PATIENCE)[0]
     finally:
         os.close(pidfd)

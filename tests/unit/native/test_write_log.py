@@ -12,6 +12,7 @@ import pytest
 
 from checkpointd.native.library import lib
 from checkpointd.native.write_log import REGION_BYTES, SyncedEpoch, WriteLog, WriteLogOverflowError, format_memory
+from checkpointd.util import syscalls
 from checkpointd.util.errors import NativeError
 from tests.support import ROOT
 from tests.support.fakes.disks import Writer, listed, records
@@ -35,7 +36,7 @@ class KillableWriter(Writer):
 
 @pytest.fixture
 def sides() -> Iterator[tuple[KillableWriter, WriteLog, int]]:
-    fd, wanted = os.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
+    fd, wanted = syscalls.memfd_create("recorder"), os.eventfd(0, os.EFD_NONBLOCK)
     format_memory(fd, DISKS, RING)
     writer, engine = KillableWriter(fd, wanted), WriteLog(fd)
     engine.start()

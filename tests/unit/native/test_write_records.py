@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from checkpointd.native.write_log import FRAME_BYTES, WriteLog, check_records, format_memory
+from checkpointd.util import syscalls
 from tests.support.chaos import planted_merge
 from tests.support.fakes.disk_writes import written
 from tests.support.fakes.disks import Writer, records
@@ -44,7 +45,7 @@ def random_writes(chance: Random, unit: int, count: int) -> list[Write]:
 
 def check_model(seed: int, unit: int, parts: int, most: int) -> None:
     """Each part has up to `most` writes. It is taken while the previous one is in flight and the next one is open."""
-    chance, fd = Random(seed), os.memfd_create("write-log")
+    chance, fd = Random(seed), syscalls.memfd_create("write-log")
     format_memory(fd, SIZES, RING)
     writer, log = Writer(fd), WriteLog(fd)
     os.close(fd)

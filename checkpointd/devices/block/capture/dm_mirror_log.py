@@ -12,6 +12,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from checkpointd.devices.block import dm, loop
+from checkpointd.util import syscalls
 
 # The log's format (drivers/md/dm-log.c): magic, version, number of regions; from byte 1024 on a bit for each region,
 # which is 1 if the region is in sync.
@@ -34,7 +35,7 @@ def device(log: bytes) -> Iterator[tuple[int, int]]:
     """Provide a log as a block device, by its major and minor number. Load the mirror within the `with` block. Raises
     OSError.
     """
-    file = os.memfd_create("checkpointd-mirror-log")
+    file = syscalls.memfd_create("checkpointd-mirror-log")
     try:
         os.write(file, log)
         fd = loop.attach(file)

@@ -45,6 +45,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.hypervisor.xen.recovery import cleanup, engine_state, unplug
 from checkpointd.hypervisor.xen.recovery import machine as m
 from checkpointd.hypervisor.xen.recovery.cleanup import DomainOps
+from checkpointd.util import syscalls
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import BUG_HINT, CheckpointdError, DomainBusyError, HypervisorError
@@ -177,7 +178,7 @@ class EngineMonitor:
     def _kill_engine(self) -> None:
         if self._pidfd is not None:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+                syscalls.pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
     def _monitor(self) -> None:
         """Wait at most one tick for a line from the engine or for its exit, and report the outcome."""

@@ -25,7 +25,7 @@ from typing import IO
 
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
-from checkpointd.util import failpoints
+from checkpointd.util import failpoints, syscalls
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import HostIdentity, identify
 from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
@@ -175,7 +175,7 @@ class XlReceiver:
         )
         listener.start()
         self._listener = listener
-        self._exited = os.pidfd_open(process.pid)
+        self._exited = syscalls.pidfd_open(process.pid)
         self._pipe = process.stdin.fileno()
         os.set_blocking(self._pipe, False)
         with contextlib.suppress(OSError):  # a smaller pipe only takes more writes

@@ -185,8 +185,8 @@ CREATOR = """
 import json, os, sys
 from pathlib import Path
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
-from checkpointd.util import codec, domain_info
-fd = os.memfd_create("image")
+from checkpointd.util import codec, domain_info, syscalls
+fd = syscalls.memfd_create("image")
 info = codec.loads(domain_info.DomainInfo, sys.argv[2])
 os.truncate(fd, info.nr_pfns * 4096)
 incoming = EmbeddedHypervisor("secondary", Path(sys.argv[1])).prepare(info, fd)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
+from checkpointd.util import syscalls
 from checkpointd.util.proc import identify
 
 if TYPE_CHECKING:
@@ -50,7 +50,7 @@ def test_kill_permission_error_is_reported(monkeypatch: pytest.MonkeyPatch) -> N
         return {}
 
     with closing(EmbeddedFence(identify(os.getpid()))) as fence:
-        monkeypatch.setattr(signal, "pidfd_send_signal", refuse)
+        monkeypatch.setattr(syscalls, "pidfd_send_signal", refuse)
         monkeypatch.setattr(fence, "_request", accepts)
         result = fence.fence(0.1)
     assert not result.fenced

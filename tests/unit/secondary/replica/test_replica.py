@@ -27,7 +27,7 @@ from checkpointd.secondary.receive.content import PAGES
 from checkpointd.secondary.replica import ImageState, Replica, spill
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import BufferFullError, SpillError
-from checkpointd.util import failpoints
+from checkpointd.util import failpoints, syscalls
 from checkpointd.util.errors import StateError
 from checkpointd.wire.stream.records import DomainType, RecordType
 from checkpointd.wire.stream.verify import verify
@@ -362,7 +362,7 @@ def test_can_block_unless_a_final_part_only_rewrites_mapped_extents(replica: Rep
 def test_precopy_buffer_without_descriptor_raises_no_space(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     commit(replica, load(1, data={1: page(1)}))
 
-    monkeypatch.setattr(os, "memfd_create", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+    monkeypatch.setattr(syscalls, "memfd_create", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
     with pytest.raises(BufferFullError, match="Too many open files"):
         replica.admit(load(2, data={1: page(2)}, final=False), KEY)
 
