@@ -150,7 +150,7 @@ class Checkpointer:
         if not step.keep_log:
             self._metrics.dirty_log_cleaned()
         writes = self._take_writes(step.arena, outcome.closed[0] if disks else None, step.epoch)
-        if isinstance(writes, e.PrimaryEvent):
+        if not isinstance(writes, int):
             if step.keep_suspended:
                 self.resume()
             if starts_buffering:
@@ -208,7 +208,7 @@ class Checkpointer:
         if outcome.status:
             return self._failed(outcome)
         writes = self._take_writes(step.arena)
-        if isinstance(writes, e.PrimaryEvent):
+        if not isinstance(writes, int):
             return writes
         self._stats.precopied(outcome)
         skipped = outcome.zeros + outcome.known + outcome.unchanged
@@ -237,7 +237,7 @@ class Checkpointer:
 
     def _stage_writes(self, arena: int, *, sync_waits: bool) -> e.PrimaryEvent:
         writes = self._take_writes(arena)
-        if isinstance(writes, e.PrimaryEvent):
+        if not isinstance(writes, int):
             return writes
         return e.Staged(arena, 0, writes=writes, to_copy=self._count_resync(), sync_waits=sync_waits)
 

@@ -1,20 +1,17 @@
-"""The driver of the scheduler: supplies it with the guest's output, the CPU times and the neighbours' overhead.
-
-These readings only move the next deadline, and occur several times per epoch. So they are no events of the state
-machine, and go to the scheduler directly.
-"""
+"""Measures what the scheduler needs: the guest's output, the CPU times, and the overhead of the host's other guests."""
 
 from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.hypervisor.base import Domain
 from checkpointd.primary.machine import PrimaryMachine
-from checkpointd.primary.machine.events import CheckpointRequested
+from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.overhead_table import OverheadTable
 from checkpointd.util.clock import Clock
@@ -28,10 +25,19 @@ class SchedulerDriver:
     """Follows the scheduler's policy, and watches only the triggers that it needs. Epoch loop thread only."""
 
     def __init__(
-        self, machine: PrimaryMachine, domain: Domain, run_dir: Path, events: EventQueue[Any], clock: Clock
+        self,
+        machine: PrimaryMachine,
+        report: Callable[[e.Measurement, int], object],
+        domain: Domain,
+        run_dir: Path,
+        events: EventQueue[Any],
+        clock: Clock,
     ) -> None:
-        """`events` polls the triggers, and receives CheckpointRequested. Its wait() raises OSError if one fails."""
+        """`machine` is only read. `report` passes a measurement and the time to it at once. `events` polls the
+        triggers, and receives CheckpointRequested. Its wait() raises OSError if a trigger fails.
+        """
         self._scheduler = machine.scheduler
+        self._report = report
         self._domain = domain
         self._run_dir = run_dir
         self._events = events
@@ -39,6 +45,7 @@ class SchedulerDriver:
         self._triggers: dict[int, Trigger] = {}  # by descriptor
         self._overhead: OverheadTable | None = None  # None: the interval is fixed
         self._poller: Poller | None = None  # of that table, so that the epoch loop does no I/O for it
+        self._neighbours: tuple[float, ...] = ()  # as last reported
         self._engine_cpu_ns = 0  # the total at the end of the last pause
         self._vcpus_ns: list[int] = []  # the same for each vCPU
 
@@ -72,21 +79,21 @@ class SchedulerDriver:
         if trigger is Trigger.OUTPUT_WAITS:
             self.read_output()
         else:
-            self._events.put(CheckpointRequested(trigger))
+            self._events.put(e.CheckpointRequested(trigger))
 
     def read_output(self) -> bool:
         """Report the newest waiting packet. Return True if it has postponed a checkpoint that was due."""
         if self._overhead is None or (quiet_ns := self._domain.output.quiet_ns()) is None:
             return False
         now, planned = self._clock(), self._scheduler.next_start
-        self._scheduler.output_waits(now - quiet_ns, now)
+        self._report(e.OutputWaiting(now - quiet_ns), now)
         return planned <= now < self._scheduler.next_start
 
     def before_pause(self) -> None:
         """Report the CPU times since the last pause."""
         if self._overhead is not None:
             used_ns = [new - old for new, old in zip(self._domain.vcpu_times_ns(), self._vcpus_ns, strict=False)]
-            self._scheduler.charge(time.process_time_ns() - self._engine_cpu_ns, used_ns)
+            self._report(e.CpuTimeUsed(time.process_time_ns() - self._engine_cpu_ns, used_ns), self._clock())
 
     def after_pause(self) -> None:
         """Omit the CPU times of the suspend and the capture, because the scheduler counts the pause itself."""
@@ -98,7 +105,8 @@ class SchedulerDriver:
         if (self._scheduler.share is None) != (self._overhead is None):
             self.close()
             self.start()
-        if self._overhead is not None:
-            self._scheduler.share_with(self._overhead.neighbours)
+        if self._overhead is not None and (neighbours := self._overhead.neighbours) != self._neighbours:
+            self._neighbours = neighbours
+            self._report(e.OverheadChanged(neighbours), self._clock())
         if not self._scheduler.output_waiting:
             self.read_output()  # a packet from before the end of COLO is not signalled again

@@ -220,7 +220,9 @@ class PrimaryService:
         self._fencer = SecondaryFencer(options, info, self._peer, self._control, self._events.put, clock)
         bulk, compressor = links.bulk(self._control, clock), Compressor(options.compression, clock)
         self._sender = Sender(bulk, self._events, compressor, lambda: self._control.round_trip_ns, metrics, clock)
-        self._scheduling = SchedulerDriver(self._machine, domain, options.run_dir, self._events, clock)
+        self._scheduling = SchedulerDriver(
+            self._machine, self._run_machine, domain, options.run_dir, self._events, clock
+        )
         self._colo = ColoDriver(
             self._machine, domain.output, self._control, self._peer, metrics, links=links, loop=self, clock=clock
         )
@@ -424,7 +426,7 @@ class PrimaryService:
         flow = self._machine.flow
         if self._clock() < (count_at := flow.count_at):
             return count_at
-        flow.counted(*self._checkpointer.count_backlog(), self._clock())
+        self._run_machine(e.BacklogCounted(*self._checkpointer.count_backlog()), self._clock())
         return flow.count_at
 
     def _run_once(self) -> None:
@@ -488,13 +490,13 @@ class PrimaryService:
             self._peer.change_settings(_settings(options, policy, self._peer.settings.network), now)
             self._network_monitor.follow(self._attachments, self._peer.settings.network)
             self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options))
-            self._record.arbiter.set_fence_delay(options.effective_fence_delay)
             self._fencer.reconfigure(options)
             self._sender.compressor.mode = options.compression
             self._memory.suspend_timeout_ns = options.suspend_timeout
             self._memory.audit_rate = options.audit_pages
             self._metrics.max_output_delay(options.max_output_delay)
             self.handle(e.PolicyChanged(policy))
+            self.handle(e.FenceDelayChanged(options.effective_fence_delay))
         self._reporter.reconfigure(configuration)
         self._has_changed = True
 
@@ -503,8 +505,7 @@ class PrimaryService:
         before, was_lost = self._machine.state, self._machine.peer_lost
         result: e.PrimaryEvent | None = event
         while result is not None:
-            instructions = self._machine.handle(result, now := self._clock())
-            self._trace.record(result, instructions, self._machine.state)
+            instructions = self._run_machine(result, now := self._clock())
             kinds = {type(result), *map(type, instructions)}
             if not kinds <= _ROUTINE or (instructions and self._reporter.snapshot.status.not_ready):
                 self._has_changed = True
@@ -526,6 +527,12 @@ class PrimaryService:
             self._switchover_requested = False
         if self._machine.state is not before and self._machine.state is PrimaryState.PROTECTED:
             self._memory.known = None
+
+    def _run_machine(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
+        """Pass an event to the state machine, and record it for the crash report. Nothing else changes the machine."""
+        instructions = self._machine.handle(event, now)
+        self._trace.record(event, instructions, self._machine.state)
+        return instructions
 
     def _execute(self, step: e.Instruction) -> e.PrimaryEvent | None:
         match step:

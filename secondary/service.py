@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
@@ -267,6 +267,8 @@ class SecondaryService:
                     self._preflight.wait()  # the thread is about to exit, and the next request may follow at once
                 with self._guests.reporting(guest):
                     self._server.send(peer, reply, session=header.session, term=header.term)
+            case _:
+                assert_never(event)
 
     # ------------------------------------------------------------ jobs, on other threads
 

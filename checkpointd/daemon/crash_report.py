@@ -8,7 +8,7 @@ import logging
 import re
 import time
 import traceback
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Self
@@ -21,6 +21,7 @@ from checkpointd.util.errors import BUG_HINT, CheckpointdError
 log = logging.getLogger(__name__)
 
 EVENTS_KEPT = 200
+ROUTINE_EVENTS_KEPT = 10  # of each type; half a second of ticks
 EVENT_LIMIT = 400  # characters of an event or an instruction in the report
 
 
@@ -29,24 +30,34 @@ def _redacted(value: object) -> str:
     return re.sub(r"""(?<=[ =(\[{])b(['"])(\\.|.)*?(\1|$)""", "<bytes>", repr(value)[:EVENT_LIMIT])
 
 
+_Entry = tuple[int, float, object, tuple[object, ...], str]  # sequence number, time, event, instructions, new state
+
+
 class EventTrace:
-    """Records the recent events of a state machine with their instructions. Events without effect are omitted."""
+    """Records the recent events of a state machine with their instructions. Routine events, such as ticks and
+    measurements, have a separate limit for each type, so that they displace no others.
+    """
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[float, object, tuple[object, ...], str]] = deque(maxlen=EVENTS_KEPT)
+        self._kept: deque[_Entry] = deque(maxlen=EVENTS_KEPT)
+        self._routine: dict[type, deque[_Entry]] = defaultdict(lambda: deque(maxlen=ROUTINE_EVENTS_KEPT))
+        self._count = 0
         self._state = ""
 
-    def record(self, event: object, instructions: Sequence[object], state: str) -> None:
-        if instructions or state != self._state:
-            self._kept.append((time.time(), event, tuple(instructions), state))
-            self._state = state
+    def record(self, event: object, instructions: Sequence[object], state: str, *, routine: bool = False) -> None:
+        """An event is routine if it leaves the state unchanged, and has no instructions or `routine` is set."""
+        entries = self._routine[type(event)] if state == self._state and (routine or not instructions) else self._kept
+        entries.append((self._count, time.time(), event, tuple(instructions), state))
+        self._count, self._state = self._count + 1, state
 
-    def lines(self) -> list[str]:
-        """Return the events as text, oldest first. Thread-safe."""
+    def lines(self, *, routine: bool = True) -> list[str]:
+        """Return the events as text, oldest first. `routine`: include the routine ones. Thread-safe."""
+        queues = [self._kept, *self._routine.copy().values()] if routine else [self._kept]
+        entries = sorted(entry for each in queues for entry in each.copy())
         return [
             f"{utc(at)[:-1]}.{int(at % 1 * 1000):03d}Z {state}: {_redacted(event)}"
             + "".join(f"\n    {_redacted(step)}" for step in instructions)
-            for at, event, instructions, state in self._kept.copy()
+            for _, at, event, instructions, state in entries
         ]
 
 

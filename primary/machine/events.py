@@ -6,6 +6,7 @@ epoch. Times are nanoseconds of the driver's monotonic clock.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -22,14 +23,8 @@ if TYPE_CHECKING:
 # ---------------------------------------------------------------- events
 
 
-class PrimaryEvent:
-    """An input of the state machine."""
-
-    __slots__ = ()
-
-
 @dataclass(frozen=True, slots=True)
-class Tick(PrimaryEvent):
+class Tick:
     """Time has passed without another event."""
 
     last_contact_ns: int = 0  # when the secondary's last message arrived; 0: never
@@ -41,7 +36,7 @@ class Tick(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class FitnessChanged(PrimaryEvent):
+class FitnessChanged:
     """The evidence about either host has changed, or has become too old."""
 
     own: Fitness
@@ -49,14 +44,21 @@ class FitnessChanged(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class PolicyChanged(PrimaryEvent):
+class PolicyChanged:
     """The options were reloaded."""
 
     policy: PrimaryPolicy
 
 
 @dataclass(frozen=True, slots=True)
-class HelloAcked(PrimaryEvent):
+class FenceDelayChanged:
+    """The options were reloaded. The same delay as before has no effect."""
+
+    delay_ns: int | None  # from the last contact to the fence; None: never fence
+
+
+@dataclass(frozen=True, slots=True)
+class HelloAcked:
     """The secondary has accepted the session."""
 
     # The secondary's process is the one that replied last, so its memory is intact. A different process proves that the
@@ -69,7 +71,7 @@ class HelloAcked(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class RefusedReceived(PrimaryEvent):
+class RefusedReceived:
     """The secondary has refused the session."""
 
     code: str
@@ -78,12 +80,12 @@ class RefusedReceived(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class DigestsReceived(PrimaryEvent):
+class DigestsReceived:
     """The secondary's page digests have arrived, or the request has timed out. The full sync can start."""
 
 
 @dataclass(frozen=True, slots=True)
-class Staged(PrimaryEvent):
+class Staged:
     """A part is in its arena. Result of CaptureDisks, Precopy or Checkpoint."""
 
     arena: int
@@ -103,7 +105,7 @@ class Staged(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class GuestSuspended(PrimaryEvent):
+class GuestSuspended:
     """Result of SuspendGuest."""
 
     dirty: int  # pages
@@ -112,14 +114,14 @@ class GuestSuspended(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class ArenaOverflow(PrimaryEvent):
+class ArenaOverflow:
     """The dirty pages did not fit the arena. Nothing is staged, the guest runs, and every dirty bit is pending."""
 
     dirty: int
 
 
 @dataclass(frozen=True, slots=True)
-class StageFailed(PrimaryEvent):
+class StageFailed:
     """A hypervisor call failed during a capture. Nothing is staged, the guest runs, and every dirty bit is pending."""
 
     error: str
@@ -128,21 +130,21 @@ class StageFailed(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class WriteLogOverflow(PrimaryEvent):
+class WriteLogOverflow:
     """Disk writes have outrun replication, so the written regions need a resync. Result of CaptureDisks, Precopy or
     Checkpoint. Nothing is staged, and every dirty bit is pending.
     """
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaUnreadable(PrimaryEvent):
+class ReplicaUnreadable:
     """The scrub has found regions that the secondary cannot read. The next disk resync sends them."""
 
     problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
-class VolumeFailed(PrimaryEvent):
+class VolumeFailed:
     """The guest may have received an I/O error from a volume of this host. No staged part reflects it. Result of
     CaptureDisks, Precopy or Checkpoint, with nothing staged. The driver also repeats it in every iteration of its loop.
     """
@@ -151,7 +153,7 @@ class VolumeFailed(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class SuspendDelayed(PrimaryEvent):
+class SuspendDelayed:
     """The guest has acknowledged a suspend request, but has refused it or not served it in time. Result of Checkpoint:
     nothing is staged, and every dirty bit is pending. The event recurs whenever `state` changes. A suspended guest is
     resumed after the event's instructions.
@@ -163,28 +165,28 @@ class SuspendDelayed(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class CheckpointRequested(PrimaryEvent):
+class CheckpointRequested:
     """A checkpoint is needed before the interval ends."""
 
     trigger: Trigger
 
 
 @dataclass(frozen=True, slots=True)
-class ColoChanged(PrimaryEvent):
+class ColoChanged:
     """COLO has come into effect, has ended, or allows other epochs (primary/colo/policy.py)."""
 
     transfer_ns: int | None  # see Scheduler.stretch()
 
 
 @dataclass(frozen=True, slots=True)
-class ColoUseChanged(PrimaryEvent):
+class ColoUseChanged:
     """An attempt at COLO has begun, or both hosts are back in plain Remus (ColoPolicy.has_left)."""
 
     in_use: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Sent(PrimaryEvent):
+class Sent:
     """The secondary has confirmed the arrival of every frame that was sent of the part, but not acked it yet."""
 
     epoch: int
@@ -192,7 +194,7 @@ class Sent(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class SendFailed(PrimaryEvent):
+class SendFailed:
     """The bulk connection broke or stalled before the part was sent completely."""
 
     epoch: int
@@ -201,7 +203,7 @@ class SendFailed(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class Acked(PrimaryEvent):
+class Acked:
     """The secondary has the complete part."""
 
     epoch: int
@@ -209,7 +211,7 @@ class Acked(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class FramesMissing(PrimaryEvent):
+class FramesMissing:
     """The secondary requests the retransmission of frames."""
 
     epoch: int
@@ -218,7 +220,7 @@ class FramesMissing(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class Deferred(PrimaryEvent):
+class Deferred:
     """The part waits on the secondary, for memory or behind a long commit, and that work is advancing."""
 
     epoch: int
@@ -226,36 +228,36 @@ class Deferred(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaRejected(PrimaryEvent):
+class ReplicaRejected:
     """The secondary has invalidated its replica, for example after a failed audit, and requests a full sync."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaDropped(PrimaryEvent):
+class ReplicaDropped:
     """The secondary has no replica, for example because it needs the space for a large epoch. This is repeated."""
 
     epoch: int  # the last one that it had acknowledged in this session, or 0
 
 
 @dataclass(frozen=True, slots=True)
-class NoReplicaReceived(PrimaryEvent):
+class NoReplicaReceived:
     """The secondary has no replica, and is still preparing the session. HelloAcked or a refusal follows."""
 
 
 @dataclass(frozen=True, slots=True)
-class InvalidatedReceived(PrimaryEvent):
+class InvalidatedReceived:
     """The secondary will never promote its replica. Reply to SendInvalidate or SendEnd."""
 
 
 @dataclass(frozen=True, slots=True)
-class PeerShutdownRequested(PrimaryEvent):
+class PeerShutdownRequested:
     """The secondary is shutting down, and requests the invalidation of its replica."""
 
 
 @dataclass(frozen=True, slots=True)
-class PeerFenced(PrimaryEvent):
+class PeerFenced:
     """The secondary's host is powered off. Result of FenceSecondary."""
 
     last_contact_ns: int  # as in Tick
@@ -263,14 +265,14 @@ class PeerFenced(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class FenceFailed(PrimaryEvent):
+class FenceFailed:
     """The secondary's host was not fenced. Result of FenceSecondary."""
 
     error: str | None = None  # None: fencing was cancelled, for example because the secondary is reachable again
 
 
 @dataclass(frozen=True, slots=True)
-class GuestEnded(PrimaryEvent):
+class GuestEnded:
     """The guest has ended. The driver repeats this in every iteration of its loop."""
 
     reason: EndReason
@@ -278,7 +280,7 @@ class GuestEnded(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class GuestProbed(PrimaryEvent):
+class GuestProbed:
     """Result of ProbeGuest. A guest whose host does not respond is neither alive nor ended."""
 
     alive: bool  # see Domain.is_alive()
@@ -286,7 +288,7 @@ class GuestProbed(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class Unprotectable(PrimaryEvent):
+class Unprotectable:
     """The running guest can no longer be protected, for example because a device was attached."""
 
     problem: Problem
@@ -295,68 +297,114 @@ class Unprotectable(PrimaryEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class StopRequested(PrimaryEvent):
+class StopRequested:
     """The operator stops protection, by a signal or by `checkpointd disk resize`."""
 
     resize: bool = False  # protection restarts after the guest's disks have been grown
 
 
 @dataclass(frozen=True, slots=True)
-class SwitchoverRequested(PrimaryEvent):
+class SwitchoverRequested:
     """The operator or the agent moves the guest to the secondary's host."""
 
 
 @dataclass(frozen=True, slots=True)
-class SwitchoverAnswered(PrimaryEvent):
+class SwitchoverAnswered:
     """Result of SendSwitchoverRequest."""
 
     problem: Problem | None  # why the secondary could not start the guest now
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverStored(PrimaryEvent):
+class HandoverStored:
     """Result of StoreHandover."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverNotStored(PrimaryEvent):
+class HandoverNotStored:
     """Result of StoreHandover. The guest is not paused."""
 
     problem: Problem
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverPending(PrimaryEvent):
+class HandoverPending:
     """The secondary does not run the guest now, but it may start it, or may have run it."""
 
     problem: Problem | None
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverCompleted(PrimaryEvent):
+class HandoverCompleted:
     """The secondary has started the guest."""
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverDeclined(PrimaryEvent):
+class HandoverDeclined:
     """The secondary has not run the guest from the last epoch, and never will."""
 
     problem: Problem | None
 
 
 @dataclass(frozen=True, slots=True)
-class StandaloneForced(PrimaryEvent):
+class StandaloneForced:
     """The operator confirms that the secondary's host is powered off, and has not run the guest."""
 
     last_contact_ns: int = 0  # as in Tick
 
 
 @dataclass(frozen=True, slots=True)
-class DetachRequested(PrimaryEvent):
+class DetachRequested:
     """The cluster's agent ends this engine's term. The secondary gets no message, and blocked output stays blocked."""
 
+
+@dataclass(frozen=True, slots=True)
+class BacklogCounted:
+    """What the guest has written, and is not yet captured. The driver reports it at FlowControl.count_at."""
+
+    dirty: int  # pages
+    writes: int  # bytes of disk writes
+
+
+@dataclass(frozen=True, slots=True)
+class OutputWaiting:
+    """A packet waits for the next checkpoint. See Scheduler.output_waits()."""
+
+    sent_ns: int  # when the guest has sent the newest one
+
+
+@dataclass(frozen=True, slots=True)
+class CpuTimeUsed:
+    """The CPU times between the last pause and the one that is about to begin."""
+
+    engine_ns: int
+    vcpus_ns: Sequence[int]
+
+
+@dataclass(frozen=True, slots=True)
+class OverheadChanged:
+    """The host's other guests use a different part of --max-overhead."""
+
+    neighbours: Sequence[float]  # for each guest; 1.0 is one CPU
+
+
+# These only move the machine's deadline, and cause no instruction.
+Measurement = BacklogCounted | OutputWaiting | CpuTimeUsed | OverheadChanged
+# These are treated differently once the guest is handed over: most of them are then ignored.
+ProtectionEvent = (
+    Tick | HelloAcked | RefusedReceived | DigestsReceived | Staged | GuestSuspended | ArenaOverflow | StageFailed
+    | WriteLogOverflow | ReplicaUnreadable | VolumeFailed | SuspendDelayed | CheckpointRequested | ColoChanged | Sent
+    | SendFailed | Acked | FramesMissing | Deferred | ReplicaRejected | ReplicaDropped | NoReplicaReceived
+    | InvalidatedReceived | PeerShutdownRequested | GuestEnded | GuestProbed | Unprotectable | StopRequested
+    | SwitchoverRequested | SwitchoverAnswered | HandoverStored | HandoverNotStored | HandoverPending
+    | HandoverCompleted | HandoverDeclined | StandaloneForced
+)  # fmt: skip
+PrimaryEvent = (
+    Measurement | ProtectionEvent | DetachRequested | PolicyChanged | FenceDelayChanged | FitnessChanged
+    | ColoUseChanged | PeerFenced | FenceFailed
+)  # fmt: skip
 
 # ---------------------------------------------------------------- instructions
 

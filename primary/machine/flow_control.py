@@ -116,13 +116,12 @@ class FlowControl:
     def status(self, now: int) -> ThrottleStatus | None:
         """Return the throttle of the last STATUS_NS. None: there was none."""
         since, at_limit = now - STATUS_NS, now < self._limited_until
-        while self._suspensions and self._suspensions[0][1] <= since:
-            self._suspensions.popleft()
         current = [] if self._suspended_ns is None else [(self._suspended_ns, now)]
-        if not (current or self._suspensions or at_limit):
+        if not (current or at_limit or (self._suspensions and self._suspensions[-1][1] > since)):
             return None
+        suspended_ns = sum(end - max(start, since) for start, end in (*self._suspensions, *current) if end > since)
         return ThrottleStatus(
-            share=sum(end - max(start, since) for start, end in (*self._suspensions, *current)) / STATUS_NS,
+            share=suspended_ns / STATUS_NS,
             cause=self._cause,
             bottleneck=self.window.bottleneck,
             bytes_per_s=round(SECOND / self.window.ns_per_byte),
@@ -133,7 +132,7 @@ class FlowControl:
 
     @property
     def count_at(self) -> int:
-        """When the driver has to call counted()."""
+        """When the driver has to report BacklogCounted."""
         if self.is_suspended or self._ceiling == math.inf or self.is_full:
             return NEVER
         if self._thawed is None:
@@ -301,6 +300,8 @@ class FlowControl:
     def resumed(self, now: int) -> None:
         assert self._suspended_ns is not None, "follows suspended()"
         self._suspensions.append((self._suspended_ns, now))
+        while self._suspensions[0][1] <= now - STATUS_NS:
+            self._suspensions.popleft()
         self._start_run(now)
         if share := self._policy.max_throttle:
             self._allowed_from = now + min(round((now - self._suspended_ns) * (1 - share) / share), LIMIT_RUN_NS)

@@ -37,7 +37,7 @@ At most one part is on the wire at a time. The others wait in their arenas.
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha.owner.arbiter import FailedOver, HandedBack, LaterTerm, OwnerArbiter, OwnerReport, SwitchedOver
@@ -87,7 +87,7 @@ class PrimaryMachine:
     """Decides what the engine of one guest does next.
 
     Pass each event to handle(), and execute the returned instructions in order. Pass a Tick by deadline() at the
-    latest. Times are nanoseconds of the driver's monotonic clock.
+    latest. All other members are read-only. Times are nanoseconds of the driver's monotonic clock.
     """
 
     def __init__(
@@ -230,9 +230,12 @@ class PrimaryMachine:
 
     def handle(self, event: e.PrimaryEvent, now: int) -> list[e.Instruction]:
         """Process an event, and return the resulting instructions. After CaptureDisks, Precopy, Checkpoint,
-        SuspendGuest, ProbeGuest or StoreHandover, the next event must be its result.
+        SuspendGuest, ProbeGuest or StoreHandover, the next event must be its result, apart from measurements.
         """
         if self.state is PrimaryState.STOPPED:
+            return []
+        if isinstance(event, e.Measurement):
+            self._next.measured(event, now)
             return []
         if isinstance(event, _CaptureResult):
             self.flow.window.blocked_ns += now - self._now
@@ -241,6 +244,8 @@ class PrimaryMachine:
             self._exit(ExitStatus(0, problems.DETACHED, detached=True))
         elif isinstance(event, e.PolicyChanged):
             self._set_policy(self.policy.changed_to(event.policy, now))
+        elif isinstance(event, e.FenceDelayChanged):
+            self._arbiter.set_fence_delay(event.delay_ns)
         elif isinstance(event, e.FitnessChanged):
             self.fitness, self.peer_fitness = event.own, event.peer
             self._yield.fitness_changed(event.own, event.peer)
@@ -265,7 +270,7 @@ class PrimaryMachine:
         self._check_invariants()
         return self._out
 
-    def _dispatch(self, event: e.PrimaryEvent) -> None:
+    def _dispatch(self, event: e.ProtectionEvent) -> None:
         match event:  # those of each epoch first, because the cases are tested in order
             case e.Tick():
                 self._on_tick(event)
@@ -362,6 +367,12 @@ class PrimaryMachine:
                 self._on_handover_stored(epoch)
             case e.HandoverNotStored(problem):
                 self._switchover.cancel(problem, self._now)
+            case e.NoReplicaReceived() | e.ReplicaDropped() | e.Unprotectable():
+                pass  # obsolete: see their conditions above
+            case e.HandoverPending() | e.HandoverCompleted() | e.HandoverDeclined():
+                pass  # a late reply to a handover that has ended
+            case _:
+                assert_never(event)
 
     # ------------------------------------------------------------ timers
 
@@ -771,7 +782,7 @@ class PrimaryMachine:
         self._handover = handover
         self._send_request(handover)
 
-    def _dispatch_handed_over(self, event: e.PrimaryEvent, handover: PendingHandover) -> None:
+    def _dispatch_handed_over(self, event: e.ProtectionEvent, handover: PendingHandover) -> None:
         """Ignore all that ends a session in other states. The secondary may have run the guest and replied to clients,
         so not even a fence allows this host to continue. INVALIDATE and END could destroy the only copy.
         """

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, assert_never
 
 from checkpointd.hypervisor.base import PAGE_SIZE, SuspendState
+from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.flow_control import FlowControl
 from checkpointd.primary.machine.scheduler import Scheduler, Trigger
 from checkpointd.primary.machine.suspend_retry import SuspendRetry
 
 if TYPE_CHECKING:
-    from checkpointd.primary.machine.events import ArenaOverflow, GuestSuspended, Staged, StageFailed, SuspendDelayed
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
 DISK_POLL_NS = 10_000_000  # delay before polling a disk resync again that has produced no data
@@ -138,6 +138,19 @@ class NextEpoch:
         self.scheduler.reconfigure(policy.interval, now)
         self.flow.reconfigure(policy, now)
 
+    def measured(self, event: e.Measurement, now: int) -> None:
+        match event:
+            case e.OutputWaiting(sent_ns):
+                self.scheduler.output_waits(sent_ns, now)
+            case e.CpuTimeUsed(engine_ns, vcpus_ns):
+                self.scheduler.charge(engine_ns, vcpus_ns)
+            case e.BacklogCounted(dirty, writes):
+                self.flow.counted(dirty, writes, now)
+            case e.OverheadChanged(neighbours):
+                self.scheduler.share_with(neighbours)
+            case _:
+                assert_never(event)
+
     def advance(self) -> None:
         """Start a new epoch. Numbers are never reused, so that a late message matches no later epoch."""
         self.number += 1
@@ -194,7 +207,7 @@ class NextEpoch:
             self.phase = CapturePhase.DRAIN
             self._not_before = now
 
-    def suspended(self, event: GuestSuspended, now: int, *, buffering: bool) -> None:
+    def suspended(self, event: e.GuestSuspended, now: int, *, buffering: bool) -> None:
         """Record that flow control has suspended the guest."""
         self.flow.counted(event.dirty, event.writes, now)
         self.flow.suspended(event.suspend_ns + self.suspend.finished(), now)
@@ -209,7 +222,7 @@ class NextEpoch:
         self.scheduler.early[Trigger.WINDOW_FULL] += self.flow.is_full
         self.scheduler.start(now)
 
-    def staged(self, event: Staged, now: int) -> None:
+    def staged(self, event: e.Staged, now: int) -> None:
         """Record a staged part, and choose the phase of the next one."""
         self._sync_waits, self._log_full = event.sync_waits, False
         self.is_failing = False
@@ -233,7 +246,7 @@ class NextEpoch:
             self.phase = CapturePhase.CHECKPOINT
             self.scheduler.precopied(now)
 
-    def _disks_staged(self, event: Staged, now: int) -> None:
+    def _disks_staged(self, event: e.Staged, now: int) -> None:
         if event.sync_waits or event.writes or event.to_copy < self._to_copy:
             self.stall.progressed(now)
         if not event.writes:
@@ -248,7 +261,7 @@ class NextEpoch:
             self.phase = self._after_disks
             self._not_before = now
 
-    def overflowed(self, event: ArenaOverflow, now: int, *, buffering: bool) -> None:
+    def overflowed(self, event: e.ArenaOverflow, now: int, *, buffering: bool) -> None:
         """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena."""
         self.stall.progressed(now)
         self.suspend.finished()
@@ -258,7 +271,7 @@ class NextEpoch:
             self.flow.catch_up()
         self.phase = CapturePhase.PRECOPY
 
-    def failed(self, event: StageFailed, now: int) -> None:
+    def failed(self, event: e.StageFailed, now: int) -> None:
         """Retry a failed capture after at least one interval."""
         self.is_failing = True
         self.scheduler.failed(now, event.pause_ns)
@@ -269,7 +282,7 @@ class NextEpoch:
             if self._log_full:  # the writer signals that only once
                 self._drain_log(now)
 
-    def suspend_delayed(self, event: SuspendDelayed, now: int, *, buffering: bool) -> None:
+    def suspend_delayed(self, event: e.SuspendDelayed, now: int, *, buffering: bool) -> None:
         """Schedule the retry. --stall-timeout does not apply until then: work in the guest must not end the engine."""
         self.scheduler.failed(now)
         if event.state is SuspendState.RUNNING and not self.is_flushing:  # frozen tasks add nothing to the backlog

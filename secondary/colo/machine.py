@@ -22,7 +22,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
+from typing import Final, assert_never
 
 from checkpointd.secondary.machine.states import MachineState
 from checkpointd.util.problem import Problem, sentence
@@ -221,6 +221,12 @@ class SecondaryVmMachine:
                 out = self._on_failed(text, ended=ended)
             case VmClosed():
                 self.phase = VmPhase.NONE
+            case ReplicaChanged():
+                pass  # _advance() reads the replica
+            case VmRequested() | RolledBack() | VmReady() | Diverged() | VmFailed():
+                pass  # repeated or obsolete: see their conditions above
+            case _:
+                assert_never(event)
         return out + self._advance()
 
     def _on_failed(self, text: str, *, ended: bool) -> list[VmInstruction]:

@@ -574,8 +574,7 @@ class GuestDriver:
             self._status_changed, self._monitors_due_ns = True, 0
         self._status_changed |= before not in READY_STATES
         instructions = machine.handle(event)
-        if not isinstance(event, ev.HeartbeatReceived):  # it would displace all other entries of the trace
-            self.trace.record(event, instructions, machine.state)
+        self.trace.record(event, instructions, machine.state, routine=type(event) is ev.HeartbeatReceived)
         for instruction in instructions:
             self._execute(instruction)
         # The reasons of `peer-lost` are the steps of the arbiter, which belong in the history too.
@@ -657,7 +656,7 @@ class GuestDriver:
             case ev.Alarm(problem, with_trace):
                 self._raise_alarm(problem)
                 if with_trace:
-                    events = "\n".join(self.trace.lines()[-EVENTS_LOGGED:])
+                    events = "\n".join(self.trace.lines(routine=False)[-EVENTS_LOGGED:])
                     log.error(
                         "%s: Include these last events in the bug report, with the output of `checkpointd "
                         "diagnose`:\n%s",

@@ -38,19 +38,15 @@ if TYPE_CHECKING:
 # ---------------------------------------------------------------- events
 
 
-class ReplicaEvent:
-    __slots__ = ()
-
-
 @dataclass(frozen=True, slots=True)
-class SessionEvent(ReplicaEvent):
+class SessionEvent:
     """An event that is ignored unless `session` is the current session."""
 
     session: int
 
 
 @dataclass(frozen=True, slots=True)
-class HelloReceived(ReplicaEvent):
+class HelloReceived:
     """An engine requests a new session, or resumes one."""
 
     session: int
@@ -109,12 +105,12 @@ class PartComplete(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class EpochAborted(ReplicaEvent):
+class EpochAborted:
     """The primary has abandoned an epoch for a higher one. No more parts of it may be acked."""
 
 
 @dataclass(frozen=True, slots=True)
-class CommitDone(ReplicaEvent):
+class CommitDone:
     epoch: int
     audited: int  # pages compared
     mismatches: tuple[int, ...]  # pfns of pages that differ from the primary's
@@ -122,7 +118,7 @@ class CommitDone(ReplicaEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class CommitFailed(ReplicaEvent):
+class CommitFailed:
     """A commit has failed, so the replica may be inconsistent. No known failure causes this."""
 
     epoch: int
@@ -137,7 +133,7 @@ class ProtocolFault(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class ReplicaDamaged(ReplicaEvent):
+class ReplicaDamaged:
     """The replica's image or volumes are damaged."""
 
     problem: Problem
@@ -200,14 +196,14 @@ class EndReceived(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class SwitchoverRequested(ReplicaEvent):
+class SwitchoverRequested:
     """The primary has sent SWITCHOVER_REQUEST, and this host has been checked since."""
 
     problem: Problem | None  # why this host could not start the guest now
 
 
 @dataclass(frozen=True, slots=True)
-class HandoverReceived(ReplicaEvent):
+class HandoverReceived:
     """The primary has paused the guest at `epoch`, and resumes it only if this host declines to start it."""
 
     term: int
@@ -217,7 +213,7 @@ class HandoverReceived(ReplicaEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class DisksFlushed(ReplicaEvent):
+class DisksFlushed:
     """The result of FlushDisks."""
 
     session: int
@@ -234,13 +230,13 @@ class EngineLostReceived(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class GuestStarted(ReplicaEvent):
+class GuestStarted:
     domid: int
     booted: bool = False  # from its disks, because the secondary VM has ended
 
 
 @dataclass(frozen=True, slots=True)
-class StartFailed(ReplicaEvent):
+class StartFailed:
     text: str
     now_ns: int
     # The secondary VM has ended, its disk overlay is merged, and the replica is closed. No retry can succeed.
@@ -248,7 +244,7 @@ class StartFailed(ReplicaEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class GuestPolled(ReplicaEvent):
+class GuestPolled:
     """Whether the promoted guest still runs on this host."""
 
     running: bool
@@ -257,26 +253,26 @@ class GuestPolled(ReplicaEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class BootPermitted(ReplicaEvent):
+class BootPermitted:
     """A start gate is about to get the reply that there is no replica."""
 
     sender: Sender
 
 
 @dataclass(frozen=True, slots=True)
-class EvictionRequested(ReplicaEvent):
+class EvictionRequested:
     """An operator discards this host's copy of the guest, or starts the guest from its disks."""
 
     reason: str
 
 
 @dataclass(frozen=True, slots=True)
-class OverrideRequested(ReplicaEvent):
+class OverrideRequested:
     """An operator confirms that the old guest has stopped, and accepts the replica's defects (`failover --force`)."""
 
 
 @dataclass(frozen=True, slots=True)
-class ExitRequested(ReplicaEvent):
+class ExitRequested:
     """The process is waiting to exit. Sent at every tick from then on."""
 
     now_ns: int
@@ -284,7 +280,7 @@ class ExitRequested(ReplicaEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class FitnessChanged(ReplicaEvent):
+class FitnessChanged:
     """The evidence about either host has changed, or has become too old."""
 
     own: Fitness
@@ -292,7 +288,7 @@ class FitnessChanged(ReplicaEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class HelloDuringExit(ReplicaEvent):
+class HelloDuringExit:
     """A HELLO has arrived, and is left for the next process to answer."""
 
 
@@ -309,14 +305,22 @@ class OutputMatched(SessionEvent):
 
 
 @dataclass(frozen=True, slots=True)
-class SecondaryVmEnded(ReplicaEvent):
+class SecondaryVmEnded:
     """The secondary VM can no longer be promoted, and its disk overlay has not been merged."""
 
     text: str
     has_disks: bool = False  # that overlay is retained, so the guest can boot with every confirmed write
 
 
-SecondaryEvent = ReplicaEvent | DriverEvent | RecordStored | RecordFailed
+# The frequent ones first, because isinstance() tests them in order.
+SecondaryEvent = (
+    PartComplete | CommitDone | MessageReceived | HeartbeatReceived | DriverEvent | SessionOpened | QueryReceived
+    | ProtocolFault | DisksUnusable | ContextRejected | MemoryUnavailable | StorageStalled | OutOfSpace
+    | InvalidateReceived | EndReceived | EngineLostReceived | OutputMatched | HelloReceived | EpochAborted
+    | CommitFailed | ReplicaDamaged | SwitchoverRequested | HandoverReceived | DisksFlushed | GuestStarted | StartFailed
+    | GuestPolled | BootPermitted | EvictionRequested | OverrideRequested | ExitRequested | FitnessChanged
+    | HelloDuringExit | SecondaryVmEnded | RecordStored | RecordFailed
+)  # fmt: skip
 
 
 # ---------------------------------------------------------------- instructions

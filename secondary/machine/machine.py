@@ -33,6 +33,7 @@ stored, and otherwise in `failover-interrupted`. invariants.py lists what each s
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import assert_never
 
 from checkpointd.daemon.states import CLAIMS, SecondaryState
 from checkpointd.ha.failover_log import interrupted
@@ -225,6 +226,14 @@ class SecondaryMachine(MachineState):
                 self.fitness, self.peer_fitness = own, peer
             case ev.HelloDuringExit():
                 self.exit.primary_reconnected = True
+            case ev.CommitFailed() | ev.RecordStored() | ev.RecordFailed() | ev.StartFailed() | ev.GuestStarted():
+                pass  # the result of an obsolete instruction
+            case ev.SecondaryVmEnded() | ev.ProtocolFault() | ev.GuestPolled():
+                pass  # obsolete: see their conditions above
+            case ev.OverrideRequested() | ev.EvictionRequested():
+                pass  # not allowed in this state
+            case _:
+                assert_never(event)
 
     # ------------------------------------------------------------ primitives
 

@@ -16,7 +16,7 @@ def contact_event(message: messages.Message, session: int, now_ns: int) -> ev.Me
     return ev.EngineLostReceived(session, running, f"the guest is {message.guest}; {message.detail}", now_ns)
 
 
-def to_event(message: messages.Message, session: int) -> ev.SessionEvent | None:
+def to_event(message: messages.Message, session: int) -> ev.SecondaryEvent | None:
     """Return the event that follows MessageReceived, if the message has one."""
     match message:
         case messages.Heartbeat():

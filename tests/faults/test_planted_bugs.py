@@ -15,7 +15,7 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.primary.machine import PrimaryMachine, hot_set
-from checkpointd.primary.machine.events import Checkpoint, ClearDirty, PrimaryEvent, SendFailed, Staged, StageFailed
+from checkpointd.primary.machine.events import Checkpoint, ClearDirty, ProtectionEvent, SendFailed, Staged, StageFailed
 from checkpointd.primary.machine.inflight import InFlightParts
 from checkpointd.primary.memory.capture import CACHE_AUDIT_SHARE, Frame
 from checkpointd.primary.memory.dirty import DirtySet
@@ -115,7 +115,7 @@ def test_stale_cache_after_a_failed_epoch_is_detected(
     guest, secondary, engine = pair.protected(workload, audit_pages=0, interval=10 * MS)
     memory, checkpointer, session = engine.service._memory, engine.service._checkpointer, engine.service._peer.session
 
-    def fail_once(arena: int, *_: object) -> PrimaryEvent:
+    def fail_once(arena: int, *_: object) -> ProtectionEvent:
         del checkpointer._take_writes
         with monkeypatch.context() as patch:
             if planted:
@@ -327,7 +327,7 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
 
     understand = PrimaryMachine._dispatch
 
-    def landed(self: PrimaryMachine, event: PrimaryEvent) -> None:
+    def landed(self: PrimaryMachine, event: ProtectionEvent) -> None:
         if not isinstance(event, SendFailed):
             understand(self, event)
             return
@@ -434,7 +434,7 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
     if planted:
         pause = engine.service._checkpointer.checkpoint
 
-        def leaking(step: Checkpoint) -> PrimaryEvent:
+        def leaking(step: Checkpoint) -> ProtectionEvent:
             staged = pause(step)
             if isinstance(staged, Staged) and staged.closed is not None:
                 engine.domain.output.release(staged.closed)

@@ -6,6 +6,8 @@ stale replicas: the owner's output stays blocked for as long as a replica of its
 
 from __future__ import annotations
 
+from typing import assert_never
+
 from checkpointd.daemon.states import CLAIMABLE, CLAIMS, SecondaryState
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby import arbiter as a
@@ -52,6 +54,14 @@ class ClusterStandbyArbiter:
             case a.ClaimRequested(term) if state is SecondaryState.PEER_LOST:
                 if term == standby.record.term and not standby.defect:
                     return self._claim(standby)
+            case a.Tick() | a.ClaimRequested():
+                pass  # their conditions above do not hold
+            case a.ProbeDone() | a.FenceDone() | a.ContactDuringHold() | a.ReplicaDropped() | a.ReplicaSuspect():
+                pass  # a cluster has no fence to start or to cancel
+            case a.SessionStarted() | a.EpochCommitted() | a.EngineAlive() | a.SwitchoverFailed():
+                pass  # the agent decides by the status and the record in etcd
+            case _:
+                assert_never(event)
         return []
 
     def advance(self, standby: Standby) -> list[Command]:

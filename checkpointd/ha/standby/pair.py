@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from fractions import Fraction
+from typing import assert_never
 
 from checkpointd.daemon.states import CLAIMABLE, CLAIMS, SecondaryState
 from checkpointd.ha.failover_log import PROOF_KEPT
@@ -103,6 +104,12 @@ class PairStandbyArbiter:
             case a.SwitchoverFailed(term, epoch) if self._cancelled_term != standby.record.term:
                 self._cancelled_term = standby.record.term
                 return [CancelPromotion(term, epoch)]
+            case a.ProbeDone() | a.FenceDone() | a.ContactDuringHold() | a.ReplicaSuspect() | a.SwitchoverFailed():
+                pass  # their conditions above do not hold
+            case a.RecordLoaded() | a.ClaimRequested():
+                pass  # a pair has no agent that changes the record or orders a claim
+            case _:
+                assert_never(event)
         return []
 
     def advance(self, standby: Standby) -> list[Command]:

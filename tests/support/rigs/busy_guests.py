@@ -104,7 +104,7 @@ class Guest:
         if self._request is not None:
             self._replies.append((self._open, self._request, end))
             self._request = None
-            self.machine.scheduler.output_waits(end, end)
+            self.machine.handle(e.OutputWaiting(end), end)
             if not self.machine.output.buffering:
                 self._release(NEVER, end)
 
@@ -113,8 +113,7 @@ class Guest:
         if self._result:
             (_, event), self._result = self._result, None
         elif now >= self.machine.flow.count_at:
-            self.machine.flow.counted(self._pages, int(self._writes), now)
-            return
+            event = e.BacklogCounted(self._pages, int(self._writes))
         elif self.inbox and self.inbox[0][0] <= now and now < self._ticked + TICK:
             _, event = self.inbox.pop(0)
         else:

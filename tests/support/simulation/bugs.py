@@ -55,7 +55,7 @@ def release_output_when_the_secondary_times_out(patch: pytest.MonkeyPatch) -> No
 def release_output_before_the_ack(patch: pytest.MonkeyPatch) -> None:
     original = PrimaryMachine._dispatch
 
-    def dispatch(self: PrimaryMachine, event: e.PrimaryEvent) -> None:
+    def dispatch(self: PrimaryMachine, event: e.ProtectionEvent) -> None:
         if isinstance(event, e.Sent) and (head := self._in_flight.head) and head.closed:
             self._emit(e.ReleaseOutput(head.closed))
         original(self, event)

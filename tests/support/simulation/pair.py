@@ -55,8 +55,7 @@ class Pair(World):
             case ["on-peer-loss", "block" | "fence" as policy]:
                 self.fence_delay_ns = FENCE_DELAY_NS if policy == "fence" else None
                 for each in self.hosts:
-                    if each.engine:
-                        each.engine.arbiter.set_fence_delay(self.fence_delay_ns)
+                    each.request(e.FenceDelayChanged(self.fence_delay_ns))
             case ["reload", name]:
                 for each in self.hosts:
                     if each.engine:

@@ -145,7 +145,7 @@ class Engine(Process):
         if self.domain.damaged:
             self.handle(e.VolumeFailed(FAULT))
         if self.domain.buffer:
-            self.machine.scheduler.output_waits(self.loop.now - waiting_ns, self.loop.now)
+            self._step(e.OutputWaiting(self.loop.now - waiting_ns))
         self._poll_suspend()
         self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
 

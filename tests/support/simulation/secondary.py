@@ -254,7 +254,7 @@ class Secondary(Process):
 
     # ------------------------------------------------------------ the replica, as in secondary/guest/worker.py
 
-    def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SessionEvent:
+    def _open_disks(self, peer: Peer, hello: m.Hello) -> ev.SecondaryEvent:
         host, probe, source = (
             self.host,
             self.host.probe,

@@ -14,7 +14,7 @@ import pytest
 
 from checkpointd.cli import main
 from checkpointd.daemon import history
-from checkpointd.daemon.crash_report import EVENTS_KEPT, CrashReport, EventTrace
+from checkpointd.daemon.crash_report import EVENTS_KEPT, ROUTINE_EVENTS_KEPT, CrashReport, EventTrace
 from checkpointd.daemon.history import HistoryWriter, StateChange
 from checkpointd.util.errors import HypervisorError
 
@@ -121,7 +121,7 @@ def test_crash_report_contains_recent_events(tmp_path: Path) -> None:
     trail = EventTrace()
     for number in range(3 * EVENTS_KEPT):
         trail.record(f"event {number}", [f"step {number}"] if number % 2 else [], "syncing")
-    assert len(trail.lines()) == EVENTS_KEPT
+    assert len(trail.lines(routine=False)) == EVENTS_KEPT
     path = tmp_path / "failure.txt"
     with pytest.raises(ZeroDivisionError), CrashReport(path, lambda: {"state": "syncing"}, lambda: {"shop": trail}):
         _ = 1 // 0
@@ -129,6 +129,17 @@ def test_crash_report_contains_recent_events(tmp_path: Path) -> None:
     for part in ("ZeroDivisionError", '"state": "syncing"', "last events of shop", f"step {3 * EVENTS_KEPT - 1}"):
         assert part in text
     assert "event 0'" not in text
+
+
+def test_trace_keeps_the_last_routine_events_of_each_type_in_order() -> None:
+    trace = EventTrace()
+    trace.record("hello", [], "syncing")
+    trace.record(0.5, [], "syncing")
+    for tick in range(EVENTS_KEPT):
+        trace.record(tick, [], "syncing")
+    trace.record("ack", [], "protected")
+    ticks = map(str, range(EVENTS_KEPT)[-ROUTINE_EVENTS_KEPT:])
+    assert [line.split()[-1] for line in trace.lines()] == ["'hello'", "0.5", *ticks, "'ack'"]
 
 
 def test_crash_report_skips_expected_errors_and_never_masks_one(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from checkpointd.primary.machine.events import CheckpointRequested
+from checkpointd.primary.machine.events import CheckpointRequested, CpuTimeUsed, OutputWaiting
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.primary.scheduler_driver import SchedulerDriver
 from checkpointd.util.clock import Clock
@@ -22,22 +22,24 @@ NOW, QUIET_NS = 1000, 30
 
 @contextmanager
 def started(run_dir: Path, output: int, disks: int) -> Iterator[tuple[EventQueue[object], Mock]]:
-    """Yield the queue and the scheduler of a driver that watches these descriptors."""
-    scheduler = Mock(next_start=0, spent_ns=0)
+    """Yield the queue and the `report` callback of a driver that watches these descriptors."""
+    scheduler, report = Mock(next_start=0, spent_ns=0), Mock()
     domain = Mock(output=Mock(fileno=lambda: output, quiet_ns=lambda: QUIET_NS), disks=Mock(fileno=lambda: disks))
     with (
         closing(EventQueue[object]()) as events,
-        closing(SchedulerDriver(Mock(scheduler=scheduler), domain, run_dir, events, Clock(lambda: NOW))) as driver,
+        closing(
+            SchedulerDriver(Mock(scheduler=scheduler), report, domain, run_dir, events, Clock(lambda: NOW))
+        ) as driver,
     ):
         driver.start()
-        yield events, scheduler
+        yield events, report
 
 
 def test_each_signal_is_reported_once(tmp_path: Path) -> None:
     with (
         closing(Wake()) as output,
         closing(Wake()) as disks,
-        started(tmp_path, output.fd, disks.fd) as (events, scheduler),
+        started(tmp_path, output.fd, disks.fd) as (events, report),
     ):
         output.set()
         assert not events.wait(0)
@@ -45,7 +47,7 @@ def test_each_signal_is_reported_once(tmp_path: Path) -> None:
         assert events.wait(0)
         assert events.pop() == CheckpointRequested(Trigger.DISKS_FULL)
         assert not events.wait(0)
-    scheduler.output_waits.assert_called_once_with(NOW - QUIET_NS, NOW)
+    report.assert_called_once_with(OutputWaiting(NOW - QUIET_NS), NOW)
 
 
 def test_descriptor_at_end_of_file_raises(tmp_path: Path) -> None:
@@ -60,14 +62,16 @@ def test_descriptor_at_end_of_file_raises(tmp_path: Path) -> None:
 
 def test_cpu_time_within_a_pause_is_not_charged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a guest that is idle for a fifth of the time counts as saturated."""
-    scheduler, used_ns = Mock(spent_ns=0), 0
+    scheduler, report, used_ns = Mock(spent_ns=0), Mock(), 0
     domain = Mock(vcpu_times_ns=lambda: [2 * used_ns, 0])
     monkeypatch.setattr("time.process_time_ns", lambda: used_ns)
-    with closing(SchedulerDriver(Mock(scheduler=scheduler), domain, tmp_path, Mock(), Clock(lambda: NOW))) as driver:
+    with closing(
+        SchedulerDriver(Mock(scheduler=scheduler), report, domain, tmp_path, Mock(), Clock(lambda: NOW))
+    ) as driver:
         driver.start()
         for run_ns in (3, 5):
             used_ns += run_ns
             driver.before_pause()
             used_ns += 100
             driver.after_pause()
-            scheduler.charge.assert_called_with(run_ns, [2 * run_ns, 0])
+            report.assert_called_with(CpuTimeUsed(run_ns, [2 * run_ns, 0]), NOW)

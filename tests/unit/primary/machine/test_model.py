@@ -296,7 +296,7 @@ class Driver(RuleBasedStateMachine):
     @rule()
     def backlog_is_counted(self) -> None:
         if self.machine.flow.count_at != NEVER:
-            self.machine.flow.counted(len(self.pending | self.log), 0, self.now)
+            self.machine.handle(e.BacklogCounted(len(self.pending | self.log), 0), self.now)
 
     @precondition(lambda self: self.has_disks)
     @rule()

@@ -41,7 +41,7 @@ class Engine:
                 self._state = state
                 self._handle(e.SuspendDelayed(state))
             if self._clients:
-                self.machine.scheduler.output_waits(self.now - POLL, self.now)
+                self.machine.handle(e.OutputWaiting(self.now - POLL), self.now)
             self._handle(e.Tick(self.now, waiting_ns=(self.now - self.checkpoints[-1]) * self._clients))
 
     def _handle(self, event: e.PrimaryEvent) -> None:
@@ -169,7 +169,7 @@ def run_times(stalls_ms: list[int], interval: IntervalPolicy) -> list[int]:
         staged = e.Staged(step.arena, 1, closed=closed, pause_ns=pause_ns)
         for event in (staged, e.Sent(step.epoch, 0), e.Acked(step.epoch, 0)):
             machine.handle(event, now)
-        machine.scheduler.output_waits(now, now)
+        machine.handle(e.OutputWaiting(now), now)
         run_ns.append((machine.deadline() or 0) - now)
         now += run_ns[-1]
     return run_ns
