@@ -443,8 +443,8 @@ class Hypervisor(Protocol):
         """Attach this process to a guest as its engine. Raises NoSuchDomainError, DomainBusyError (another engine is
         attached), HypervisorError.
 
-        `output_limit`: size of the output buffer in bytes. With None, this engine does not change the guest's output
-        buffering. The embedded backend buffers output in the guest's host, and ignores the limit.
+        `output_limit`: size of the output buffer in bytes. With None, this engine neither buffers output nor replicates
+        disks, but accepts the same disks. The embedded backend does both in the guest's host, and ignores the limit.
         """
         ...
 

@@ -106,7 +106,7 @@ class XenDomain:
         self._output_limit = output_limit
         self._network: GuestNetwork | None = None  # None: this engine does not buffer the guest's output
         self._untouched = NullOutput()
-        self._disks: MirroredDisks | None = None  # None: no replicated disks, or the guest is only saved
+        self._disks: MirroredDisks | None = None  # None: no replicated disks, or the guest is only saved or sampled
         self._ended: EndReason | None = None  # the first reason found: a rebooting domain is soon destroyed
         self._ended_lock = threading.Lock()  # the monitor thread also calls ended()
         self._problem: Problem | None = None

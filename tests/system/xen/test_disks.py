@@ -88,6 +88,17 @@ def test_vif_hook_refuses_a_guest_that_another_host_owns(rig: Rig, script: str) 
     assert not rig.state(rig.b, guest.name)
 
 
+def test_estimate_accepts_a_replicated_disk_and_the_guest_keeps_writing(rig: Rig) -> None:
+    rig.make_volumes()
+    rig.secondary()
+    running = rig.create(STORED)
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
+    command = f"checkpointd check {STORED.name} --secondary {rig.b.address} --estimate"
+    output = rig.a.ssh(command, timeout=PROTECT_LIMIT).out
+    assert "A reply waits for about" in output, output
+    wait_disk_io(running.console, time.monotonic(), PROTECT_LIMIT)
+
+
 def test_second_domain_of_a_guest_is_refused_and_its_reboot_is_not(rig: Rig) -> None:
     running, primary = protect(rig)
     created = rig.a.ssh(f"""xl create -q {rig.configure(running.guest, rig.a)} 'name="copy"'""", check=False)

@@ -146,8 +146,8 @@ def _read(store: StoreReader, domid: int, kind: str, ident: str) -> Device:
 
 
 def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: InterfaceProblems | None) -> DeviceCheck:
-    """Check whether the devices allow protection. `obstacles` is None if the guest is only saved: its output is then
-    not buffered, and no disk is replicated.
+    """Check whether the devices allow protection. `obstacles` is None if the guest's output will not be buffered. The
+    result for any other device depends only on its configuration, and so is the same for every command.
     """
     refused: list[Problem] = []
     unprotected: list[Problem] = []
@@ -166,14 +166,13 @@ def check_devices(devices: Iterable[Device], allow: UnsafeOptions, obstacles: In
 def _problems(device: Device, obstacles: InterfaceProblems | None) -> Iterator[Problem]:
     """Yield each problem of this device, including those that an unsafe option allows."""
     if device.kind == DISK:
-        if device.writable and not (device.ours and obstacles is not None):
-            # A disk with checkpointd's script gets here only when the guest is saved.
-            first = "Make" if device.ours else f"{_replication_hint(device)} Alternatively, make"
+        if device.writable and not device.ours:
             yield Problem(
                 "disk-not-replicated",
                 f"Disk {device} is writable but not replicated. After a failover, its file systems and databases may "
                 "be lost at the next boot.",
-                f"{first} the disk read-only, or accept the risk with --unsafe-disk.",
+                f"{_replication_hint(device)} Alternatively, make the disk read-only, or accept the risk with "
+                "--unsafe-disk.",
             )
         if device.dropped:
             yield Problem(

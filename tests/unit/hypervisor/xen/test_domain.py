@@ -233,6 +233,19 @@ def plug(dom0: Dom0, kind: str = "vbd", ident: str = "51712") -> None:
     dom0.put(f"{entry}/frontend", front.replace("51712", ident))
 
 
+def test_attach_without_replication_accepts_the_disks_that_check_accepts(
+    dom0: Dom0, attach: Callable[..., Attached]
+) -> None:
+    """`check --estimate` attaches in this way."""
+    plug(dom0)
+    dom0.put(f"{BACKEND}/mode", "w")
+    with pytest.raises(UnsupportedGuestError, match=r"not replicated.*script=block-checkpointd"):
+        attach()
+    dom0.put(f"{BACKEND}/script", "/etc/xen/scripts/block-checkpointd")
+    domain = attach().domain
+    assert (domain.unsafe, domain.disks) == ([], None)
+
+
 def reported(attached: Attached) -> Problem | None:
     """Wait for the domain's descriptor to become readable, and return its problem."""
     assert select.select([attached.domain.fileno()], [], [], TIMEOUT)[0], "no event"

@@ -135,10 +135,9 @@ def replicated_disk(mode: str = "w") -> dict[str, str]:
     return {**disk(mode), f"{BACKEND}/vbd/4/51712/script": "/etc/xen/scripts/block-checkpointd"}
 
 
-def test_replicated_disk_is_accepted_except_for_save() -> None:
+def test_replicated_disk_is_accepted_with_and_without_buffering() -> None:
     assert require_supported(found(replicated_disk()), NOTHING, {}) == []
-    with pytest.raises(HypervisorError, match=r"not replicated.*\. Make the disk read-only, or accept"):
-        require_supported(found(replicated_disk()), NOTHING, None)
+    assert require_supported(found(replicated_disk()), NOTHING, None) == []
 
 
 COPY = "Shut down the guest, and copy the disk's contents to a local volume or raw file VOLUME. "
