@@ -16,11 +16,18 @@ from tests.support.simulation.schedules import explore
 
 SCHEDULES = 1000  # at most; the rarest bug shows in about one of 200
 STALE = "two copies|lost write|output commit"
+# Seeds that have shown the rarer bugs. They only save time: if one no longer does, the search continues.
+FIRST_SEEDS: dict[object, int] = {
+    bugs.boot_without_querying_the_peer: 132,
+    bugs.forget_claim_at_restart: 125,
+    bugs.claim_without_standby_and_term: 86,
+    bugs.throttle_without_a_timeout: 44,
+}
 
 
-def search(mode: str, check: str) -> None:
+def search(mode: str, check: str, first_seed: int = 0) -> None:
     """Raise the first violation of this check, a regular expression. A bug may also violate others."""
-    for seed in range(SCHEDULES):
+    for seed in range(first_seed, first_seed + SCHEDULES):
         try:
             explore(mode, seed)
         except ViolationError as violation:
@@ -45,6 +52,10 @@ def search(mode: str, check: str) -> None:
         ("cluster", bugs.claim_without_standby_and_term, STALE),
         ("cluster", bugs.cas_before_the_disk_sync, STALE),
         ("cluster", bugs.take_back_after_a_timeout, STALE),
+        ("pair", bugs.throttle_without_a_timeout, "left suspended"),
+        ("cluster", bugs.exit_without_ending_the_throttle, "left suspended"),
+        ("pair", bugs.resume_a_throttled_guest_after_its_last_epoch, "suspension"),
+        ("cluster", bugs.take_two_checkpoints_in_one_suspension, "suspension"),
     ],
 )
 def test_planted_bug_is_found_by_random_schedules(
@@ -52,7 +63,7 @@ def test_planted_bug_is_found_by_random_schedules(
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(ViolationError):
-        search(mode, check)
+        search(mode, check, FIRST_SEEDS.get(plant, 0))
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
@@ -22,6 +23,19 @@ EXPECTED = {
     "stopped": ("owner b, standby a (stop)", "standby c (stop)", "start refused (guest-stopped)"),
     "cluster": tuple(f"({cause})" for cause in Cause if cause not in (Cause.PROTECT, Cause.FORCED)),
 }
+# What must happen to a throttled guest before it next runs. These are regular expressions; \1 is its host.
+WHILE_THROTTLED = (
+    r"guest resumes from the replica",  # a failover
+    r"\1: guest suspended",  # the last epoch of a switchover
+    r"uplink \1 down",  # the cause of a yield
+    r"\1: engine disconnected",
+    r"\1: part 1 of an oversized epoch",
+    r"kill \1 engine",
+    r"kill (?!\1)\w secondary",
+    r"power-off \1",
+    r"power-off (?!\1)",
+)
+THROTTLED = r"(\w): guest throttled\n(?:(?!.*: guest ).*\n)*?.*"
 
 
 @pytest.mark.parametrize(
@@ -29,11 +43,13 @@ EXPECTED = {
 )
 def test_random_faults_violate_nothing_and_end_protected(mode: str, schedules: int) -> None:
     """Any change of the product changes which seeds reach a rare event, so further ones run while one is missing."""
-    missing = list(EXPECTED[mode])
+    missing = [re.escape(event) for event in EXPECTED[mode]]
+    if mode in MODES:
+        missing += [THROTTLED + event for event in WHILE_THROTTLED]
     for seed in range(4 * schedules):
         if seed < schedules or missing:
             trace = explore(mode, seed).format_trace()
-            missing = [event for event in missing if event not in trace]
+            missing = [event for event in missing if not re.search(event, trace)]
     assert missing == []
 
 

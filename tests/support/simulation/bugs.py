@@ -18,8 +18,9 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.standby.cluster import ClusterStandbyArbiter
 from checkpointd.ha.standby.pair import PairStandbyArbiter
 from checkpointd.ha.term import Cause
-from checkpointd.primary.machine import PrimaryMachine
+from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.flow_control import FlowControl
 from checkpointd.primary.machine.invalidation import PendingShutdown
 from checkpointd.primary.machine.switchover import Switchover
 from checkpointd.primary.machine.yield_policy import YieldPolicy
@@ -95,6 +96,37 @@ def take_the_guest_back_without_a_reply(patch: pytest.MonkeyPatch) -> None:
 
 def boot_without_querying_the_peer(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(start_rules, "must_query_peer", lambda *_: False)
+
+
+# -------------------------------------------------------------------- with a busy guest
+
+
+def throttle_without_a_timeout(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(FlowControl, "check_progress", lambda *_, **__: None)
+
+
+def exit_without_ending_the_throttle(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._resume_if_due
+    patch.setattr(
+        PrimaryMachine, "_resume_if_due", lambda self: None if self.state is PrimaryState.STOPPED else original(self)
+    )
+
+
+def resume_a_throttled_guest_after_its_last_epoch(patch: pytest.MonkeyPatch) -> None:
+    original = PrimaryMachine._resume_if_due
+
+    def resume_if_due(self: PrimaryMachine) -> None:
+        was_throttled = self.flow.is_suspended
+        original(self)
+        if was_throttled and not self.flow.is_suspended:
+            self._out.insert(0, e.ResumeGuest())
+
+    patch.setattr(PrimaryMachine, "_resume_if_due", resume_if_due)
+
+
+def take_two_checkpoints_in_one_suspension(patch: pytest.MonkeyPatch) -> None:
+    original = FlowControl.checkpoint_at
+    patch.setattr(FlowControl, "checkpoint_at", lambda self, scheduled: min(scheduled, original(self, scheduled)))
 
 
 # -------------------------------------------------------------------- found by a scenario

@@ -385,9 +385,11 @@ class ClusterHost(Host):
                 if engine:
                     engine.reload(options)
             case a.StopEngine():
-                if engine:
+                if engine and engine.is_frozen:  # it is killed
                     self.frozen.discard("engine")
                     engine.detach()
+                elif engine:
+                    engine.handle(e.DetachRequested())
             case a.StartSwitchover():
                 if engine:
                     engine.call(lambda: engine.handle(e.SwitchoverRequested()))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.status import GuestStatus
@@ -20,6 +20,7 @@ from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity, id
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import OK, UNKNOWN, Evidence, Fitness
 from checkpointd.util.problem import Problem
+from tests.support.simulation.dirty_log import IDLE, DirtyLog
 from tests.support.simulation.event_loop import SECOND, TICK, Process, require
 from tests.support.simulation.freezer import Freezer
 from tests.support.simulation.oracles import Data
@@ -37,19 +38,28 @@ FAILED = Evidence.of(FAULT)
 HANG_NS = 15 * SECOND  # until hung storage counts as failed
 
 
+class BufferedReply(NamedTuple):
+    output_epoch: int
+    sent_ns: int
+    data: Data
+
+
 @dataclass(eq=False)
 class Domain:
     info: DomainInfo
     memory: Data
-    suspended: bool = False  # for the last epoch of a switchover
+    suspended: bool = False  # by the throttle, or for the last epoch of a switchover
+    request_waits: bool = False  # a client's write has arrived during the suspension
+    pending_end: EndReason | None = None  # a shutdown that has become due during the suspension
     held: bool = False  # paused, which outlasts the engine
     handover: StoredHandover | None = None  # in the run directory
     damaged: bool = False  # the guest has received an I/O error
     buffering: bool = False
-    buffer: list[tuple[int, Data]] = field(default_factory=list)  # replies, with the number of their output epoch
+    buffer: list[BufferedReply] = field(default_factory=list)
     output_epoch: int = 1
     end: EndReason | None = None
     freezer: Freezer = field(default_factory=Freezer)
+    dirty_log: DirtyLog = field(default_factory=DirtyLog)
 
     @property
     def runs(self) -> bool:
@@ -257,15 +267,38 @@ class Host(ABC):
         require(self.domain is None, f"two copies: {self} has two domains")
         self.world.oracles.on_run(self, memory)
         self.domain = Domain(info, memory or ())
+        self.apply_load()
+
+    def apply_load(self) -> None:
+        """Call this whenever the load has changed, or the guest has stopped or started."""
+        if domain := self.domain:
+            domain.dirty_log.set_load(self.world.load if domain.runs else IDLE, self.world.now)
+
+    def suspend(self, domain: Domain) -> None:
+        domain.suspended = True
+        self.world.oracles.on_progress(self)
+        self.apply_load()
+
+    def resume(self, domain: Domain) -> None:
+        if domain.suspended:
+            domain.suspended = False
+            self.world.log(f"{self}: guest resumed")
+            self.apply_load()
+            if domain.request_waits and "guest" not in self.frozen:
+                self._serve()
+            if reason := domain.pending_end:
+                self.world.after(0, lambda: self.domain is domain and self.end_guest(reason))
 
     def pause(self, domain: Domain) -> None:
         if not (domain.held or domain.end):
             domain.held, domain.suspended = True, False
+            self.apply_load()
             self.world.publish(f"{self}: guest paused")
 
     def unpause(self, domain: Domain) -> None:
         if domain.held:
             domain.held = False
+            self.apply_load()
             self.world.publish(f"{self}: guest unpaused")
             self.world.oracles.on_run(self, domain.memory)
 
@@ -282,7 +315,9 @@ class Host(ABC):
             self.world.publish(f"{self}: guest migrated")
 
     def end_guest(self, reason: EndReason) -> bool:
-        """Shut the guest down from inside, and return whether it was running."""
+        """Shut the guest down from inside, and return whether it was running. A suspended one does so once it runs."""
+        if self.domain and self.domain.suspended:
+            self.domain.pending_end = reason
         if not (self.domain and self.domain.runs):
             return False
         self.domain.end, self.domain, self.rebooting = reason, None, reason is EndReason.REBOOT
@@ -292,17 +327,19 @@ class Host(ABC):
     def _serve(self) -> None:
         """Execute a client's write if the guest runs. The guest syncs its disk before it replies."""
         domain = self.domain
+        if domain:
+            domain.request_waits = domain.suspended
         if domain and domain.runs and self.storage == "fails":
             domain.damaged = True
         elif domain and domain.runs and self.uplink and self.storage == "works":
             self.disk = domain.memory = (*domain.memory, next(self.world.numbers))
-            domain.buffer.append((domain.output_epoch, domain.memory))
+            domain.buffer.append(BufferedReply(domain.output_epoch, self.world.now, domain.memory))
             if not domain.buffering:
                 self.release(domain, domain.output_epoch)
 
     def release(self, domain: Domain, epoch: int) -> None:
-        while domain.buffer and domain.buffer[0][0] <= epoch:
-            self.world.oracles.on_reply(self, domain.buffer.pop(0)[1])
+        while domain.buffer and domain.buffer[0].output_epoch <= epoch:
+            self.world.oracles.on_reply(self, domain.buffer.pop(0).data)
 
     def unblock(self, domain: Domain) -> None:
         domain.buffering = False

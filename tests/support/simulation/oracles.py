@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from tests.support.simulation.world import World
 
 OUTAGE_NS = 2 * SECOND  # without a reply; a switchover or a reconnect takes less
+# Without an ack: --ack-timeout, after the transfer of a full arena, and a tick each for the engine and for this check.
+SUSPENSION_NS = round(6.5 * SECOND)
 
 Data: TypeAlias = tuple[int, ...]  # the guest's state: the numbers of all writes that it has executed
 
@@ -34,11 +36,22 @@ class Oracles:
         self._server: Host | None = None  # sent the last new reply
         self._term = 0  # on that host's stable storage at the time
         self._replied_ns: int | None = None  # None: an outage has been published
+        self._progress_ns: dict[Host, int] = {}  # see on_progress()
 
     def tick(self) -> None:
+        for host in self._world.hosts:
+            if host.engine and host.engine.is_frozen:  # the supervisor's kill of a hung engine is not simulated
+                self.on_progress(host)
+            elif host.domain and host.domain.suspended:
+                waited_ns = self._world.now - self._progress_ns[host]
+                require(waited_ns <= SUSPENSION_NS, f"left suspended: the guest on {host} waits without an ack")
         if self._replied_ns is not None and self._world.now - self._replied_ns > OUTAGE_NS:
             self._replied_ns = None
             self._world.publish("client: no replies")
+
+    def on_progress(self, host: Host) -> None:
+        """Restart the time limit of a suspension, because it begins or a part is acknowledged."""
+        self._progress_ns[host] = self._world.now
 
     def on_run(self, host: Host, memory: Data | None) -> None:
         """Check a domain that starts or is unpaused. `memory` None: its copy is blank or partly overwritten."""

@@ -16,7 +16,7 @@ from checkpointd.hypervisor.base import SuspendState
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState, translation
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
-from checkpointd.primary.machine.scheduler import Fixed, OutputDriven
+from checkpointd.primary.machine.scheduler import NEVER, Fixed, OutputDriven
 from checkpointd.primary.send.sender import LATE_ACK_NS
 from checkpointd.primary.status import not_ready
 from checkpointd.util.errors import StateError
@@ -25,21 +25,29 @@ from checkpointd.util.problem import Problem
 from checkpointd.wire import messages as m
 from checkpointd.wire.server import Peer
 from checkpointd.wire.session import HELLO_RETRY_NS, REPLY_TIMEOUT_NS
-from tests.support.rigs.primary_machine import BASE
+from tests.support.rigs.primary_machine import BASE, MS
 from tests.support.simulation.colo import ColoMode
-from tests.support.simulation.event_loop import SECOND, TICK, Process
+from tests.support.simulation.dirty_log import ARENA_PAGES, IDLE, LINK_RATE, RAM_PAGES
+from tests.support.simulation.event_loop import SECOND, TICK, Process, require
 from tests.support.simulation.host import FAULT, UUID, Host
 from tests.support.simulation.oracles import Data
 from tests.support.simulation.secondary import Epoch, Secondary
 
 # An epoch is due at each tick.
-POLICY = replace(BASE, interval=Fixed(round(0.9 * TICK * SECOND)), hold_down_ns=60 * SECOND)
+POLICY = replace(
+    BASE,
+    interval=Fixed(round(0.9 * TICK * SECOND)),
+    hold_down_ns=60 * SECOND,
+    arena_pages=ARENA_PAGES,
+    ram_pages=RAM_PAGES,
+)
 # The sets of options between which the command `reload` changes.
 POLICIES = {
     "initial": POLICY,
     "output-driven": replace(POLICY, interval=OutputDriven(ns=POLICY.interval.ns)),
     "long": replace(POLICY, interval=Fixed(SECOND), peer_timeout_ns=2 * SECOND, max_output_delay_ns=0),
     "short": replace(POLICY, ack_timeout_ns=2 * SECOND, stall_timeout_ns=30 * SECOND, max_output_delay_ns=3 * SECOND),
+    "limited-throttle": replace(POLICY, max_throttle=0.8),
 }
 
 
@@ -84,7 +92,7 @@ class Connection:
 
 
 class Engine(Process):
-    """Protects the host's domain. An epoch is a single part, and a full sync takes one epoch."""
+    """Protects the host's domain. Only the pages that a load has dirtied take time to send, also in a full sync."""
 
     def __init__(
         self, host: Host, peer: PeerAddress, unprotected: Problem | None = None, fence_delay_ns: int | None = None
@@ -124,7 +132,11 @@ class Engine(Process):
         self._suspend_state = SuspendState.RUNNING
         self._record = host.record
         self._hello_due_ns: int | None = 0  # None: it is answered
-        self._arenas: dict[int, Data] = {}
+        self._arenas: dict[int, tuple[int, Data | None]] = {}  # the number of pages, and the state at a checkpoint
+        self._sending: e.SendPart | None = None
+        self._has_checkpoint = False  # of the present suspension
+        self._last_epoch: int | None = None  # of a switchover that has not failed
+        self._timer_ns = NEVER
         self._connection = Connection(host, self, peer.host, self._receive)
         self._connection.maintain()
         self._open(next(self.loop.numbers), resume=False)
@@ -137,7 +149,10 @@ class Engine(Process):
             self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=self.host.fitness, ready=not self._not_ready()))
         if self.colo:
             self._send(self.colo.tick())
-        waiting_ns = int(len(self.domain.buffer) * TICK * SECOND)
+        self._tick_machine()
+
+    def _tick_machine(self) -> None:
+        waiting_ns = self._waiting_ns
         if self.loop.now - self.contact_ns > self.machine.policy.peer_timeout_ns:
             self._peer_fitness = NO_EVIDENCE
         if (fitness := (self.host.fitness, self._peer_fitness)) != (self.machine.fitness, self.machine.peer_fitness):
@@ -149,14 +164,37 @@ class Engine(Process):
         self._poll_suspend()
         self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
 
+    @property
+    def _waiting_ns(self) -> int:
+        """The age of the oldest buffered reply. Periodic readings overestimate it by up to their period."""
+        return self.loop.now - self.domain.buffer[0].sent_ns + int(TICK * SECOND) if self.domain.buffer else 0
+
+    def _set_timer(self) -> None:
+        """Meet the machine's deadlines while flow control needs that. For an idle guest, the ticks are enough."""
+        if self.host.world.load is not IDLE or self.machine.flow.is_suspended:
+            due_ns = max(min(self.machine.deadline() or NEVER, self.machine.flow.count_at), self.loop.now + MS)
+            if due_ns < self._timer_ns:
+                self._timer_ns = due_ns
+                self.loop.at(due_ns, lambda: self.call(self._on_timer))
+
+    def _on_timer(self) -> None:
+        if (now := self.loop.now) < self._timer_ns:
+            return  # an earlier timer has replaced this one
+        self._timer_ns = NEVER
+        if now >= self.machine.flow.count_at:
+            self._step(e.BacklogCounted(self.domain.dirty_log.count(now), 0))
+        if now >= (self.machine.deadline() or NEVER):
+            self._tick_machine()
+        self._set_timer()
+
     def _poll_suspend(self) -> None:
         before, self._suspend_state = self._suspend_state, self.domain.freezer.state(self.loop.now)
         if self._suspend_state is not before:
             self.handle(e.SuspendDelayed(self._suspend_state))
         if self._suspend_state is SuspendState.SUSPENDED:
-            self._resume()
+            self._reset_freezer()
 
-    def _resume(self) -> None:
+    def _reset_freezer(self) -> None:
         self.domain.freezer.resume()
         self._suspend_state = SuspendState.RUNNING
 
@@ -185,7 +223,7 @@ class Engine(Process):
         return not_ready(
             self.machine,
             contact_age_ns=self.loop.now - self.contact_ns,
-            waiting_ns=int(len(self.domain.buffer) * TICK * SECOND),
+            waiting_ns=self._waiting_ns,
             since=0,
             fences=False,  # only changes the advice
             secondary=self._connection.address,
@@ -229,6 +267,8 @@ class Engine(Process):
         if not isinstance(message, m.Ack):  # which arrives on the bulk connection
             self.contact_ns, self.lost_ns = self.loop.now, None
         match message:
+            case m.Ack():
+                self.host.world.oracles.on_progress(self.host)
             case m.HeartbeatAck():
                 self._peer_fitness, self._standby_ready = message.fitness, message.ready
             case m.HelloAck():
@@ -254,6 +294,7 @@ class Engine(Process):
             self._step(event)
         except StateError:
             self.crash()
+        self._set_timer()
         if machine.state is not state or machine.peer_lost != peer_lost:
             if machine.state is PrimaryState.PROTECTED:
                 self.loop.publish(f"{host}: protected by {self._connection.address}")
@@ -272,40 +313,35 @@ class Engine(Process):
         """Execute an instruction, and return its result if that must be the next event. Raises StateError."""
         host, domain = self.host, self.domain
         match step:
-            case e.Checkpoint() | e.Precopy() if domain.damaged:
-                return e.VolumeFailed(FAULT)
-            case e.Checkpoint() if host.storage == "hangs":
-                return e.StageFailed("The guest did not suspend.")
-            case e.Checkpoint() if not domain.freezer.request(self.loop.now):
-                self._suspend_state = SuspendState.PENDING
-                return e.SuspendDelayed(SuspendState.PENDING, waited_ns=1)
-            case e.Checkpoint(arena):
-                self._resume()
-                self._arenas[arena], closed = domain.memory, domain.output_epoch if step.close_output else None
-                domain.buffering |= step.close_output
-                domain.output_epoch += step.close_output
-                domain.suspended = step.keep_suspended
-                if domain.suspended:
-                    self.loop.publish(f"{host}: guest suspended")
-                if self.colo:
-                    self.colo.policy.staged(step.epoch, self.loop.now)
-                return e.Staged(arena, 1, closed=closed)
-            case e.SendPart(arena, epoch, part):
-                self._send(Epoch(epoch, self._arenas[arena]))
-                self.after(LATE_ACK_NS / 1e9, lambda: self.handle(e.Sent(epoch, part)))
+            case e.Checkpoint():
+                return self._checkpoint(step)
+            case e.SuspendGuest():
+                return self._throttle()
+            case e.Precopy():
+                return self._precopy(step)
+            case e.SendPart(arena):
+                self._sending = step
+                if pages := self._arenas[arena][0]:
+                    self.after(pages / LINK_RATE, lambda: self._finish_sending(step))
+                else:
+                    self._finish_sending(step)
+            case e.DiscardInFlight():
+                self._sending = None
+            case e.RetainDirty(arena):
+                if self._sending and self._sending.arena == arena:
+                    self._sending = None
             case e.ReleaseOutput(closed):
                 host.release(domain, closed)
             case e.ClearDirty(_, epoch):
+                self._sending = None
                 if self.colo:
                     self.colo.policy.acked(epoch, 0, self.loop.now)
-            case e.RetainDirty() | e.DiscardInFlight() | e.StartFullSync() | e.Alarm() | e.Warn():
+            case e.StartFullSync() | e.Alarm() | e.Warn():
                 pass
             case _ if isinstance(step, e.Request):
                 self._send(translation.to_message(step, UUID))
             case e.ProbeGuest():
                 return e.GuestProbed(alive=domain.end is None, ended=domain.end is not None)
-            case e.Precopy(arena):
-                return e.Staged(arena, 0)
             case e.NewSession():
                 self._open(next(self.loop.numbers), resume=False)
             case e.SendHello(resume):
@@ -313,6 +349,9 @@ class Engine(Process):
             case e.UnplugOutput():
                 host.unblock(domain)
             case e.StoreHandover(epoch, fault):
+                require(
+                    domain.suspended or epoch != self._last_epoch, "suspension: the guest runs after its last epoch"
+                )
                 domain.handover = StoredHandover(self._record.domain, self._record.generations, epoch, fault)
                 host.pause(domain)
                 return e.HandoverStored(epoch)
@@ -323,25 +362,88 @@ class Engine(Process):
             case e.UnpauseGuest():
                 host.unpause(domain)
             case e.ResumeGuest():
-                domain.suspended = False
+                host.resume(domain)
             case e.SwitchoverFailed():
+                self._last_epoch = None
                 self.loop.publish(f"{host}: switchover failed")
             case e.Exit(status, unanswered):
+                require(not domain.suspended, f"left suspended: the engine on {host} exits without a resume")
                 self.detach()
                 if unanswered:
                     host.supervisor = Supervisor(self, translation.final_message(unanswered))
                 self.on_exit(replace(status, guest=domain.end))
-            case e.FenceSecondary() | e.CaptureDisks() | e.FetchDigests() | e.AbortSend() | e.SuspendGuest():
-                raise NotImplementedError(step)  # pair.py adds the fence; disks, pages and frames are not simulated
+            case e.FenceSecondary() | e.CaptureDisks() | e.FetchDigests() | e.AbortSend():
+                raise NotImplementedError(step)  # pair.py adds the fence; disks, digests and frames are not simulated
             case _:
                 assert_never(step)
         return None
+
+    # ------------------------------------------------------------ captures, as in primary/checkpointer.py
+
+    def _request_suspend(self) -> e.StageFailed | e.SuspendDelayed | None:
+        """Return why the running guest does not suspend. None: it does."""
+        require(not self.domain.suspended, "suspension: a suspended guest is treated as running")
+        if self.host.storage == "hangs":
+            return e.StageFailed("The guest did not suspend.")
+        if not self.domain.freezer.request(self.loop.now):
+            self._suspend_state = SuspendState.PENDING
+            return e.SuspendDelayed(SuspendState.PENDING, waited_ns=1)
+        self._reset_freezer()
+        self._has_checkpoint = False
+        return None
+
+    def _throttle(self) -> e.PrimaryEvent:
+        if failure := self._request_suspend():
+            return failure
+        self.host.suspend(self.domain)
+        self.loop.log(f"{self.host}: guest throttled")
+        return e.GuestSuspended(self.domain.dirty_log.count(self.loop.now))
+
+    def _checkpoint(self, step: e.Checkpoint) -> e.PrimaryEvent:
+        host, domain, now = self.host, self.domain, self.loop.now
+        if domain.damaged:
+            host.resume(domain)
+            return e.VolumeFailed(FAULT)
+        if step.throttled:
+            require(domain.suspended, "suspension: a running guest is treated as suspended")
+            require(not self._has_checkpoint, "suspension: a second checkpoint has no state of the device model")
+        elif failure := self._request_suspend():
+            return failure
+        if (pages := domain.dirty_log.count(now)) > ARENA_PAGES:
+            host.resume(domain)
+            return e.ArenaOverflow(pages)
+        self._arenas[step.arena], self._has_checkpoint = (domain.dirty_log.take(pages, now), domain.memory), True
+        closed = domain.output_epoch if step.close_output else None
+        domain.buffering |= step.close_output
+        domain.output_epoch += step.close_output
+        if step.last:
+            self._last_epoch = step.epoch
+            host.suspend(domain)
+            self.loop.publish(f"{host}: guest suspended")
+        if self.colo:
+            self.colo.policy.staged(step.epoch, now)
+        return e.Staged(step.arena, max(pages, 1), closed=closed, dirty=pages)
+
+    def _precopy(self, step: e.Precopy) -> e.PrimaryEvent:
+        if self.domain.damaged:
+            return e.VolumeFailed(FAULT)
+        if step.oversized:
+            self.loop.log(f"{self.host}: part {step.part} of an oversized epoch")
+        pages = self.domain.dirty_log.take(step.max_pages or ARENA_PAGES, self.loop.now)
+        self._arenas[step.arena] = pages, None
+        return e.Staged(step.arena, pages, left=self.domain.dirty_log.count(self.loop.now))
+
+    def _finish_sending(self, step: e.SendPart) -> None:
+        if step is self._sending:  # otherwise it was acknowledged or discarded meanwhile
+            self._send(Epoch(step.epoch, step.part, self._arenas[step.arena][1]))
+            self.after(LATE_ACK_NS / 1e9, lambda: self.handle(e.Sent(step.epoch, step.part)))
 
     # ------------------------------------------------------------ the end
 
     def detach(self) -> None:
         """End without a message. A suspended guest is resumed, and blocked output stays blocked."""
-        self.alive = self.domain.suspended = False
+        self.alive = False
+        self.host.resume(self.domain)
         self.host.engine = None
         self.host.on_state_change()
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tests.support.simulation.cluster import Cluster
+from tests.support.simulation.dirty_log import LOADS
 from tests.support.simulation.event_loop import LATENCY
 from tests.support.simulation.pair import Pair
 from tests.support.simulation.primary import POLICIES
@@ -17,6 +18,8 @@ from tests.support.simulation.world import STABLE, World
 FAULTS = 12  # per schedule
 PAUSES = (0.0, 0.01, 0.1, 1.0, 3.0, 6.0, 12.0)  # s between two faults, or until a repair; on both sides of each timeout
 RELOAD_SHARE = 0.25  # of the faults, during or after which the options change
+BUSY_EVERY = 4  # the seeds that are multiples of this have a busy guest, which takes longer to simulate
+LOAD_CHANGE_SHARE = 0.25  # of their faults, during or after which the load changes
 MESSAGES = ("Ack", "Epoch", "HelloAck", "Handover", "HandoverReply", "Invalidated")  # that a schedule drops
 
 
@@ -116,8 +119,11 @@ def explore(name: str, seed: int) -> World:
     mode = SCHEDULES[name]
     world = mode.create(seed)
     rng, reloads = world.rng, random.Random(f"reloads {seed}")
+    loads = random.Random(f"loads {seed}") if seed % BUSY_EVERY == 0 else None
     with world.reporting(f"Seed {seed}. Replay it with: python -m tests.support.simulation replay {name} {seed}"):
         apply_all(world, rng.choice(mode.configurations))
+        if loads:
+            apply_all(world, f"load {loads.choice(('busy', 'oversized'))}; wait 1")
         for fault in rng.choices(mode.faults, [fault.weight for fault in mode.faults], k=FAULTS):
             fields = draw(world)
             apply_all(world, fault.commands.format_map(fields))
@@ -126,6 +132,8 @@ def explore(name: str, seed: int) -> World:
             if reloads.random() < RELOAD_SHARE:
                 change = f"reload {reloads.choice(list(POLICIES))}; {reloads.choice(mode.configurations)}"
                 world.after(reloads.choice(PAUSES[:5]), partial(apply_all, world, change))
+            if loads and loads.random() < LOAD_CHANGE_SHARE:
+                world.after(loads.choice(PAUSES[:5]), partial(world.apply, f"load {loads.choice(list(LOADS))}"))
             _pause(world)
         world.apply("recover")
     return world

@@ -42,10 +42,11 @@ PEER_TIMEOUT_NS = round(2.5 * SECOND)  # longer than the primary's, so that some
 
 
 class Epoch(NamedTuple):
-    """The message that stands for all bulk frames of an epoch."""
+    """The message that stands for all bulk frames of one part of an epoch."""
 
     number: int
-    memory: Data
+    part: int
+    memory: Data | None  # None: the part is pre-copy
 
 
 class Secondary(Process):
@@ -126,8 +127,9 @@ class Secondary(Process):
         elif not isinstance(message, Epoch):
             self._on_control(peer, session, message)
         elif self._is_missing(message.number) and not self.host.memory_full:
-            self._received[message.number] = message.memory
-            self.handle(ev.PartComplete(session, message.number, 0, final=True))
+            if message.memory is not None:
+                self._received[message.number] = message.memory
+            self.handle(ev.PartComplete(session, message.number, message.part, final=message.memory is not None))
 
     def on_hello(self, peer: Peer, hello: m.Hello) -> None:
         machine, record = self.machine, self.host.record
@@ -203,7 +205,8 @@ class Secondary(Process):
         reply, oracles = self.connections.send, self.host.world.oracles
         match step:
             case ev.SendAck(epoch, part, final):
-                self.acked = self._received[epoch]
+                if final:
+                    self.acked = self._received[epoch]
                 reply(m.Ack(epoch, part, final))
             case ev.Commit(epoch):
                 memory = self._received.pop(epoch)

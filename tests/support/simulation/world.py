@@ -8,6 +8,7 @@ from typing import ClassVar
 
 from checkpointd.primary.machine.output_delay import MAX_BACKOFF_NS
 from checkpointd.util.domain_info import EndReason
+from tests.support.simulation.dirty_log import IDLE, LOADS
 from tests.support.simulation.event_loop import SECOND, TICK, EventLoop, require
 from tests.support.simulation.host import Domain, Host
 from tests.support.simulation.network import Link, Network
@@ -27,6 +28,7 @@ class World(EventLoop, ABC):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.network, self.oracles = Network(self), Oracles(self)
+        self.load = IDLE  # of the guest, on whichever host it runs
 
     def start(self) -> None:
         """Switch the hosts on, boot the guest on the first one, and wait for protection."""
@@ -74,6 +76,12 @@ class World(EventLoop, ABC):
         match words:
             case ["wait", seconds]:
                 self.run(float(seconds))
+            case ["load", name]:
+                self.load = LOADS[name]
+                for each in self.hosts:
+                    each.apply_load()
+            case ["until-suspended", name]:
+                self.wait(lambda: (domain := host(name).domain) is not None and domain.suspended)
             case ["until", *event]:
                 start, expected = len(self.history), " ".join(event)
                 self.wait(lambda: expected in self.history[start:])
