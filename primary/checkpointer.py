@@ -46,12 +46,12 @@ def _staged(
 ) -> e.Staged:
     return e.Staged(
         arena,
-        outcome.written,
-        outcome.remaining,
-        closed,
-        outcome.pause_ns,
-        outcome.zeros + outcome.gone,
-        writes,
+        pages=outcome.written,
+        left=outcome.remaining,
+        closed=closed,
+        pause_ns=outcome.pause_ns,
+        empty=outcome.zeros + outcome.gone,
+        writes=writes,
         first_pass=first_pass,
         suspend_ns=outcome.suspend_ns,
         dirty=outcome.dirty,

@@ -95,7 +95,17 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
             arbiter = owner_arbiter(first.arbiter, first.term, reloader.current.options.effective_fence_delay)
             record = EngineRecord(records, info, arbiter)
             try:
-                status = _protect(reloader, hypervisor, info, record, context, writer, stop, on_progress, unprotected)
+                status = _protect(
+                    reloader,
+                    hypervisor,
+                    info,
+                    record,
+                    context,
+                    writer,
+                    stop=stop,
+                    on_progress=on_progress,
+                    unprotected=unprotected,
+                )
             except CheckpointdError as error:
                 failure.store_exit(options.run_dir, info.uuid, problem_of(error))
                 raise
@@ -327,7 +337,7 @@ def _protect(
         key_check = Poller("keys", partial(_check_key, trust, endpoint, service))
         key_check.start()
         stack.callback(key_check.stop)
-        status = _run_engine(stack, options, reloader, info, service, metrics, stop, history)
+        status = _run_engine(stack, options, reloader, info, service, metrics, stop=stop, history=history)
         used = service.disks_accepted or status.replicated or status.split_brain
         if info.disks and secondary != before.peer and not used:
             # A new secondary has received nothing. It has no record of the guest, and would object to the next boot.

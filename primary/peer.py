@@ -39,7 +39,7 @@ class SecondaryLinks:
             lambda: control.bulk_address,
             lambda: control.version,
             control.is_bulk_stable,
-            clock,
+            clock=clock,
         )
 
     def mirror(self, control: ControlLink, session: SendSession) -> MirrorLink:

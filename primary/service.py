@@ -216,7 +216,7 @@ class PrimaryService:
             unlogged=domain.unlogged,
             clock=clock,
         )
-        self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, epochs, clock)
+        self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, epochs, clock=clock)
         self._fencer = SecondaryFencer(options, info, self._peer, self._control, self._events.put, clock)
         bulk, compressor = links.bulk(self._control, clock), Compressor(options.compression, clock)
         self._sender = Sender(bulk, self._events, compressor, lambda: self._control.round_trip_ns, metrics, clock)
@@ -229,7 +229,9 @@ class PrimaryService:
         self._sync = SyncDriver(
             self._machine, self._checkpointer.sync, info.uuid, options.run_dir, self._control.send, clock
         )
-        self._learner = EngineLearner(record.store, stored, domain, volumes, links.keys, lambda: self._options, clock)
+        self._learner = EngineLearner(
+            record.store, stored, domain, volumes, links.keys, lambda: self._options, clock=clock
+        )
         self._progress = 0  # counts loop iterations and instructions, for heartbeats and the watchdog
         self._exit_status: ExitStatus | None = None  # ends the loop
         self._ticked_ns = clock()
@@ -592,7 +594,7 @@ class PrimaryService:
             case e.QueryMissing() | e.SendInvalidate() | e.SendEnd() | e.SendSwitchoverRequest():
                 self._control.send(translation.to_message(step, self._domain.info.uuid))
             case e.ProbeGuest():
-                return e.GuestProbed(self._domain.is_alive(), ended=self._domain.ended() is not None)
+                return e.GuestProbed(alive=self._domain.is_alive(), ended=self._domain.ended() is not None)
             case e.FenceSecondary():
                 self._fencer.start()
             case e.PauseGuest():

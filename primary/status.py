@@ -232,7 +232,16 @@ class EngineReporter:
         state, reason = status.state, status.reason
         log.info("%s -> %s%s%s", before, state, f": {reason}" if reason else "", runbook.advice(state))
         text, code = (reason.message, reason.code) if reason else ("", None)
-        change = StateChange("primary", status.name, status.uuid, before, state, text, status.since, code=code)
+        change = StateChange(
+            "primary",
+            guest=status.name,
+            uuid=status.uuid,
+            before=before,
+            state=state,
+            reason=text,
+            time=status.since,
+            code=code,
+        )
         self._observer.on_state(replace(change, duration_ns=pause_ns))
 
     def _next_snapshot(self, previous: StatusSnapshot[PrimaryStatus] | None) -> StatusSnapshot[PrimaryStatus]:

@@ -38,7 +38,10 @@ def open_table(run_dir: Path) -> SlotTable:
 def exchange(table: SlotTable, uuid: str, request: SyncRequest, now: int) -> dict[str, SyncRequest]:
     """Publish a request in the queue of this host, and return the others by UUID. `now`: ns of CLOCK_MONOTONIC."""
     entries = table.publish(now, uuid.encode(), *astuple(request))
-    return {other.decode("latin-1"): SyncRequest(*fields) for other, *fields in entries}
+    return {
+        other.decode("latin-1"): SyncRequest(remaining, short=short, stalled=stalled, learner=learner)
+        for other, remaining, short, stalled, learner in entries
+    }
 
 
 class SyncDriver:

@@ -160,7 +160,7 @@ class GuestTable:
         if name:
             self._metrics.name(record.uuid, name)
         metrics = self._metrics.domain(record.uuid)
-        return GuestDriver(record, self._host, self, worker, metrics, last, name)
+        return GuestDriver(record, self._host, self, worker, metrics, last, name=name)
 
     def new_disks(self, uuid: str, buffer: ReceiveBuffer) -> GuestDisks:
         """Return a guest's disks, which are closed. `buffer`: its account."""
@@ -349,7 +349,14 @@ class GuestTable:
         log.error("%s: The guest is quarantined. %s See `checkpointd runbook quarantined`.", uuid, cause.message)
         states = driver.machine.state if driver else SecondaryState.WAITING, SecondaryState.QUARANTINED
         change = history.StateChange(
-            "secondary", quarantine.name, uuid, *states, str(cause), quarantine.since, True, cause.code
+            "secondary",
+            quarantine.name,
+            uuid,
+            *states,
+            reason=str(cause),
+            time=quarantine.since,
+            recorded=True,
+            code=cause.code,
         )
         with self.reporting(uuid):
             self.report_change(change)

@@ -101,7 +101,7 @@ class LocalFacts:
                 if unserved := owned - {daemon.id for daemon in running}:
                     without_primary |= _with_domain(unserved, store.namespace, run_dir)
         blocked = daemons.blocked_guests(run_dir, running)
-        return cls(name, time.time(), running, blocked, records, unreadable, without_primary)
+        return cls(name, time.time(), running, blocked, records, unreadable=unreadable, without_primary=without_primary)
 
 
 def _with_domain(uuids: set[str], namespace: str | None, run_dir: Path) -> set[str]:

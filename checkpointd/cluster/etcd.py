@@ -18,7 +18,7 @@ import ssl
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 from urllib.parse import urlsplit
@@ -205,6 +205,7 @@ def _key_value(pair: Mapping[str, str]) -> tuple[str, bytes]:
 @dataclass(frozen=True, slots=True)
 class MemberHealth:
     url: str
+    _: KW_ONLY
     healthy: bool  # it responds, belongs to the expected cluster, and has a leader
     leader: bool = False
     problem: Problem | None = None  # why it is not healthy

@@ -213,7 +213,7 @@ def summarize(
     """
     alive = {id_: how for id_ in state.hosts if (how := evidence_of_life(id_, state, reports, statuses or ()))}
     views = [
-        _GuestView(uuid, guest, state, reports, etcd, statuses, alive)
+        _GuestView(uuid, guest, state, reports, etcd, statuses, alive=alive)
         for uuid, guest in state.guests.items()
         if guest.spec.desired is not Desired.UNMANAGED
     ]

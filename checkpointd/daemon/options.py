@@ -17,7 +17,7 @@ import shlex
 import tomllib
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Any, ClassVar, Protocol, TypeVar
@@ -70,6 +70,7 @@ class Setting:
     kind: ValueType
     help: str
     default: str  # as an operator would type it; empty: no default
+    _: KW_ONLY
     advanced: bool  # listed in the reference, but not in --help
     reloadable: bool  # a running primary applies a change
 
@@ -133,10 +134,12 @@ def setting(
     that returns the value. For the keywords, see Setting.
     """
     if callable(default):
-        row = Setting(kind, text, str(default()), advanced, reloadable)
+        row = Setting(kind, text, str(default()), advanced=advanced, reloadable=reloadable)
         return dataclasses.field(default_factory=default, metadata={"setting": row})
     value = kind.parse(default) if default else None
-    return dataclasses.field(default=value, metadata={"setting": Setting(kind, text, default, advanced, reloadable)})
+    return dataclasses.field(
+        default=value, metadata={"setting": Setting(kind, text, default, advanced=advanced, reloadable=reloadable)}
+    )
 
 
 def _bounded(low: Number, high: Number, show: Callable[[Number], str], value: Number) -> Number:

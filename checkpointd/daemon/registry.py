@@ -58,7 +58,15 @@ class Registration(Closing):
         started = start_time(pid)
         assert started is not None
         self.entry = DaemonEntry(
-            role, ident, pid, started, domid, http, control_socket, state_dir=state_dir, settings=settings or {}
+            role,
+            id=ident,
+            pid=pid,
+            start_time=started,
+            domid=domid,
+            http=http,
+            control_socket=control_socket,
+            state_dir=state_dir,
+            settings=settings or {},
         )
         directory = paths.private(paths.private(run_dir) / "daemons")
         self.path = directory / f"{role}-{ident}.json"

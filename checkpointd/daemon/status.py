@@ -7,7 +7,7 @@ may be older than the CLI that queries it, so decoding is lenient and a new fiel
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import StrEnum
 from typing import Final, Literal, cast
 
@@ -152,6 +152,7 @@ class LearnerStatus:
 
     host: str  # the ID of that host
     term: int  # which the copy serves
+    _: KW_ONLY
     caught_up: bool  # whether only the writes of the last seconds are missing
     failed: bool  # whether the copy has been aborted
     remaining_bytes: int  # still to be compared or copied

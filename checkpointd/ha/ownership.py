@@ -148,6 +148,7 @@ class FailoverRecord:
     proof: str = ""  # from RESTORING on: the evidence that the old guest has stopped, or that it was not fenced
     domid: int | None = None  # from SEALED on: the new domain's
     generations: tuple[str, ...] = ()  # once the term is stored: those of the replica, for a relinquish
+    _: KW_ONLY
     handover: bool = False  # the old guest is paused, and may get the term back while this one never_ran
     complete: bool = True  # of a claim: the copy here is known to have every write that the old guest has confirmed
     booted: bool = False  # the start gate has admitted a boot since, so the replica is older than the volumes
@@ -492,13 +493,13 @@ class Ownership:
             raise self._not_in_role("standby", term)
         failover = FailoverRecord(
             self.uuid,
-            self.display_name,
-            self._peer_address,
-            term + 1,
-            epoch,
-            FailoverPhase.RESTORING if proof else FailoverPhase.FENCING,
-            boot_id,
-            proof,
+            name=self.display_name,
+            address=self._peer_address,
+            term=term + 1,
+            epoch=epoch,
+            phase=FailoverPhase.RESTORING if proof else FailoverPhase.FENCING,
+            boot_id=boot_id,
+            proof=proof,
             handover=handover,
             complete=complete,
         )

@@ -285,12 +285,12 @@ def _query_link(
             request = StartRequest(
                 record.uuid,
                 record.generations,
-                domain,
-                discarded,
-                record.arbiter,
-                record.term,
-                {} if paths else None,
-                record.lineage.disks,
+                domain=domain,
+                discarded=discarded,
+                arbiter=record.arbiter,
+                adopted_term=record.term,
+                content={} if paths else None,
+                disks=record.lineage.disks,
             )
             reply = connection.request(request, StartReply, REPLY_TIMEOUT)
             for _ in range(CONTENT_ROUNDS):

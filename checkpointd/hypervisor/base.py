@@ -14,7 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
@@ -71,7 +71,7 @@ class AllowLists:
 DEFAULT_LISTS = AllowLists()
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class UnsafeOptions:
     """The risks that the operator has accepted, one field per option."""
 
@@ -113,6 +113,7 @@ class LocalGuest:
     state: DomainState = DomainState.ABSENT
     info: DomainInfo | None = None  # of its domain, possibly without the toolstack's configuration; None: there is none
     end: EndReason | None = None  # with ENDED and ABSENT: why its last domain has ended, if that is known
+    _: KW_ONLY
     output_blocked: bool = False  # the domain's output may be buffered
     abandoned: bool = False  # it is PAUSED because a dead engine has left it suspended
     device_model_lost: bool = False  # it is RUNNING, and its device model has exited

@@ -189,7 +189,9 @@ def pause(
     Raises ValueError, and NativeError if `carried` is not empty. Failures of the hypervisor or the guest are returned
     in the result.
     """
-    request = _request(table, mappings, pending, carried, arena, audit_cursor, detect_zero)
+    request = _request(
+        table, mappings, pending, carried=carried, arena=arena, cursor=audit_cursor, detect_zero=detect_zero
+    )
     request.key, request.keep_log, request.hot = key.key, keep_log, hot
     if cache is not None:
         request.cache = cache.handle
@@ -236,7 +238,7 @@ def precopy(
 
     Raises as pause() does.
     """
-    request = _request(table, mappings, pending, carried, arena, cursor, detect_zero)
+    request = _request(table, mappings, pending, carried=carried, arena=arena, cursor=cursor, detect_zero=detect_zero)
     request.scan_limit = scan_limit
     if key is not None:
         request.key = key.key

@@ -291,7 +291,18 @@ def unpack(data: BytesLike) -> Header:
         raise FrameError("magic", f"is {magic:#010x}, not {versions.MAGIC:#010x}: this is not checkpointd's protocol")
     if kind not in _KINDS:
         raise FrameError("kind", f"{kind:#x} is unknown")
-    header = Header(_KINDS[kind], session, term, epoch, part, sequence, flags, length, digest, version)
+    header = Header(
+        _KINDS[kind],
+        session,
+        term=term,
+        epoch=epoch,
+        part=part,
+        sequence=sequence,
+        flags=flags,
+        length=length,
+        digest=digest,
+        version=version,
+    )
     _check(header, version)
     return header
 

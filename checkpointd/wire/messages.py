@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import struct
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import KW_ONLY, dataclass, field, fields
 from enum import StrEnum
 from functools import lru_cache
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
@@ -222,6 +222,7 @@ class Heartbeat:
     phase: int  # the state of the epoch loop, for display
     round_trip_us: int = 0  # the shortest round trip measured on this connection; 0: not known yet
     fitness: Fitness = NO_EVIDENCE  # of the primary's host
+    _: KW_ONLY
     link_down: bool = False  # one of several links to the secondary has failed
     ready: bool = False  # checkpoints complete and output is released; only for the secondary's status
 
@@ -351,6 +352,7 @@ class SyncRequest:
     """Keeps a full sync in a host's queue (daemon/sync_queue.py). It is repeated, and each one gets a SyncGrant."""
 
     remaining_bytes: Count  # an estimate, which orders the queue; 0: the sync leaves it
+    _: KW_ONLY
     short: bool = False  # it has copied little so far, and waits for no other
     stalled: bool = False  # it makes no progress, so no other waits for it
     learner: bool = False  # it waits for all syncs that protect a guest
@@ -662,6 +664,7 @@ class CheckReply:
     release: _ShortText  # of checkpointd
     readiness: Annotated[tuple[_CheckResult, ...], Length(0, 32)]  # see secondary/guest/readiness.py
     fence: FenceStatus
+    _: KW_ONLY
     guest_here: bool  # a domain with the guest's UUID exists on this host
     starts_at_boot: bool  # a domain with the guest's UUID or name is started when this host boots
     clock_ns: Count  # the host's wall clock
@@ -845,7 +848,15 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
                 raise FrameError("ready", f"is {ready}, not 0 or 1")
             fitness = _decode_fitness(bytes(payload[_HEARTBEAT.size :]))
             return Heartbeat(
-                count, sent_ns, header.epoch, progress, phase, round_trip_us, fitness, bool(header.flags), bool(ready)
+                count,
+                sent_ns=sent_ns,
+                epoch=header.epoch,
+                progress=progress,
+                phase=phase,
+                round_trip_us=round_trip_us,
+                fitness=fitness,
+                link_down=bool(header.flags),
+                ready=bool(ready),
             )
         case Kind.HEARTBEAT_ACK:
             count, sent_ns, synced_epoch, commit_ns, dropped, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(
@@ -863,7 +874,16 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
             fitness = _decode_fitness(bytes(payload[end:]))
             committed = header.epoch if header.flags else None
             return HeartbeatAck(
-                count, sent_ns, committed, synced_epoch, bool(stalled), sizes, bool(ready), fitness, commit_ns, dropped
+                count,
+                sent_ns=sent_ns,
+                committed_epoch=committed,
+                synced_epoch=synced_epoch,
+                stalled=bool(stalled),
+                capacities=sizes,
+                ready=bool(ready),
+                fitness=fitness,
+                commit_ns=commit_ns,
+                dropped_epoch=dropped,
             )
         case Kind.ACK:  # not by the slower codec, because output waits for it
             return Ack(header.epoch, header.part, bool(header.flags))

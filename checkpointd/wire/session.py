@@ -134,14 +134,14 @@ class ControlSession:
             round_trip_us = min(self.round_trip_ns // 1000, U32_MAX)
             return Heartbeat(
                 self._count + 1,
-                now,
-                progress.epoch,
-                progress.count,
-                progress.phase,
-                round_trip_us,
-                self._fitness(),
-                self.link_down,
-                now < progress.ready_until_ns,
+                sent_ns=now,
+                epoch=progress.epoch,
+                progress=progress.count,
+                phase=progress.phase,
+                round_trip_us=round_trip_us,
+                fitness=self._fitness(),
+                link_down=self.link_down,
+                ready=now < progress.ready_until_ns,
             )
         return None
 

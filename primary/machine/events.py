@@ -7,7 +7,7 @@ epoch. Times are nanoseconds of the driver's monotonic clock.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import TYPE_CHECKING
 
 from checkpointd.hypervisor.base import EndReason, SuspendState
@@ -57,7 +57,7 @@ class FenceDelayChanged:
     delay_ns: int | None  # from the last contact to the fence; None: never fence
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HelloAcked:
     """The secondary has accepted the session."""
 
@@ -96,6 +96,7 @@ class Staged:
     empty: int = 0  # those of `pages` that are zero or unpopulated
     writes: int = 0  # bytes of disk writes and of resync data
     to_copy: int = 0  # bytes that the disk resync has left
+    _: KW_ONLY
     sync_waits: bool = False  # the sync is queued or at its rate limit, so the part may have only the guest's writes
     first_pass: bool = False  # all pages were marked as dirty, and not all have been read since
     suspend_ns: int = 0  # the part of `pause_ns` until the guest had suspended
@@ -279,7 +280,7 @@ class GuestEnded:
     storage_waiting: bool = False  # a request to one of its volumes is still in flight
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class GuestProbed:
     """Result of ProbeGuest. A guest whose host does not respond is neither alive nor ended."""
 
@@ -472,6 +473,7 @@ class Checkpoint:
     arena: int
     epoch: int
     part: int
+    _: KW_ONLY
     close_output: bool  # close an output epoch. False: the buffer cannot distinguish another one
     buffering: bool = False  # output is already buffered
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout

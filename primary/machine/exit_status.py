@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from enum import Enum, auto
 
 from checkpointd.ha.owner.arbiter import FailedOver, LaterTerm, SwitchedOver
@@ -31,6 +31,7 @@ class ExitStatus:
     decision: LaterTerm | FailedOver | SwitchedOver | None = None  # what has ended the term; None: it continues
     replicated: bool = False  # a replica may still exist
     pause_ns: int | None = None  # how long a switchover has stopped the guest; None: not known
+    _: KW_ONLY
     yielded: bool = False  # the switchover took no last checkpoint, so this host's volumes may have later writes
     detached: bool = False  # the cluster's agent has ended the engine, and does all that follows
     resize: bool = False  # the engine was stopped in order to grow the guest's disks

@@ -123,7 +123,7 @@ class FullSync:
         share = self._staged / self._scanned if self._scanned else self._peer_empty  # of memory that has to be sent
         remaining = self._disk_left + round(self._memory_left * share)
         stalled = self._least_left is not None and now - self._gained_ns > STALLED_NS
-        return SyncRequest(max(remaining, min(self.left, 1)), self._copied < SHORT_BYTES, stalled)
+        return SyncRequest(max(remaining, min(self.left, 1)), short=self._copied < SHORT_BYTES, stalled=stalled)
 
     def status(self, now: int) -> SyncStatus | None:
         """Return the progress, without the place in the queue. None: no sync is in progress."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from checkpointd.primary.machine.events import AbortSend, QueryMissing, SendPart
 
@@ -18,6 +18,7 @@ class InFlightPart:
     final: bool  # the part ends its epoch
     closed: int | None  # the output epoch that its checkpoint has closed, if any
     staged_ns: int
+    _: KW_ONLY
     sent: bool = False  # SendPart has been issued
     delivered: bool = False  # all frames have arrived, or sending has failed; cleared by a retransmission
     queried_ns: int = 0  # when the part was last sent or queried

@@ -39,7 +39,14 @@ class LearnerProgress:
     def status(self, now: int) -> LearnerStatus:
         caught_up = self._is_final or now < self._caught_up_until
         remaining = 0 if caught_up else self.remaining_bytes
-        return LearnerStatus(self._host, self._term, caught_up, self.has_failed, remaining, self._problem)
+        return LearnerStatus(
+            self._host,
+            self._term,
+            caught_up=caught_up,
+            failed=self.has_failed,
+            remaining_bytes=remaining,
+            problem=self._problem,
+        )
 
     def round_began(self, now: int, missing_bytes: int, written_bytes: int, regions: int, *, running: bool) -> None:
         """Record that the learner has stored a sync point, which completes the previous round. It needs the missing

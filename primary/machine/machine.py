@@ -342,7 +342,7 @@ class PrimaryMachine:
                     self._emit(e.Alarm(problems.REPLICA_DROPPED))
                     self._enter(PrimaryState.SYNCING, problems.REPLICA_DROPPED)
                 self.acked_epoch = self._earlier_epoch = None
-            case e.GuestProbed(alive):
+            case e.GuestProbed(alive=alive):
                 self._send_invalidate(guest_alive=alive)
             case e.InvalidatedReceived():
                 self._on_invalidated()
@@ -410,7 +410,9 @@ class PrimaryMachine:
             self._check_output_delay(event.waiting_ns)
         # An unfit host must not power off the one that could run the guest.
         blocked = self.awaits_peer and event.waiting_ns > 0 and not (self._yield.fault or self.awaits_storage)
-        report = OwnerReport(blocked, self._had_session, event.last_contact_ns, event.lost_ns)
+        report = OwnerReport(
+            blocked=blocked, had_session=self._had_session, last_contact_ns=event.last_contact_ns, lost_ns=event.lost_ns
+        )
         if self._arbiter.must_fence(report, self._now):
             self._emit(e.FenceSecondary())
 
@@ -605,8 +607,19 @@ class PrimaryMachine:
             close, last = self._in_flight.unreleased < self.policy.output_depth, self._last_epoch_due
             clients_wait = buffering or (close and self.policy.buffers_output)
             timeout_ns = self.policy.buffered_suspend_timeout_ns if clients_wait else None
-            position, hot = (arena, epoch.number, epoch.part), self.flow.hot
-            self._emit(e.Checkpoint(*position, close, buffering, timeout_ns, last, throttled, hot.keep_log, hot.pages))
+            checkpoint = e.Checkpoint(
+                arena,
+                epoch.number,
+                epoch.part,
+                close_output=close,
+                buffering=buffering,
+                timeout_ns=timeout_ns,
+                last=last,
+                throttled=throttled,
+                keep_log=self.flow.hot.keep_log,
+                hot=self.flow.hot.pages,
+            )
+            self._emit(checkpoint)
         else:
             self._emit(e.CaptureDisks(arena, epoch.number, epoch.part, epoch.starts_resync))
 
@@ -823,7 +836,9 @@ class PrimaryMachine:
 
     # ------------------------------------------------------------ shutdown
 
-    def _abort(self, cause: Problem, exit_code: int = ProtectionLostError.exit_code, in_session: bool = False) -> None:
+    def _abort(
+        self, cause: Problem, exit_code: int = ProtectionLostError.exit_code, *, in_session: bool = False
+    ) -> None:
         """Stop, because the guest can no longer be protected. If the replica is the better copy, yield instead."""
         if self.keeps_replica:
             self._yield.stop_capture()

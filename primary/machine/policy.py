@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any
 
 from checkpointd.daemon.config import (
@@ -51,6 +51,7 @@ class PrimaryPolicy:
     nr_pfns: int | None = None  # the size of the dirty log, with the holes of the memory map
     cache_pages: int = 0  # capacity of the delta cache
     max_throttle: float = 1.0  # the share of the time for which flow control may suspend the guest
+    _: KW_ONLY
     disks: bool = False  # the guest has replicated disks
     buffers_output: bool = True  # the guest has output that can be buffered
     lossless_failover: bool = True  # no --unsafe option lets output or disk writes bypass replication

@@ -89,7 +89,7 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
         native.self_test()
     except CheckpointdError as error:
         facts = replace(facts, native_error=error)
-    allow = UnsafeOptions(options.unsafe_disk, options.unsafe_output, options.unsafe_untested_xen)
+    allow = UnsafeOptions(disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen)
     try:
         hypervisor = backend.connect(options.run_dir, options.namespace, allow)
         facts = replace(facts, capacity=hypervisor.capacity(), host=(*facts.host, hypervisor.check_release()))

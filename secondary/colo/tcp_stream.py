@@ -78,7 +78,21 @@ def summarize(state: SentState | None, segment: Segment) -> SentState:
     """Return the state after the primary VM has sent a segment other than a reset."""
     vlan, source, destination, path, seq, ack, flags, sacks, payload = segment
     end = end_of(segment)
-    last = Segment(vlan, source, destination, path, seq, ack, flags, sacks, b"") if payload else segment
+    last = (
+        Segment(
+            vlan,
+            source=source,
+            destination=destination,
+            path=path,
+            seq=seq,
+            ack=ack,
+            flags=flags,
+            sacks=sacks,
+            payload=b"",
+        )
+        if payload
+        else segment
+    )
     if state is None or not state.is_continued_by(segment):
         return SentState(end, last, (seq, ack) if flags & SYN else None, bool(flags & FIN))
     if distance(end, state.end) > 0:

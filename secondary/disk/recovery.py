@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, UndoState, journal_of, mark_of
 from checkpointd.secondary.disk.baselines import Baselines
@@ -16,7 +16,8 @@ from checkpointd.secondary.disk.stamps import ReplicaStamps
 from checkpointd.secondary.disk.store import DiskStore
 
 
-class Recovered(NamedTuple):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovered:
     """What the volumes contain after recover()."""
 
     epoch: EpochId  # the last consistent epoch; (0, 0): the volumes are as the guest left them on this host
@@ -68,4 +69,4 @@ def recover(state_dir: Path, uuid: str, paths: Mapping[str, Path]) -> Iterator[R
         merged = consistent and store.merge_log(partial(baselines.will_merge, store, store.synced.number))
         epoch = store.hand_over()
         baselines.start_change_logs(store, paths)
-        yield Recovered(epoch, store.time or None, consistent, merged)
+        yield Recovered(epoch=epoch, time=store.time or None, consistent=consistent, merged=merged)

@@ -262,7 +262,9 @@ class DiskStore:
     @property
     def stored(self) -> StoredDiskState:
         """What stored_state() would return without the pending writes."""
-        return StoredDiskState(self.state, self.synced, self.time, self.undo, self.mismatch, self._samples, self.name)
+        return StoredDiskState(
+            self.state, self.synced, self.time, self.undo, self.mismatch, self._samples, name=self.name
+        )
 
     @property
     def undo_bytes(self) -> int:
@@ -768,7 +770,7 @@ class DiskStore:
         slot = 1 - self._slot
         when = self.time if when is None else when
         superblock = Superblock(
-            self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), when, self.undo
+            self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), time=when, undo=self.undo
         )
         superblock = replace(superblock, version=self.overlay_log.version)
         if self.undo is UndoState.ACTIVE:

@@ -60,7 +60,7 @@ def stored_state(
     newest = last or superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
     samples = samples_of(superblock, last).after(last.writes if last else WriteSet())
-    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store)
+    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store)
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:

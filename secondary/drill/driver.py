@@ -104,7 +104,9 @@ class DrillDriver:
         with self._guests.reporting(drill.guest.uuid):
             disks = drill.steps.snapshot.disks
             delays_epoch = bool(disks and disks.is_taken and drill.guest.waits_for_sync)
-            self._handle(drill, drill.steps.problem() or m.Tick(is_alive(drill.client), delays_epoch))
+            self._handle(
+                drill, drill.steps.problem() or m.Tick(client_alive=is_alive(drill.client), delays_epoch=delays_epoch)
+            )
             for status in self._guests.statuses() if drill.machine.phase is DrillPhase.CHECKING else ():
                 if status.uuid == drill.guest.uuid:
                     self._handle(drill, m.Checked(status.suspect or status.not_ready or status.fitness.failure))

@@ -82,7 +82,7 @@ class Recorded:
     pass
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Tick:
     client_alive: bool
     delays_epoch: bool = False  # an ack waits for a sync of the volumes, which the snapshot slows down
@@ -120,7 +120,7 @@ class DrillMachine:
                 return problem
             case _, StateChange() as change:
                 return self._precedence(change)
-            case _, Tick(client_alive, delays_epoch) if delays_epoch or not client_alive:
+            case _, Tick(client_alive=client_alive, delays_epoch=delays_epoch) if delays_epoch or not client_alive:
                 return _STORAGE_BUSY if client_alive else abort("Its command has exited.")
             case DrillPhase.CHECKING, Checked(Problem() as problem) if problem.code != "readiness-check-pending":
                 return failure(f"The guest could not fail over now. {problem}")

@@ -119,10 +119,12 @@ class GuestDriver:
         self._volume_monitor = VolumeMonitor(worker.disks, self._jobs.disks)
         self.quiescer = VolumeQuiescer(worker.disks, self._jobs.disks, clock)
         self._failover = FailoverDriver(
-            host, self.machine, self._liveness, self._fencer, worker, self._volume_monitor, jobs
+            host, self.machine, self._liveness, self._fencer, worker, self._volume_monitor, jobs=jobs
         )
         self._switchover = SwitchoverResponder(self.machine, host.server)
-        self._colo = SecondaryVmDriver(uuid, host, guests, self.machine, worker, jobs, self._connections, metrics)
+        self._colo = SecondaryVmDriver(
+            uuid, host, guests, self.machine, worker, jobs, connections=self._connections, metrics=metrics
+        )
         self._network_monitor = ClientNetworkMonitor(host.options.run_dir, clock)
         self._fitness = FitnessMonitor(
             storage=self._storage_evidence,
@@ -466,7 +468,7 @@ class GuestDriver:
     def _poll_guest(self) -> PollDone:
         running = self._host.domains.runs_promoted(self.uuid)
         return PollDone(
-            running, crashed=running is False and self._host.domains.has_crashed(self._host.records, self.uuid)
+            running=running, crashed=running is False and self._host.domains.has_crashed(self._host.records, self.uuid)
         )
 
     def _tick_liveness(self, now_ns: int) -> int | None:
@@ -557,7 +559,7 @@ class GuestDriver:
                 result = self._failover.on_write_prepared(event)
             case ConflictStored(refusal):
                 self._connections.refuse(refusal.session, refusal.code, refusal.text)
-            case PollDone(running, crashed):
+            case PollDone(running=running, crashed=crashed):
                 self._next_poll_ns = self._clock() + GUEST_POLL_NS
                 result = None if running is None else ev.GuestPolled(running, self._clock(), crashed)
             case JobsDone(closed, remaining):
@@ -690,14 +692,14 @@ class GuestDriver:
         self._send(
             messages.HelloAck(
                 step.session,
-                hello.term,
-                step.last_epoch,
-                step.replica_epoch,
-                self._receiver.has_pages,
-                self._host.buffer.parts.limit,
-                self._host.identity,
-                self._worker.disks.synced_disks,
-                self._host.timeouts.peer_ns,
+                term=hello.term,
+                last_epoch=step.last_epoch,
+                replica_epoch=step.replica_epoch,
+                has_image=self._receiver.has_pages,
+                epoch_limit_bytes=self._host.buffer.parts.limit,
+                secondary=self._host.identity,
+                disks=self._worker.disks.synced_disks,
+                peer_timeout_ns=self._host.timeouts.peer_ns,
             )
         )
 

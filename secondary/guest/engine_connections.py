@@ -62,8 +62,8 @@ class Connections:
         return ev.HelloReceived(
             hello.session,
             hello.term,
-            hello.resume,
-            guest_here,
+            resume=hello.resume,
+            guest_here=guest_here,
             # Not by domid alone: a rebooted host assigns the same domids again.
             same_guest=old is None
             or (old.info.nr_pfns, old.info.disks, identity_of(old.info)) == (info.nr_pfns, info.disks, domain),

@@ -38,7 +38,7 @@ class ConflictStored:
     refusal: ev.SendRefused
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PollDone:
     running: bool | None  # see LocalDomains.runs_promoted()
     crashed: bool

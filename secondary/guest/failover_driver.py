@@ -89,7 +89,7 @@ class FailoverDriver:
                 jobs.replica.submit(self._prepare_cancellation, step)
             case ev.AdoptTerm() | ev.AdoptRecord():
                 jobs.record.submit(self._store, machine.record, step)
-            case ev.StartGuest(_, secondary_vm, may_boot):
+            case ev.StartGuest(_, secondary_vm=secondary_vm, may_boot=may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)
                 jobs.replica.submit(self._worker.unmap_promoted)
             case ev.ResumeFailover():

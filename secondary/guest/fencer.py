@@ -116,7 +116,11 @@ class Fencer:
     def probe(self, attempt: int) -> ev.ProbeDone:
         """Check whether the primary's host is up."""
         failpoints.point("secondary.before-probe")
-        view = self._fence.probe(PROBE_TIMEOUT) if self._fence else HostProbe(None, None, str(self._no_fence))
+        view = (
+            self._fence.probe(PROBE_TIMEOUT)
+            if self._fence
+            else HostProbe(alive=None, engine_attached=None, detail=str(self._no_fence))
+        )
         return ev.ProbeDone(attempt, view, self._clock())
 
     def fence(
@@ -131,7 +135,15 @@ class Fencer:
         failpoints.point("secondary.before-fence")
         if self._fence is None:
             return ev.FenceDone(attempt, FenceResult(False, str(self._no_fence)), self._clock())
-        record = FailoverRecord(self._uuid, self._name, self._address, term, epoch, FailoverPhase.FENCING, boot_id())
+        record = FailoverRecord(
+            self._uuid,
+            name=self._name,
+            address=self._address,
+            term=term,
+            epoch=epoch,
+            phase=FailoverPhase.FENCING,
+            boot_id=boot_id(),
+        )
         try:
             self._failover_log.begin(record)
         except StateError as error:  # the claim could not be stored either, so the old guest would be stopped in vain

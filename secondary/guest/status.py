@@ -182,7 +182,17 @@ class GuestReporter:
             self._promoted_copy = self._machine.session.copy
         text, code = str(reason or ""), reason.code if reason else None
         when = time.time() if state is before else self.since
-        return StateChange("secondary", self.name, self.uuid, before, state, text, when, not repeated, code)
+        return StateChange(
+            "secondary",
+            guest=self.name,
+            uuid=self.uuid,
+            before=before,
+            state=state,
+            reason=text,
+            time=when,
+            recorded=not repeated,
+            code=code,
+        )
 
     def log_change(self, change: StateChange) -> None:
         """Log a result of on_change(). Retries of a failover are logged at DEBUG."""

@@ -5,7 +5,7 @@ Those of its arbiter and of the ownership record are defined in checkpointd/ha, 
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from typing import TYPE_CHECKING
 
 from checkpointd.ha.standby.arbiter import Alarm as Alarm
@@ -51,6 +51,7 @@ class HelloReceived:
 
     session: int
     term: int
+    _: KW_ONLY
     resume: bool
     guest_here: bool  # this host has a domain with the guest's UUID, other than the engine's
     same_guest: bool = True  # same domain and size as the replica; otherwise the guest has rebooted
@@ -425,6 +426,7 @@ class SuspendSession:
 @dataclass(frozen=True, slots=True)
 class StartGuest:
     epoch: int  # for the log
+    _: KW_ONLY
     secondary_vm: bool = False  # promote the secondary VM whose base is `epoch`, not that checkpoint
     may_boot: bool = True  # boot the guest from the disks of that VM if it has ended
 

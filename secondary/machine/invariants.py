@@ -11,7 +11,7 @@ from checkpointd.secondary.machine.states import MachineState
 from checkpointd.util.problem import Problem
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StateConstraints:
     committed: bool | None = False  # whether an epoch must be committed; None: either
     pending: bool = False  # acked epochs may await their commit

@@ -826,7 +826,11 @@ class SecondaryMachine(MachineState):
         if self.committed is None:
             self._emit(ev.ResumeFailover())
         else:
-            self._emit(ev.StartGuest(self.committed, self.session.needs_overlay, self.arbiter.may_boot(self.record)))
+            self._emit(
+                ev.StartGuest(
+                    self.committed, secondary_vm=self.session.needs_overlay, may_boot=self.arbiter.may_boot(self.record)
+                )
+            )
 
     def _on_start_failed(self, event: ev.StartFailed) -> None:
         if event.memory_lost:  # only the volumes remain, as after the death of this process
@@ -874,4 +878,4 @@ def _is_promoting(record: Ownership) -> bool:
 
 
 def _claim_of(failover: FailoverRecord) -> a.Claim:
-    return a.Claim(failover_problems.fenced(failover.proof), failover.proof, failover.complete)
+    return a.Claim(failover_problems.fenced(failover.proof), failover.proof, complete=failover.complete)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
@@ -60,6 +60,7 @@ class SessionState:
     abandoned: list[int] = field(default_factory=list)
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.
     delayed_replies: dict[type[Instruction], Instruction] | None = None
+    _: KW_ONLY
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
     disks_unflushed: bool = False
     # COLO. These apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.
@@ -183,17 +184,17 @@ class MachineState:
         """What the arbiter decides by."""
         peer = self.peer
         return Standby(
-            self.state,
-            self.record,
-            self.session.replica_epoch,
-            self.settled,
-            self.handover,
-            self.defect,
-            self.overridden,
-            peer.unreachable_ns,
-            peer.last_contact_ns,
-            peer.engine_reported_lost,
-            peer.host_reported_lost,
+            state=self.state,
+            record=self.record,
+            epoch=self.session.replica_epoch,
+            settled=self.settled,
+            handed_over=self.handover,
+            defect=self.defect,
+            overridden=self.overridden,
+            unreachable_ns=peer.unreachable_ns,
+            last_contact_ns=peer.last_contact_ns,
+            engine_reported_lost=peer.engine_reported_lost,
+            host_reported_lost=peer.host_reported_lost,
         )
 
     @property

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -40,6 +40,7 @@ class Section(Generic[Joined]):
     join: Callable[[list[Any]], Joined]  # receives a part's frames in order; raises FrameError
     # Returns the text of the FrameError for an invalid payload.
     check: Callable[[BytesLike, DomainInfo], str | None] = lambda _, __: None
+    _: KW_ONLY
     final: bool = False  # only the final part of an epoch has this content
     needed: bool = False  # every final part has it
 

@@ -15,7 +15,15 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.lib import ffi
 from checkpointd.hypervisor.embedded.records import GuestContext
 from checkpointd.primary.machine import PrimaryMachine, hot_set
-from checkpointd.primary.machine.events import Checkpoint, ClearDirty, ProtectionEvent, SendFailed, Staged, StageFailed
+from checkpointd.primary.machine.events import (
+    Checkpoint,
+    ClearDirty,
+    PrimaryEvent,
+    ProtectionEvent,
+    SendFailed,
+    Staged,
+    StageFailed,
+)
 from checkpointd.primary.machine.inflight import InFlightParts
 from checkpointd.primary.memory.capture import CACHE_AUDIT_SHARE, Frame
 from checkpointd.primary.memory.dirty import DirtySet
@@ -115,7 +123,7 @@ def test_stale_cache_after_a_failed_epoch_is_detected(
     guest, secondary, engine = pair.protected(workload, audit_pages=0, interval=10 * MS)
     memory, checkpointer, session = engine.service._memory, engine.service._checkpointer, engine.service._peer.session
 
-    def fail_once(arena: int, *_: object) -> ProtectionEvent:
+    def fail_once(arena: int, *_: object) -> PrimaryEvent:
         del checkpointer._take_writes
         with monkeypatch.context() as patch:
             if planted:

@@ -535,7 +535,9 @@ class LocalHost:
                     if peer
                     else None
                 )
-                permits.adopt(self.records, self._run_dir, uuid, self._host.id, record, address, self._cluster_uuid)
+                permits.adopt(
+                    self.records, self._run_dir, uuid, self._host.id, record, address, cluster_uuid=self._cluster_uuid
+                )
             case a.Unmanage():
                 if self.records.load(uuid).arbiter is ArbiterKind.CLUSTER:
                     self._services.kill(Service(uuid))  # there is no engine, but its options may be left

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -46,6 +46,7 @@ class _Guest:
     last: _Measurement = field(default_factory=lambda: _Measurement({}))
     state: object = None  # _state_of() the guest at `started`
     started: float = 0.0  # s; of the last measurement
+    _: KW_ONLY
     pending: bool = False  # that has not ended
     settled: bool = False  # it is not the first in that state, which an engine reports before it updates the change log
 

@@ -12,7 +12,7 @@ missing. Only timers and back-offs are kept in memory, and safety depends on non
 from __future__ import annotations
 
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from functools import cached_property
 from typing import Final
 
@@ -72,6 +72,7 @@ class _TermMemory:
     term: int = 0
     timers: dict[str, int] = field(default_factory=dict)  # since when each condition has held
     retries: dict[type[a.Action], tuple[a.Action, Backoff]] = field(default_factory=dict)  # the last of each type
+    _: KW_ONLY
     standby_failed: bool = False  # the standby has failed, and that has been counted
     learner_failed: bool = False  # likewise
     unfit: bool = False  # by the engine's last reply, this host may be unable to run the guest

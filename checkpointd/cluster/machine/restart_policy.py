@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from checkpointd.daemon.units import SECOND
@@ -20,6 +20,7 @@ class RestartPolicy:
     crashes: int = 0  # since the guest was last stable
     delay: int = 0  # between the last crash and the restart
     not_before: int = 0  # the time of that restart
+    _: KW_ONLY
     _counted: bool = False  # the crash that the host reports
     _removed: bool = False  # its domain, so an ENDED one is a later domain
     _last_down: int = 0

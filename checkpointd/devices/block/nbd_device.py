@@ -79,7 +79,9 @@ class KernelNbd:
         return found
 
     def connect(self, server: socket.socket, size: int, name: str) -> int:
-        return self._connect(server, size, name, BLOCK, _NBD_FLAG_HAS_FLAGS, TIMEOUT, DEAD_TIMEOUT)
+        return self._connect(
+            server, size, name, block=BLOCK, flags=_NBD_FLAG_HAS_FLAGS, timeout=TIMEOUT, dead=DEAD_TIMEOUT
+        )
 
     def connect_disk(self, server: socket.socket, size: int, sector: int, name: str) -> int:
         """Like connect(), for a device that takes the place of a volume with sectors of `sector` bytes. Its server is
@@ -88,10 +90,14 @@ class KernelNbd:
         The device has a write cache. xen-blkback checks for one only when it opens a disk, and otherwise a guest would
         send no flushes even after the disk has moved to its volume.
         """
-        return self._connect(server, size, name, sector, _NBD_FLAG_HAS_FLAGS | _NBD_FLAG_SEND_FLUSH, 0, 0)
+        return self._connect(
+            server, size, name, block=sector, flags=_NBD_FLAG_HAS_FLAGS | _NBD_FLAG_SEND_FLUSH, timeout=0, dead=0
+        )
 
     @staticmethod
-    def _connect(server: socket.socket, size: int, name: str, block: int, flags: int, timeout: int, dead: int) -> int:
+    def _connect(
+        server: socket.socket, size: int, name: str, *, block: int, flags: int, timeout: int, dead: int
+    ) -> int:
         body = (
             _MESSAGE.pack(_NBD_CMD_CONNECT, _VERSION)
             + attribute(_SIZE_BYTES, struct.pack("=Q", size))

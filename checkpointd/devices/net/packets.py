@@ -190,7 +190,17 @@ def parse_ethernet(data: bytes) -> Packet:
     source += data[start : start + 2]
     destination += data[start + 2 : start + 4]
     flags &= FIN | SYN | RST | ACK
-    return Segment(vlan, source, destination, path, seq, ack if flags & ACK else 0, flags, sacks, data[body:end])
+    return Segment(
+        vlan,
+        source=source,
+        destination=destination,
+        path=path,
+        seq=seq,
+        ack=ack if flags & ACK else 0,
+        flags=flags,
+        sacks=sacks,
+        payload=data[body:end],
+    )
 
 
 def _parse_sacks(options: bytes) -> tuple[tuple[int, int], ...] | None:

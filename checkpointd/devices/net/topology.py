@@ -10,7 +10,7 @@ import re
 import socket
 import struct
 from collections.abc import Container, Iterator
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from ipaddress import IPv4Interface, IPv6Interface, ip_address, ip_interface
 from typing import Final
 
@@ -53,6 +53,7 @@ class Interface:
     parent: int = 0  # the interface that it is stacked on, as a VLAN is
     is_vif: bool = False  # it leads to a guest
     peer: int = 0  # the other end of a veth pair, if that is in this namespace
+    _: KW_ONLY
     up: bool = True  # administratively
     carrier: bool = True
     active: bool = True  # its master uses it: STP does not block it, and it is no backup port of a bond

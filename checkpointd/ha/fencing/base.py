@@ -12,7 +12,7 @@ from checkpointd.util.problem import Problem
 CHECK_TIMEOUT: Final = 30.0  # s; ipmitool takes 20 s to report an unreachable BMC, and the operator should see that
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class HostProbe:
     """The result of Fence.probe(): the state of the host that runs the peer's guest."""
 
@@ -88,7 +88,9 @@ class HostFence(Fence):
         self._closed = False
 
     def probe(self, timeout: float) -> HostProbe:
-        return HostProbe(None, None, f"{self._target.address} is unresponsive, and cannot be probed")
+        return HostProbe(
+            alive=None, engine_attached=None, detail=f"{self._target.address} is unresponsive, and cannot be probed"
+        )
 
     def begin_attempt(self, alive_ns: int, cancelled: Callable[[], bool]) -> None:
         self._target, self._cancelled = replace(self._target, alive_ns=alive_ns), cancelled
@@ -101,7 +103,7 @@ class NoFence(Fence):
     """The fence for --unsafe-no-fencing. It stops nothing and reports success, so the guest may run twice."""
 
     def probe(self, timeout: float) -> HostProbe:
-        return HostProbe(None, None, "not probed: --unsafe-no-fencing")
+        return HostProbe(alive=None, engine_attached=None, detail="not probed: --unsafe-no-fencing")
 
     def fence(self, timeout: float) -> FenceResult:
         return FenceResult(True, "NOT FENCED: --unsafe-no-fencing; the old guest may still run")

@@ -19,7 +19,7 @@ from typing import Protocol
 from checkpointd.ha.ownership import Ownership, PeerAddress
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OwnerReport:
     """The engine's state at a tick."""
 

@@ -10,7 +10,7 @@ A hold is reversible, and a claim is final. Times are in nanoseconds of the driv
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import KW_ONLY, dataclass, field
 from fractions import Fraction
 from typing import NamedTuple, Protocol
 
@@ -45,7 +45,8 @@ class Sender(NamedTuple):
     term: int
 
 
-class Standby(NamedTuple):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standby:
     """What the state machine reports to its arbiter."""
 
     state: SecondaryState
@@ -207,6 +208,7 @@ class Claim:
 
     reason: Problem
     proof: str = ""  # that the old guest has stopped; "": the claim may still lose
+    _: KW_ONLY
     complete: bool = True  # the old guest has not run far beyond the replica
     forced: bool = False  # the proof is an override, and expires with it
 

@@ -272,7 +272,7 @@ class PairStandbyArbiter:
     def _claim(self, reason: Problem, proof: str, *, complete: bool, forced: bool = False) -> list[Command]:
         # The failover record now belongs to the claim, so _cancel_failover() must not remove it.
         self.step, self._unproven_fence_epoch, self._cancelled_term = FenceStep.NONE, None, None
-        return [a.Claim(reason, proof[:PROOF_KEPT] or "it was fenced", complete, forced)]
+        return [a.Claim(reason, proof[:PROOF_KEPT] or "it was fenced", complete=complete, forced=forced)]
 
     # ------------------------------------------------------------ queries
 

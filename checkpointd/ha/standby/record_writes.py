@@ -6,7 +6,7 @@ replaced the record, so each can be repeated.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 
 from checkpointd.ha.ownership import Copy, LastYield, Ownership
 from checkpointd.ha.term import TermRecord
@@ -30,6 +30,7 @@ class StoreClaim:
     term: int
     epoch: int
     next_epoch: int
+    _: KW_ONLY
     secondary_vm: bool = False  # merge the secondary VM's disk overlay before the sync
     complete: bool = True
     handover: bool = False

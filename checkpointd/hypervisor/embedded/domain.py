@@ -55,11 +55,11 @@ def tracker_of(info: DomainInfo, era_file: Path, volume: Path) -> Tracker:
     return Tracker(
         ChangeLog.of(era_file),
         era_file,
-        volume,
-        info.disks[NAME],
-        ERA,
-        lambda: era_map.read(era_file, era_map.EraMapFormat.FLAT),
-        lambda: toolstack.next_era(info),
+        volume=volume,
+        size=info.disks[NAME],
+        period=ERA,
+        read=lambda: era_map.read(era_file, era_map.EraMapFormat.FLAT),
+        next_era=lambda: toolstack.next_era(info),
     )
 
 

@@ -42,23 +42,32 @@ class EmbeddedFence(Fence):
 
     def probe(self, timeout: float) -> HostProbe:
         if not self._here:
-            return HostProbe(None, None, "the host is on another machine, or belongs to an earlier boot")
+            return HostProbe(
+                alive=None, engine_attached=None, detail="the host is on another machine, or belongs to an earlier boot"
+            )
         if self._gone(0):
-            return HostProbe(False, False, f"the host (pid {self._host.pid}) has exited")
+            return HostProbe(alive=False, engine_attached=False, detail=f"the host (pid {self._host.pid}) has exited")
         reply = self._request("info", timeout)
         if isinstance(reply, Problem):
             # A missing socket proves nothing if it was never reachable, for example from another mount namespace.
             reached = self._engine is not None
             if reached and (reply.code == SOCKET_REUSED or not is_listening(Path(self._host.control))):
-                return HostProbe(True, False, "the host is running, and its guest has rebooted", another_engine=True)
+                return HostProbe(
+                    alive=True,
+                    engine_attached=False,
+                    detail="the host is running, and its guest has rebooted",
+                    another_engine=True,
+                )
             return HostProbe(
-                True, None, f"the host process (pid {self._host.pid}) exists. {str(reply).removesuffix('.')}"
+                alive=True,
+                engine_attached=None,
+                detail=f"the host process (pid {self._host.pid}) exists. {str(reply).removesuffix('.')}",
             )
         engine = int(reply["engine"])
         another = engine != 0 and self._engine not in (None, engine)
         which = "another" if another else "an" if engine else "no"
         detail = f"the host is running, {which} engine is attached, step {reply['step']}"
-        return HostProbe(True, engine != 0, detail, another_engine=another)
+        return HostProbe(alive=True, engine_attached=engine != 0, detail=detail, another_engine=another)
 
     def fence(self, timeout: float) -> FenceResult:
         host = self._host

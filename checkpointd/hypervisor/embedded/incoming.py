@@ -261,7 +261,9 @@ def _run_check(namespace: Path) -> int:
     memory_fd = syscalls.memfd_create("checkpointd-scratch")
     os.truncate(memory_fd, SCRATCH_PAGES * PAGE_SIZE)
     config: dict[str, str | int] = {"program": "dirty:1@1", "address": "0.0.0.0:0", "output_limit": OUTPUT_LIMIT}
-    info = DomainInfo(str(uuid4()), 1, "scratch", SCRATCH_PAGES, SCRATCH_PAGES, "embedded", identify(), config)
+    info = DomainInfo(
+        str(uuid4()), 1, "scratch", SCRATCH_PAGES, SCRATCH_PAGES, "embedded", host=identify(), config=config
+    )
     try:
         with tempfile.TemporaryDirectory(prefix="check-", dir=paths.private(namespace)) as scratch:
             domain_dir = _claim(Path(scratch), info.domid)

@@ -6,7 +6,7 @@ import json
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import asdict, dataclass
+from dataclasses import KW_ONLY, asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -54,6 +54,7 @@ class EmbeddedGuestState:
     info: DomainInfo
     engine: bool  # an engine is attached
     step: int  # the last one that the guest has done
+    _: KW_ONLY
     paused: bool  # by the operator
     buffering: bool  # the output is plugged
     buffered: int  # packets in the output buffer

@@ -363,7 +363,15 @@ class XenHypervisor:
         for each in each_domain(self._libs):
             domains[str(uuids.UUID(bytes=bytes(ffi.buffer(each.handle))))] += int(each.tot_pages) * PAGE_SIZE
         memory = available_memory()
-        return Capacity(memory, host.guest_memory_free, host.xen, host.cpu, host.mapping_cost, mappable(), domains)
+        return Capacity(
+            memory,
+            guest_memory_free=host.guest_memory_free,
+            xen=host.xen,
+            cpu=host.cpu,
+            mapping_cost=host.mapping_cost,
+            mappable=mappable(),
+            domains=domains,
+        )
 
     def emulator_version(self) -> str:
         return requirements.device_model_version()

@@ -184,7 +184,7 @@ def test_stop_just_after_host_loss_completes_failover(
     def slowly(timeout: float) -> HostProbe:
         probing.set()
         assert proceed.wait(LIMIT_S)
-        return HostProbe(False, False, "the host has exited")
+        return HostProbe(alive=False, engine_attached=False, detail="the host has exited")
 
     monkeypatch.setattr(lab.secondary.fence, "probe", slowly)
     lab.engine().protect().close()
@@ -204,7 +204,9 @@ def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pyte
     """A busy disk delays the failover record, and meanwhile a new engine starts. `watched`: the fence follows the
     report of a supervisor, which stays reachable.
     """
-    lab.secondary.fence.view = HostProbe(True, False, "the host lives, no engine is attached")
+    lab.secondary.fence.view = HostProbe(
+        alive=True, engine_attached=False, detail="the host lives, no engine is attached"
+    )
     noting, proceed = threading.Event(), threading.Event()
     begin = FailoverLog.begin
 
@@ -382,7 +384,7 @@ def answered(supervisor: SupervisorLink, message: m.FromPrimary, kind: type[m.Me
 
 def lost_engine(lab: SecondaryLab) -> SupervisorLink:
     """Protect a guest, kill its engine, and return the link of its supervisor."""
-    lab.secondary.fence.view = HostProbe(None, None, "it cannot be probed")
+    lab.secondary.fence.view = HostProbe(alive=None, engine_attached=None, detail="it cannot be probed")
     lab.engine().protect().close()
     return lab.supervisor()
 
@@ -403,7 +405,7 @@ def keep_reporting(lab: SecondaryLab, supervisor: SupervisorLink) -> None:
 def test_unreachable_engine_with_live_neighbour_does_not_get_host_fenced(lab: SecondaryLab) -> None:
     """The engine hangs, or its connection is dead. A fence command cannot distinguish the two."""
     lab.restart_secondary(engine_restart_timeout=NEVER_NS)
-    lab.secondary.fence.view = HostProbe(None, None, "it cannot be probed")
+    lab.secondary.fence.view = HostProbe(alive=None, engine_attached=None, detail="it cannot be probed")
     other, engine = lab.engine(session=8, info=OTHER), lab.engine()
     other.protect()
     engine.protect()

@@ -171,7 +171,7 @@ def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
 def test_restarted_guest_is_not_rolled_back_to_old_replica(lab: SecondaryLab, news: dict[str, Any]) -> None:
     """A reboot whose END was lost: the new domain's output is unbuffered, and the replica is of the old domain."""
     lab.restart_secondary(engine_restart_timeout=NEVER_NS)
-    lab.secondary.fence.view = HostProbe(True, False, "no engine is attached")
+    lab.secondary.fence.view = HostProbe(alive=True, engine_attached=False, detail="no engine is attached")
     engine = lab.engine().protect()
     engine.close()
     again = lab.engine(session=8, info=replace(INFO, **news))

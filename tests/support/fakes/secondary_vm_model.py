@@ -131,7 +131,7 @@ class VmModel:
             case ev.StoreClaim():
                 assert not self.exposed or self.loss_accepted, "claimed with a checkpoint older than released output"
                 assert not (self.exposed and step.complete), "the copy with the released output becomes an ancestor"
-            case ev.StartGuest(epoch, True):
+            case ev.StartGuest(epoch, secondary_vm=True):
                 assert self.exposed
                 assert epoch == self.acked, "promoted an obsolete VM"
                 assert epoch == self.base or (self.destroyed and self.disks), "promoted an obsolete VM"

@@ -118,7 +118,9 @@ class FakeDomains:
         """Return the domain that the fake xl has created."""
         domain = self.get(uuid)
         return (
-            DomainEntry(domain["domid"], domain["name"], domain["pauses"] > 0, "shutdown" in domain) if domain else None
+            DomainEntry(domain["domid"], domain["name"], paused=domain["pauses"] > 0, shut_down="shutdown" in domain)
+            if domain
+            else None
         )
 
     # ------------------------------------------------------------ DomainControl

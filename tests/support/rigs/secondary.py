@@ -62,7 +62,7 @@ class FakeFence(Fence):
     """A fence with scripted results."""
 
     def __init__(self) -> None:
-        self.view = HostProbe(False, False, "the host has exited")
+        self.view = HostProbe(alive=False, engine_attached=False, detail="the host has exited")
         self.result = FenceResult(True, "it has exited")
         self.calls: list[str] = []
         self.problem = ""  # the result of precheck()

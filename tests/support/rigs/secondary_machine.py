@@ -16,9 +16,9 @@ SECOND = 1_000_000_000
 RESTART = 10 * SECOND
 FENCE_TIMEOUT = 5 * SECOND
 POLICY = FailoverPolicy(RESTART, FENCE_TIMEOUT)
-DEAD = HostProbe(False, False, "the host has exited")
-ENGINE_GONE = HostProbe(True, False, "no engine is attached")
-STUCK = HostProbe(True, True, "an engine is attached")
+DEAD = HostProbe(alive=False, engine_attached=False, detail="the host has exited")
+ENGINE_GONE = HostProbe(alive=True, engine_attached=False, detail="no engine is attached")
+STUCK = HostProbe(alive=True, engine_attached=True, detail="an engine is attached")
 FENCED = FenceResult(True, "it has exited")
 NOT_FENCED = FenceResult(False, "it does not answer")
 OVERRIDE = ev.OverrideRequested()

@@ -93,7 +93,7 @@ class CountingFence(Fence):
         self._folder = folder
 
     def probe(self, timeout: float) -> HostProbe:
-        return HostProbe(None, None, "not probed")
+        return HostProbe(alive=None, engine_attached=None, detail="not probed")
 
     def fence(self, timeout: float) -> FenceResult:
         with (self._folder / "fenced").open("a") as file:

@@ -257,7 +257,7 @@ class PairSecondary(secondary.Secondary):
     def execute(self, step: ev.Instruction) -> None:
         match step:
             case ev.ProbePeer(attempt):
-                view = HostProbe(None, None, "a power switch cannot probe")
+                view = HostProbe(alive=None, engine_attached=None, detail="a power switch cannot probe")
                 self._fencer_thread.submit(lambda: self.post(ev.ProbeDone(attempt, view, self.loop.now)))
             case ev.FencePeer(attempt):
                 self._fence_cancelled = False

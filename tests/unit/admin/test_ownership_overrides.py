@@ -181,7 +181,11 @@ def test_standalone_volume_without_the_peers_writes_still_has_to_be_accepted(hos
 def test_inconsistent_replica_still_has_to_be_accepted(host: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
     host.stand_by()
     with host.replica(WRITE):
-        monkeypatch.setattr(recovery, "Recovered", Mock(return_value=recovery.Recovered(EpochId(1, 1), None, False)))
+        monkeypatch.setattr(
+            recovery,
+            "Recovered",
+            Mock(return_value=recovery.Recovered(epoch=EpochId(1, 1), time=None, consistent=False)),
+        )
     assert "INCONSISTENT" in ownership_overrides.promote_disks(host.guest, host.state_dir).data
     boot_only_after_accept(host)
 

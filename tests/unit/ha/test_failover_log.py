@@ -34,7 +34,7 @@ class RecordingFence(Fence):
         self.seen: list[FailoverRecord | None] = []
 
     def probe(self, timeout: float) -> HostProbe:
-        return HostProbe(None, None, "")
+        return HostProbe(alive=None, engine_attached=None, detail="")
 
     def fence(self, timeout: float) -> FenceResult:
         self.seen.append(self.failovers.load(UUID))

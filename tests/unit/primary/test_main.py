@@ -195,7 +195,7 @@ def attached(tmp_path: Path, *unsafe: Problem, before: Ownership | None = None) 
     options = PrimaryOptions(domid=4, state_dir=tmp_path)
     others = (EngineRecord(records, guest("xen"), PairOwnerArbiter()), nothing, nothing, nothing, nothing)
 
-    def run_engine(*arguments: Any) -> None:
+    def run_engine(*arguments: Any, **_keywords: object) -> None:
         service.call_args.kwargs["observer"].on_state(StateChange("primary", "web", UUID, "connecting", "stopping", ""))
         raise StateError("here the test ends")
 

@@ -177,7 +177,7 @@ messages = st.one_of(
     st.just(ContentReply({"xvda": ContentReport((Reading(512, 512, 7, written=True),), "a" * 32)})),
     st.just(SwitchoverRequest()),
     st.builds(ColoRequest, i63),
-    st.builds(SyncRequest, i63, st.booleans(), st.booleans(), st.booleans()),
+    st.builds(SyncRequest, i63, short=st.booleans(), stalled=st.booleans(), learner=st.booleans()),
     st.builds(LearnerHello, st.just(SESSION), st.just(TERM), st.just(INFO), seeds, generations, st.just(DiskLineage())),
     st.builds(SyncPoint, i63),
     st.builds(LearnerAck, st.just(1), st.none() | st.builds(SyncedDisks, session_ids, i63)),

@@ -17,7 +17,7 @@ So a supervisor exits only if it has a successor, or if no guest write depends o
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from typing import Final
 
@@ -45,6 +45,7 @@ class NbdObservation:
     """The result of one poll."""
 
     server: ServerState
+    _: KW_ONLY
     configured: bool = True  # the write log exists
     mirror_failed: bool = False  # a mirror has had an error, so the kernel blocks the guest's writes
     superseded: bool = False  # the supervisor of a later engine is running

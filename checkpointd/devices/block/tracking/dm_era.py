@@ -156,7 +156,15 @@ def tracker(device: str, size: int, drain: Callable[[], None]) -> Tracker | None
         return None
     volume = Path(dm.path_of(_devices(table)[1]))
     next_era = partial(_next_era, name, era_file, drain)
-    return Tracker(ChangeLog.of(era_file), era_file, volume, size, PERIOD, partial(_read, name, era_file), next_era)
+    return Tracker(
+        ChangeLog.of(era_file),
+        era_file,
+        volume=volume,
+        size=size,
+        period=PERIOD,
+        read=partial(_read, name, era_file),
+        next_era=next_era,
+    )
 
 
 def _next_era(name: str, era_file: Path, drain: Callable[[], None]) -> int:

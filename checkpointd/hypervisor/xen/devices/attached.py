@@ -15,7 +15,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
 from checkpointd.hypervisor.xen.devices.disk_config import SCRIPT, is_replicated
@@ -61,6 +61,7 @@ class Device:
     ident: str  # its number in xenstore
     name: str  # for messages: "xvda", or kind and number
     target: str = ""  # such as "phy:/dev/vg/web" or "bridge xenbr0"
+    _: KW_ONLY
     writable: bool = False  # disks: the mode is not read-only, or is unknown
     ours: bool = False  # disks: uses checkpointd's hotplug script, so it can be replicated
     script: str = field(default="", compare=False)  # disks: file name of the hotplug script

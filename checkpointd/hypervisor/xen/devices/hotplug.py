@@ -59,7 +59,7 @@ def add(backend: str, state_dir: Path, run_dir: Path, root: Path = Path("/")) ->
         raise VolumeError(
             f"{target} is read-only, and needs no replication. Remove `script=block-checkpointd` from it."
         )
-    nodes = attach(domid, guest, disk, target, state_dir, run_dir, root)
+    nodes = attach(domid, guest, disk, target=target, state_dir=state_dir, run_dir=run_dir, root=root)
     _run("xenstore-write", *(arg for key, value in nodes.items() for arg in (f"{backend}/{key}", value)))
 
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Container, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from dataclasses import dataclass
+from typing import Any, Final
 
 from checkpointd.hypervisor.xen.devices.disk_config import is_replicated
 
@@ -23,7 +24,8 @@ _NIC: Final = re.compile(r"[\w-]+,id=nic(\d+),netdev=")
 _DRIVE: Final = re.compile(r"file=([^,]+),(?:if=none,id=disk|id=(scsi)0-hd)(\d+),")
 
 
-class _Disk(NamedTuple):
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Disk:
     name: str  # its vdev, with xvd for hd
     replicated: bool
     writable: bool
@@ -78,7 +80,11 @@ def changed_devices(config: Mapping[str, Any], arguments: Sequence[str], replica
     corrections(). `replicated`: the paths of the devices of the guest's replicated disks.
     """
     configured = {
-        _Disk(disk["vdev"].replace("hd", "xvd"), is_replicated(disk.get("script")), bool(disk.get("readwrite")))
+        _Disk(
+            name=disk["vdev"].replace("hd", "xvd"),
+            replicated=is_replicated(disk.get("script")),
+            writable=bool(disk.get("readwrite")),
+        )
         for disk in config.get("disks", ())
         if not disk.get("is_cdrom")
     }
@@ -86,7 +92,7 @@ def changed_devices(config: Mapping[str, Any], arguments: Sequence[str], replica
     for found in filter(None, map(_DRIVE.match, arguments)):
         path, is_scsi, number = found.groups()
         name = ("sd" if is_scsi else "xvd") + chr(ord("a") + int(number))
-        opened.add(_Disk(name, path in replicated, ",readonly=on" not in found.string))
+        opened.add(_Disk(name=name, replicated=path in replicated, writable=",readonly=on" not in found.string))
     nics = {nic.get("devid", 0) for nic in config.get("nics", ())}
     nics ^= {int(found[1]) for found in filter(None, map(_NIC.match, arguments))}
     return sorted({disk.name for disk in configured ^ opened} | {f"vif{devid}" for devid in nics})

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Final
 
 from checkpointd.hypervisor.xen.core.context import CPU_RECORD, entries
@@ -23,6 +23,7 @@ class Sample:
     """The state of a running copy at one moment."""
 
     cpu_time: int  # ns, of all vCPUs
+    _: KW_ONLY
     outside_kernel: bool  # all vCPUs are idle, or one is in user mode
     has_drivers: bool  # the guest has PV drivers
     connected: Mapping[str, bool]  # whether both ends of each disk and vif are connected, by its name

@@ -72,7 +72,7 @@ class CopyState:
                 device.name: all(store.read(f"{end}/state") == _CONNECTED for end in ends)
                 for device, ends in self._ends.items()
             }
-        return Sample(int(info.cpu_time), outside_kernel, has_drivers, connected)
+        return Sample(int(info.cpu_time), outside_kernel=outside_kernel, has_drivers=has_drivers, connected=connected)
 
     def _query(self) -> Any:
         """Return the domain's `struct xen_dominfo *`. One that is gone is reported as dying."""

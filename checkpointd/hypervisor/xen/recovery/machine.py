@@ -23,7 +23,7 @@ The decisions about the guest's NBD server are in devices/block/capture/nbd_mach
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from typing import Final
 
@@ -136,6 +136,7 @@ class DomainPolled:
     """Result of PollDomain."""
 
     ended: EndReason | None
+    _: KW_ONLY
     suspended: bool  # and not for a save or migration by another tool
     io_error: bool = False  # it has ended, and may have received an error from a volume before
     has_device_model: bool = False

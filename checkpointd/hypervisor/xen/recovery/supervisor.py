@@ -316,7 +316,9 @@ class EngineMonitor:
             return m.DomainPolled(EndReason.DESTROYED, suspended=False)
         suspended = domain.suspended and not self._is_being_saved()
         io_error = domain.ended is not None and self._has_io_error()
-        return m.DomainPolled(domain.ended, suspended, io_error, domain.has_device_model)
+        return m.DomainPolled(
+            domain.ended, suspended=suspended, io_error=io_error, has_device_model=domain.has_device_model
+        )
 
     def _has_io_error(self) -> bool:
         with contextlib.suppress(OSError):  # the devices are being removed

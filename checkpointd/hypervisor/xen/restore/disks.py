@@ -43,7 +43,9 @@ class IncomingDisks:
                 return
             guest = f"/vm/{uuid}", name
             for disk, path in disk_config.paths_of(config).items():
-                nodes = hotplug.attach(domid, guest, disk, str(path), self.state_dir, self.run_dir, self.root)
+                nodes = hotplug.attach(
+                    domid, guest, disk, target=str(path), state_dir=self.state_dir, run_dir=self.run_dir, root=self.root
+                )
                 words = (f"{key}={value}" for key, value in nodes.items())
                 store.write(_NODES.format(domid=domid, disk=disk), " ".join(words))
 

@@ -47,8 +47,8 @@ class LocalXenDomains:
             DomainEntry(
                 info.domain,
                 self._name(info),
-                bool(info.flags & lib.XEN_STATE_PAUSED),
-                bool(info.flags & lib.XEN_STATE_SHUTDOWN),
+                paused=bool(info.flags & lib.XEN_STATE_PAUSED),
+                shut_down=bool(info.flags & lib.XEN_STATE_SHUTDOWN),
             )
             for info in each_domain(self._libs, temporary.kind_of(handle))
             if bytes(ffi.buffer(info.handle)) == handle and not info.flags & lib.XEN_STATE_DYING

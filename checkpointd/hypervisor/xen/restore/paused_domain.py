@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Protocol
 
 from checkpointd.hypervisor.xen.core.migration_detect import SHELLS
@@ -17,6 +17,7 @@ class DomainEntry:
 
     domid: int
     name: str
+    _: KW_ONLY
     paused: bool  # its pause count is above zero
     shut_down: bool = False  # or suspended; it would not run if it were unpaused
 

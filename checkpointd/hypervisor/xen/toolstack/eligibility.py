@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
 from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
@@ -188,6 +188,7 @@ class BuildInfo:
 
     kind: str  # "pvh", "hvm" or "pv"
     vnuma_nodes: int = 0
+    _: KW_ONLY
     nested: bool = False  # nested virtualization is enabled
     altp2m: bool = False  # alternate p2m views are enabled
     stubdomain: bool = False  # the device model runs in a stub domain

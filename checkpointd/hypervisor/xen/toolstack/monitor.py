@@ -117,7 +117,7 @@ def main() -> int:
             store.watch("@releaseDomain", "monitor")  # it also fires at each checkpoint of an engine
             on_end = partial(LastDomains(args.run_dir / "xen").ended, args.uuid)
             defer = partial(time.sleep, MONITOR_TIMEOUT) if args.backup_for else None
-            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_end, defer)
+            follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_end, defer=defer)
     except BlockingIOError:  # started twice, by a promotion that was retried
         pass
     except (HypervisorError, OSError) as error:

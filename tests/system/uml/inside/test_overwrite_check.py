@@ -42,7 +42,9 @@ class SecondaryHost:
         config = json.dumps({"disks": [{"vdev": "xvda", "pdev_path": str(path), "script": "block-checkpointd"}]})
         info = DomainInfo(UUID, 4, "web", 1, 1, "xen", HostIdentity("boot", 0, 0), {"xl": config}, disks={"xvda": 1024})
         hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
-        hypervisor._allow = UnsafeOptions(False, False, False, AllowLists(storage=(str(path),)))
+        hypervisor._allow = UnsafeOptions(
+            disk=False, output=False, untested=False, lists=AllowLists(storage=(str(path),))
+        )
         OverwriteCheck(OwnershipStore(self.folder / "state"), cast("Any", hypervisor), UUID).check(
             info, Lineage(("a",)), None
         )

@@ -39,7 +39,9 @@ class Standby:
         self.a, self.b = self.images / "a", self.images / "b"
         self.records = OwnershipStore(directory / "state")
         self.hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
-        self.hypervisor._allow = UnsafeOptions(False, False, False, AllowLists(storage=(str(directory),)))
+        self.hypervisor._allow = UnsafeOptions(
+            disk=False, output=False, untested=False, lists=AllowLists(storage=(str(directory),))
+        )
         disks = [
             {"vdev": path.name, "pdev_path": str(path), "script": "block-checkpointd"} for path in (self.a, self.b)
         ]

@@ -76,6 +76,6 @@ def test_rate_limit_is_reached_with_coarse_waits(rate: int) -> None:
 
 @pytest.mark.parametrize("short", [False, True])
 def test_learner_waits_for_a_larger_sync_and_takes_none_of_its_rate(short: bool) -> None:
-    requests = {"a": SyncRequest(1, learner=True), "b": SyncRequest(1 << 40, short)}
+    requests = {"a": SyncRequest(1, learner=True), "b": SyncRequest(1 << 40, short=short)}
     assert grant("a", requests, MIB).ahead == 1
     assert grant("b", requests, MIB) == SyncGrant(0, MIB)

@@ -203,7 +203,7 @@ class Driver(RuleBasedStateMachine):
                 return self.stage(arena, part, epoch, final=False, close=False)
             case e.CaptureDisks():
                 return self.stage_disks(step)
-            case e.Checkpoint(arena, epoch, part, close):
+            case e.Checkpoint(arena, epoch, part, close_output=close):
                 result = self.stage(arena, part, epoch, final=True, close=close)
                 assert step.throttled == self.throttled
                 assert not (self.throttled and self.captured), "two checkpoints in one suspension"

@@ -146,7 +146,9 @@ def test_waiting_storage_postpones_the_output_delay_limit() -> None:
 def test_resync_from_failed_storage_starts_only_after_its_recovery() -> None:
     machine = unfit(NO_STORAGE)
     machine.handle(e.ReplicaRejected("audit"), 0)
-    assert e.CaptureDisks not in kinds(machine.handle(e.HelloAcked(True, False, has_replica=False), 0))
+    assert e.CaptureDisks not in kinds(
+        machine.handle(e.HelloAcked(same_process=True, has_image=False, has_replica=False), 0)
+    )
     assert (tick(machine, HOUR), machine.state) == ([], PrimaryState.SYNCING)
     assert kinds(machine.handle(e.FitnessChanged(FIT, FIT), HOUR)) == [e.CaptureDisks]
 

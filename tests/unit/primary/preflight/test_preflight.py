@@ -57,7 +57,10 @@ INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 1_044_480, 4
 BITMAPS = 2 * INFO.nr_pfns  # bytes
 DIGESTS = 16 * INFO.ram_pages
 CPU = CpuPolicy((0x0183FBFF, 0x80202001), (0xD, 2, 0x80000021))
-NOTHING, EVERYTHING = UnsafeOptions(False, False, False), UnsafeOptions(True, True, True)
+NOTHING, EVERYTHING = (
+    UnsafeOptions(disk=False, output=False, untested=False),
+    UnsafeOptions(disk=True, output=True, untested=True),
+)
 GUEST = GuestFacts(INFO, BuildInfo("pvh"), "running")
 CAPACITY = Capacity(800 * MIB, 900 * MIB, "4.17", CPU)
 CHECK_REPLY = CheckReply(

@@ -122,7 +122,7 @@ def test_recover_after_several_interrupted_resyncs_restores_the_last_consistent_
         secondary.begin()
     assert not secondary.contains(OLD)
     for _ in range(2):  # the operator may repeat the command
-        assert secondary.recover() == (EpochId(1, 1), when, True, False)
+        assert secondary.recover() == Recovered(epoch=EpochId(1, 1), time=when, consistent=True, merged=False)
         assert secondary.contains(OLD)
     assert secondary.log.stat().st_size == 0
 
@@ -146,7 +146,7 @@ def test_recover_on_a_former_primary_restores_what_the_guest_left(secondary: Sec
         secondary.send(attempt * AREA, noise(attempt))
         secondary.restart()
     assert "the state in which the guest left them" in secondary.status_text
-    assert secondary.recover() == (EpochId(0, 0), None, True, False)
+    assert secondary.recover() == Recovered(epoch=EpochId(0, 0), time=None, consistent=True, merged=False)
     assert secondary.contains(OLD)
 
 

@@ -31,7 +31,7 @@ from tests.support.rigs.secondary_machine import (
     win_claim,
 )
 
-UNSEEN = HostProbe(None, None, "it cannot be probed")
+UNSEEN = HostProbe(alive=None, engine_attached=None, detail="it cannot be probed")
 LOST_ACK = ev.SendEngineLostAck()
 
 
@@ -273,7 +273,7 @@ def test_probe_result_after_restart_timeout_does_not_make_replica_stale() -> Non
     feed(secondary, final(2), report())
     assert feed(secondary, timeout(RESTART - 1)) == [ev.ProbePeer(1)]
     assert feed(secondary, timeout(RESTART)) == []
-    gone = HostProbe(True, False, "no engine is attached")
+    gone = HostProbe(alive=True, engine_attached=False, detail="no engine is attached")
     assert feed(secondary, ev.ProbeDone(1, gone, 3 * RESTART)) == []
     assert feed(secondary, committed(2)) == [ev.FencePeer(2)]
 
@@ -355,11 +355,18 @@ def host_dies(secondary: SecondaryMachine, now: int) -> int:
 def test_unreachable_engine_with_live_neighbours_is_not_fenced() -> None:
     """The guest's engine and its supervisor were killed, and no new engine starts."""
     secondary = in_standby()
-    feed(secondary, timeout(SECOND), ev.ProbeDone(1, HostProbe(True, False, "neighbours are reachable"), SECOND))
+    feed(
+        secondary,
+        timeout(SECOND),
+        ev.ProbeDone(1, HostProbe(alive=True, engine_attached=False, detail="neighbours are reachable"), SECOND),
+    )
     late = 5 * RESTART
     for now in range(SECOND, late, SECOND):
         feed(secondary, others(now))
-        feed(secondary, ev.ProbeDone(pair(secondary).attempt, HostProbe(True, False, "so"), now))
+        feed(
+            secondary,
+            ev.ProbeDone(pair(secondary).attempt, HostProbe(alive=True, engine_attached=False, detail="so"), now),
+        )
         assert state(secondary) is SecondaryState.ENGINE_LOST
     assert host_dies(secondary, late) > RESTART, "it may have kept running"
 
@@ -375,7 +382,10 @@ def test_failed_fence_with_live_neighbours_is_not_retried() -> None:
     assert state(secondary) is SecondaryState.ENGINE_LOST
     feed(secondary, ev.EndReceived(1, EndReason.DESTROYED))
     assert secondary.committed == 1
-    feed(secondary, ev.ProbeDone(pair(secondary).attempt, HostProbe(True, False, "so"), late))
+    feed(
+        secondary,
+        ev.ProbeDone(pair(secondary).attempt, HostProbe(alive=True, engine_attached=False, detail="so"), late),
+    )
     assert host_dies(secondary, late + SECOND) == late, "since the last contact"
 
 
@@ -407,7 +417,11 @@ def test_failed_fence_for_stalled_guest_is_not_retried_with_live_neighbours() ->
 
 def test_stale_replica_returned_engine_next_commit_makes_it_current() -> None:
     secondary = in_standby()
-    feed(secondary, timeout(SECOND), ev.ProbeDone(1, HostProbe(True, False, "neighbours are reachable"), SECOND))
+    feed(
+        secondary,
+        timeout(SECOND),
+        ev.ProbeDone(1, HostProbe(alive=True, engine_attached=False, detail="neighbours are reachable"), SECOND),
+    )
     late = 5 * RESTART
     feed(secondary, others(late), ev.MessageReceived(1))
     assert state(secondary) is SecondaryState.STANDBY
@@ -420,7 +434,7 @@ def test_stale_replica_returned_engine_next_commit_makes_it_current() -> None:
 
 def test_probe_finds_other_engine_is_not_fenced() -> None:
     """A new engine has attached. Its HELLO may be in flight, or it may replicate to another secondary."""
-    another = HostProbe(True, True, "another engine is attached", another_engine=True)
+    another = HostProbe(alive=True, engine_attached=True, detail="another engine is attached", another_engine=True)
     secondary = in_standby()
     feed(secondary, timeout(SECOND), ev.ProbeDone(1, another, SECOND))
     late = 5 * RESTART

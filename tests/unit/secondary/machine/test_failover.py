@@ -64,7 +64,15 @@ def test_failover_after_timeout_runs_each_step_in_order() -> None:
     assert state(secondary) is SecondaryState.ACTIVE
 
 
-@pytest.mark.parametrize("view", [DEAD, STUCK, HostProbe(None, None, ""), HostProbe(True, None, "")])
+@pytest.mark.parametrize(
+    "view",
+    [
+        DEAD,
+        STUCK,
+        HostProbe(alive=None, engine_attached=None, detail=""),
+        HostProbe(alive=True, engine_attached=None, detail=""),
+    ],
+)
 def test_probe_any_other_result_fences(view: HostProbe) -> None:
     secondary = in_standby()
     feed(secondary, timeout())

@@ -24,7 +24,7 @@ def process(record: Ownership, left: FailoverRecord) -> SecondaryMachine:
 
 
 def hello(term: int, *, guest_here: bool = False) -> ev.HelloReceived:
-    return ev.HelloReceived(5, term, False, guest_here)
+    return ev.HelloReceived(5, term, resume=False, guest_here=guest_here)
 
 
 def resuming(phase: FailoverPhase = FailoverPhase.SEALED) -> SecondaryMachine:

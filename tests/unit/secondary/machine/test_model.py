@@ -160,7 +160,18 @@ class Model(RuleBasedStateMachine):
         self.taken_by_copy = copy and fresh and (served or last_copy)
         where = "another host" if copy and fresh else ""
         away = where != ""
-        event = ev.HelloReceived(session, term, resume, self.runs_here, True, another, first, copy, where, away)
+        event = ev.HelloReceived(
+            session,
+            term,
+            resume=resume,
+            guest_here=self.runs_here,
+            same_guest=True,
+            has_newer_data=another,
+            first_epoch=first,
+            repeated=copy,
+            protected_from=where,
+            other_machine=away,
+        )
         self.feed(replace(event, stored_term=self.stored.term))
         self.taken_by_copy = False
 
@@ -295,7 +306,9 @@ class Model(RuleBasedStateMachine):
         if self.runs_here or (process.replica is not None and not process.fenced):
             self.next_session += 1
             session, term = self.next_session - 1, max(1, self.stored.term + delta)
-            out = process.machine.handle(ev.HelloReceived(session, term, False, self.runs_here, split_brain=DIVERGED))
+            out = process.machine.handle(
+                ev.HelloReceived(session, term, resume=False, guest_here=self.runs_here, split_brain=DIVERGED)
+            )
             assert out == [ev.SendRefused(session, "split-brain", "diverged")], "it displaces a replica or a guest"
 
     @precondition(lambda self: self.process.machine.evictable and not self.runs_here)
@@ -370,7 +383,13 @@ class Model(RuleBasedStateMachine):
                 another = another and view == (True, True)
                 if another and process.unreachable and attempt == process.probe:
                     process.ran_until = process.lost_since = self.now
-                self.feed(ev.ProbeDone(attempt, HostProbe(*view, "seen", another_engine=another), self.now))
+                self.feed(
+                    ev.ProbeDone(
+                        attempt,
+                        HostProbe(alive=view[0], engine_attached=view[1], detail="seen", another_engine=another),
+                        self.now,
+                    )
+                )
             case ev.FencePeer(attempt):
                 self.stored = replace(
                     self.stored, failover=self.failover_record(FailoverPhase.RESTORING) if good else None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import fields, replace
 from itertools import product
 
 import pytest
@@ -57,7 +57,12 @@ def test_failed_start_detaches_the_mirror() -> None:
 
 def test_supervisor_exits_only_with_a_successor_or_after_removal() -> None:
     for state, flags in product(ServerState, product([False, True], repeat=5)):
-        machine, seen = NbdMachine(), NbdObservation(state, *flags)
+        machine, seen = (
+            NbdMachine(),
+            NbdObservation(
+                state, **{each.name: flag for each, flag in zip(fields(NbdObservation)[1:], flags, strict=True)}
+            ),
+        )
         for now in (0, 100):
             actions = machine.observe(seen, now)
             exits = seen.engine_done and (seen.superseded or seen.terminating or not seen.configured)

@@ -50,7 +50,9 @@ class Standby:
                 dom0.put(f"{backend}/{key}", value)
         self.bridge = 3
         self.attach, self.monitor = mock.Mock(return_value=DEVICE), mock.Mock()
-        self.domains = mock.Mock(has_name=lambda _: False, all_of=lambda _: [DomainEntry(DOMID, self.name, True)])
+        self.domains = mock.Mock(
+            has_name=lambda _: False, all_of=lambda _: [DomainEntry(DOMID, self.name, paused=True)]
+        )
         monkeypatch.setattr(ShellHost, "libs", dom0.libs)
         monkeypatch.setattr(creation, "_run_libxl", lambda *_: DOMID)
         monkeypatch.setattr(replica, "_bridge_of", lambda _: self.bridge)

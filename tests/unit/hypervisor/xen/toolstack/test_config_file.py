@@ -40,7 +40,9 @@ class Owner:
         stored = json.dumps({**PVH["listed"], "disks": self.parsed["disks"]})
         self.info = DomainInfo(UUID, 3, "web", 1, 40960, "xen", HostIdentity("", 0, 0), {"xl": stored}, {"xvda": 4096})
         self.hypervisor = XenHypervisor.__new__(XenHypervisor)  # its constructor opens Xen's libraries
-        self.hypervisor._allow = UnsafeOptions(False, False, False, AllowLists(storage=("/root", str(directory))))
+        self.hypervisor._allow = UnsafeOptions(
+            disk=False, output=False, untested=False, lists=AllowLists(storage=("/root", str(directory)))
+        )
         patch.setattr(self.hypervisor, "domains", lambda: [self.info])
         patch.setattr(self.hypervisor, "capacity", lambda: Capacity(0, 100 << 20))
         patch.setattr(requirements, "missing", lambda _: self.missing)
