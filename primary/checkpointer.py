@@ -187,7 +187,7 @@ class Checkpointer:
             )
 
     def count_backlog(self) -> tuple[int, int]:
-        """Return the dirty pages, and the bytes of disk writes, that no part has."""
+        """Return the dirty pages, and the bytes of disk writes, that are not yet captured."""
         return self._memory.count_dirty(), self._disks.backlog if self._disks else 0
 
     def resume(self) -> None:

@@ -458,7 +458,7 @@ class PrimaryService:
         self._end_iteration()
 
     def _end_iteration(self) -> None:
-        """Do what each event needs. The periodic work is expensive, so it runs only when due, or after a change."""
+        """Check the guest, and advance COLO. Periodic work is expensive, so it runs only when due or after a change."""
         if self._exit_status is None:
             self._check_guest()
         if self._exit_status is None:
@@ -484,7 +484,7 @@ class PrimaryService:
             self.handle(e.Unprotectable(problem))
 
     def _apply(self, configuration: Configuration) -> None:
-        """Pass reloaded options to each part that uses them. The COLO and scheduler drivers follow by themselves."""
+        """Pass reloaded options to each part that uses them. The COLO and scheduler drivers poll for changes."""
         old, options = self._options, configuration.options
         if options != old:
             self._options, now = options, self._clock()
@@ -728,7 +728,7 @@ class PrimaryService:
         ):
             self.handle(found)
         if self._colo.mirroring and self._exit_status is None:
-            self._read_output()  # no periodic ack shows that output leaves
+            self._read_output()  # COLO releases output between acks, so only a reading shows its wait
 
     def _read_statistics(self) -> None:
         self._stats.mappings(self._memory.mappings.stats())

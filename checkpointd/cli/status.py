@@ -45,9 +45,9 @@ prevents a failover. Otherwise it is 1, and the notes give the cause.
   stopped      the guest was shut down
   unknown      recent evidence from one of its hosts is missing
 
-  MODE   the mode in effect: remus or colo
-  LAG    the work that a failover would lose
-  PAUSE  99th percentile of the time for which a checkpoint suspends the guest"""
+  MODE       the mode in effect: remus or colo
+  LAG        the work that a failover would lose
+  PAUSE P99  99th percentile of the time that a checkpoint suspends the guest"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

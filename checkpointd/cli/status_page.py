@@ -26,7 +26,7 @@ from checkpointd.daemon.units import MINUTE, SECOND, format_share, format_size
 from checkpointd.ha.schema import Drain
 from checkpointd.util.domain_info import ArbiterKind
 
-HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE", "LATENCY")
+HEADS: Final = ("GUEST", "STATE", "HOST", "STANDBY", "MODE", "LAG", "PAUSE P99", "LATENCY")
 HEADING_INDENT: Final = 8  # columns of a label in the heading
 DETAIL_INDENT: Final = 16  # columns of a label in the details
 MIN_WAIT_SHOWN: Final = SECOND  # ns; output always waits for part of an interval

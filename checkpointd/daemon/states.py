@@ -26,7 +26,7 @@ class SecondaryState(StrEnum):
     ENGINE_LOST = "engine-lost"  # the primary's host is up without an engine: waiting for a new one
     PEER_LOST = "peer-lost"  # the primary is lost, and the arbiter has not ordered a claim; the reason shows why not
     CLAIMING = "claiming"  # acks have stopped for good; the replica's disks and the claim are being stored
-    CLAIMED = "claimed"  # the claim is stored, and the next record decides
+    CLAIMED = "claimed"  # the claim is stored, and ownership is not yet confirmed
     PROMOTING = "promoting"  # this host is the owner, and starts the guest
     ACTIVE = "active"  # the guest runs here, started by this process or an earlier one
     ENDED = "ended"  # the guest was started here and no longer runs here

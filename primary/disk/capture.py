@@ -101,7 +101,7 @@ class DiskCapture:
 
     @property
     def backlog(self) -> int:
-        """Bytes of writes that no part has."""
+        """Bytes of writes that are not yet captured."""
         return self._write_log.untaken
 
     @property

@@ -110,7 +110,7 @@ class GuestSuspended:
     """Result of SuspendGuest."""
 
     dirty: int  # pages
-    writes: int = 0  # bytes of disk writes that no part has
+    writes: int = 0  # bytes of disk writes that are not yet captured
     suspend_ns: int = 0  # how long the guest has taken to suspend
 
 
@@ -174,7 +174,7 @@ class CheckpointRequested:
 
 @dataclass(frozen=True, slots=True)
 class ColoChanged:
-    """COLO has come into effect, has ended, or allows other epochs (primary/colo/policy.py)."""
+    """COLO has come into effect, has ended, or has a new limit on the transfer time (primary/colo/policy.py)."""
 
     transfer_ns: int | None  # see Scheduler.stretch()
 
@@ -363,7 +363,7 @@ class DetachRequested:
 
 @dataclass(frozen=True, slots=True)
 class BacklogCounted:
-    """What the guest has written, and is not yet captured. The driver reports it at FlowControl.count_at."""
+    """The guest's writes that are not yet captured. The driver reports it at FlowControl.count_at."""
 
     dirty: int  # pages
     writes: int  # bytes of disk writes
@@ -474,7 +474,7 @@ class Checkpoint:
     epoch: int
     part: int
     _: KW_ONLY
-    close_output: bool  # close an output epoch. False: the buffer cannot distinguish another one
+    close_output: bool  # close an output epoch. False: the buffer is at its limit of closed epochs
     buffering: bool = False  # output is already buffered
     timeout_ns: int | None = None  # a limit on the suspend, in addition to --suspend-timeout
     last: bool = False  # of a switchover

@@ -1,6 +1,6 @@
 """Keeps a guest from writing faster than it is replicated (docs/design/flow-control.md). Pure; times are nanoseconds.
 
-The *backlog* is what the guest has written and no part has captured. Once it exceeds the window, a checkpoint is due.
+The *backlog* is the guest's writes that are not yet captured. Once it exceeds the window, a checkpoint is due.
 If replication lags, the guest is *throttled*: it is suspended, and stays so until replication has nearly caught up.
 
     running ──backlog exceeds its limit──► suspended ──checkpoint──► suspended ──parts nearly acked──► running
@@ -71,13 +71,13 @@ class FlowControl:
         # The run time:
         self._run_started = now  # at the last checkpoint or resume
         self._run_until = now  # flow control does not stop the guest before this
-        self._scheduled_from = now  # nor does the scheduler
-        self._allowed_from = now  # nor is it throttled, because of --max-throttle
+        self._scheduled_from = now  # the scheduler starts no checkpoint before this
+        self._allowed_from = now  # --max-throttle forbids a suspension before this
         self._suspend_times: deque[int] = deque(maxlen=SUSPEND_SAMPLES)
         # The suspension:
         self._suspended_ns: int | None = None  # when it began; None: the guest runs
         self._run_ns: int | None = None  # once it has its checkpoint: the run time that has filled the window
-        self._precopy_budget = 0  # pages; if it needs more, they are not dirtied by the guest
+        self._precopy_budget = 0  # pages; beyond this, something other than the suspended guest is dirtying them
         # For the status:
         self._cause = ThrottleCause.MEMORY
         self._suspensions: deque[tuple[int, int]] = deque()  # the start and the end of recent ones
@@ -203,7 +203,7 @@ class FlowControl:
             pages = max(pages - self.hot.pages, 0)
         if self._thawed is None:
             self._thawed = min(pages * PAGE_SIZE, self._max_thawed)
-            self._memory = max(self._memory, self._thawed)  # they predict no further writes
+            self._memory = max(self._memory, self._thawed)  # keep the pages of the thaw out of the dirty rate
         if (elapsed_ns := now - self._counted_ns) > 0:
             rate = (pages * PAGE_SIZE + writes - self._memory - self._writes) / elapsed_ns
             self._peak_rate = max(rate, self._peak_rate * 0.5 ** (elapsed_ns / PEAK_HALF_LIFE_NS))
@@ -321,7 +321,7 @@ class FlowControl:
 
     @property
     def _is_log_lost(self) -> bool:
-        """Whether even the holes are dirty. That also follows each change of the memory map."""
+        """Whether every pfn is dirty, including unpopulated ones, as after a lost log or a change of the memory map."""
         return self._memory // PAGE_SIZE == self._policy.nr_pfns and self.is_oversized
 
     @property

@@ -183,7 +183,7 @@ class PrimaryMachine:
 
     @property
     def suspend_problem(self) -> Problem | None:
-        """Why the guest does not suspend for the checkpoint that is due. Its own disk writes are no problem."""
+        """Why the guest does not suspend for the checkpoint that is due. None if it is flushing its disk writes."""
         return self._next.suspend.problem if self.state in REPLICATING and not self._next.is_flushing else None
 
     @property
@@ -211,7 +211,7 @@ class PrimaryMachine:
 
     @property
     def yield_obstacle(self) -> Problem | None:
-        """Why the guest stays on this host although that is unfit."""
+        """Why the guest stays on this host although the host is unfit."""
         if self.state in (PrimaryState.HANDED_OVER, PrimaryState.STOPPED):
             return None
         return self._yield.obstacle(self._now, has_replica=self._replica_epoch is not None)
@@ -796,7 +796,7 @@ class PrimaryMachine:
         self._send_request(handover)
 
     def _dispatch_handed_over(self, event: e.ProtectionEvent, handover: PendingHandover) -> None:
-        """Ignore all that ends a session in other states. The secondary may have run the guest and replied to clients,
+        """Ignore the events that normally end a session. The secondary may have run the guest and replied to clients,
         so not even a fence allows this host to continue. INVALIDATE and END could destroy the only copy.
         """
         match event:

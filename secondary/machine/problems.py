@@ -204,10 +204,10 @@ def promoted_guest_gone(term: int) -> Problem:
 # ---------------------------------------------------------------- the claim and the next record
 
 _CHECK_STATUS = "If this persists, run `checkpointd status`, which in a cluster also checks the agent and etcd."
-CLAIMED = Problem("claimed", "The claim is stored. The next record decides the owner.", _CHECK_STATUS)
+CLAIMED = Problem("claimed", "The claim is stored. Waiting for ownership to be confirmed.", _CHECK_STATUS)
 CLAIMED_EARLIER = Problem(
     "claimed",
-    "An earlier process stored a claim, and its memory replica is lost. The next record decides the owner.",
+    "An earlier process stored a claim, and its memory replica is lost. Waiting for ownership to be confirmed.",
     _CHECK_STATUS,
 )
 PROMOTION_CANCELLED = Problem("promotion-cancelled", "The agent has cancelled the failover. The replica is dropped.")

@@ -181,7 +181,7 @@ class MachineState:
 
     @property
     def report(self) -> Standby:
-        """What the arbiter decides by."""
+        """The facts for the arbiter's decisions."""
         peer = self.peer
         return Standby(
             state=self.state,

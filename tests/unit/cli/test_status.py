@@ -186,8 +186,8 @@ def test_page_on_the_owner_has_both_hosts(fake: FakeDaemons, run: Run) -> None:
         "Guests: 1 protected",
         "Hosts:  here up, 192.0.2.2 up",
         "",
-        "GUEST  STATE      HOST  STANDBY    MODE   LAG    PAUSE  LATENCY",
-        "kv     protected  here  192.0.2.2  remus  120ms  22us   -",
+        "GUEST  STATE      HOST  STANDBY    MODE   LAG    PAUSE P99  LATENCY",
+        "kv     protected  here  192.0.2.2  remus  120ms  22us       -",
     ]
 
 

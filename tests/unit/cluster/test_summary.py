@@ -241,8 +241,8 @@ def test_page_of_healthy_cluster_has_one_line_per_guest() -> None:
         "Hosts:  alpha up, beta up",
         "etcd:   3 of 3 members healthy",
         "",
-        "GUEST  STATE      HOST   STANDBY  MODE   LAG   PAUSE  LATENCY",
-        "web    protected  alpha  beta     remus  22ms  -      9ms (checkpoint)",
+        "GUEST  STATE      HOST   STANDBY  MODE   LAG   PAUSE P99  LATENCY",
+        "web    protected  alpha  beta     remus  22ms  -          9ms (checkpoint)",
     ]
 
 
@@ -375,7 +375,7 @@ def test_page_with_colo_guest_shows_mode_and_no_lag_behind_a_matching_vm() -> No
         uuid=UUID, state=SecondaryState.STANDBY, since=0, **READY_REPLICA, copy_to_promote="secondary-vm"
     )
     assert page(summary(statuses=(primary(epoch_age_ns=9 * 10**9, colo=colo), matching)))[-1:] == [
-        "web    protected  alpha  beta     colo  -    -      -"
+        "web    protected  alpha  beta     colo  -    -          -"
     ]
 
 
