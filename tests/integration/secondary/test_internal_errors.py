@@ -335,8 +335,8 @@ def test_error_at_startup_spares_other_guests_and_is_retried(
         if method:
             original = getattr(GuestDriver, method)
 
-            def failing(driver: GuestDriver, record: Any, *more: Any) -> None:
-                (bug if record.uuid == INFO.uuid else original)(driver, record, *more)
+            def failing(driver: GuestDriver, record: Any, *more: Any, **named: Any) -> None:
+                (bug if record.uuid == INFO.uuid else original)(driver, record, *more, **named)
 
             patch.setattr(GuestDriver, method, failing)
         else:
