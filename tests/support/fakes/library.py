@@ -8,7 +8,6 @@ import os
 import runpy
 import shutil
 import subprocess
-import sysconfig
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -30,9 +29,9 @@ def compile_library(library: Path, sources: Iterable[Path], *includes: Path) -> 
     The result is cached by the content of the sources, across processes and test runs.
     """
     sources, places = list(sources), (*includes, CSRC, XEN)
-    compiler = sysconfig.get_config_var("CC").split()[0]
+    compiler = os.environ.get("CC", "cc").split()  # the one that built Python may exist only on its build machine
     flags = [*FLAGS, *os.environ.get("CFLAGS", "").split()]
-    command = [compiler, *flags, *(f"-I{place}" for place in places), *map(str, sources)]
+    command = [*compiler, *flags, *(f"-I{place}" for place in places), *map(str, sources)]
     digest = hashlib.sha256("\0".join(command).encode())
     for path in sorted({*sources, *(found for place in places for found in place.glob("*.[ch]"))}):
         digest.update(path.read_bytes())

@@ -29,6 +29,7 @@ ASAN_OPTIONS = (
     ":malloc_context_size=0"  # recording the callers of each of Python's allocations is slow
     ":quarantine_size_mb=16"  # the default of 256 makes each fork slow
 )
+WORKERS_MAX = 2  # each takes several seconds to start under ASan
 
 # The default selection, as patterns below tests/unit and tests/integration. It executes code of each C file.
 TESTS = (
@@ -139,7 +140,8 @@ def main(*arguments: str) -> int | str:
     selection = f"testpaths={' '.join(default_tests())}"  # applies if the arguments contain no path
     build()
     check_detection()
-    code, reports = run("-m", "pytest", "-o", selection, "-k", f"not ({' or '.join(OMITTED)})", *arguments)
+    options = ("--all", f"--maxprocesses={WORKERS_MAX}", "-o", selection, "-k", f"not ({' or '.join(OMITTED)})")
+    code, reports = run("-m", "pytest", *options, *arguments)
     return f"{reports}The sanitizers reported the errors above." if reports else code
 
 

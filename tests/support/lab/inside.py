@@ -24,11 +24,9 @@ def run_inside(host: Machine, record: Callable[[str, object], None], *argv: str,
     """
     host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests", ROOT / "deploy")
     command = shlex.join([*WITH_PRODUCT_TIMEOUTS, "timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
-    # Debian's older pytest raises warnings itself, so they are not errors. Its stack dump of a slow test can crash the
-    # interpreter, because it reads running frames.
+    # Debian's older pytest raises warnings itself, so they are not errors.
     result = host.ssh(
-        f"cd {CHECKOUT} && {setting} {command} -q -p no:cacheprovider -W default"
-        f" -o faulthandler_timeout={LIMIT} --junit-xml={RESULT}",
+        f"cd {CHECKOUT} && {setting} {command} --nested -q -p no:cacheprovider -W default --junit-xml={RESULT}",
         timeout=LIMIT + 60,
         check=False,
     )

@@ -22,7 +22,7 @@ SHORT = {
     "test_overwrite_check",
     "test_storage",
 }
-PYTEST = (sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "tests.support.harness.skips")
+PYTEST = (sys.executable, "-m", "pytest", "--nested", "-q", "-pno:cacheprovider", "-ptests.support.harness.skips")
 
 
 def marked(path: Path) -> ParameterSet:
