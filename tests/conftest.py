@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from checkpointd.daemon import malloc, paths
+from deploy.demos.etcd import NotInstalledError
 from deploy.demos.ports import free_port
 from tests.support import ROOT
 from tests.support.harness import timeouts
@@ -22,9 +23,6 @@ if TYPE_CHECKING:
 
     from tests.support.rigs.network import Network
     from tests.support.rigs.pair import Pair
-
-# Not in pytest_configure(), because other conftest.py files import the product before that.
-os.environ.setdefault(timeouts.VARIABLE, "{}")
 
 
 def pytest_configure() -> None:
@@ -53,6 +51,13 @@ def pytest_collection() -> Iterator[None]:
     yield
     gc.freeze()
     gc.enable()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> None:
+    """Skip a test that needs etcd if that is not installed. Its rig belongs to the demo, which has no pytest."""
+    if call.excinfo and isinstance(error := call.excinfo.value, NotInstalledError):
+        call.excinfo = pytest.CallInfo.from_call(lambda: pytest.skip(str(error)), call.when).excinfo
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -44,6 +44,10 @@ class Member:
         return f"{'https' if self.certificates else 'http'}://{self.address}:{port}"
 
 
+class NotInstalledError(RigError):
+    """etcd or etcdctl is missing."""
+
+
 class EtcdCluster(Closing):
     """The members' processes, with their data and logs in `directory`. Methods take a member's index, and raise
     RigError. `members` may be a number of plain members on the loopback address. `options` are further flags of etcd.
@@ -181,7 +185,7 @@ class EtcdCluster(Closing):
 def _program(name: str, package: str) -> str:
     if path := shutil.which(name):
         return path
-    raise RigError(f"{name} is not installed. Run `apt install {package}`.")
+    raise NotInstalledError(f"{name} is not installed. Run `apt install {package}`.")
 
 
 def _environment() -> dict[str, str]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import signal
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -61,21 +62,20 @@ def sockets_kept_open(pid: int) -> Iterator[None]:
     """Keep the sockets between process `pid` and its engine open during the block, even if the process is killed. The
     kernel does the same while it unmaps a large guest.
     """
-    held = []
-    process = syscalls.pidfd_open(pid)
-    for fd in Path(f"/proc/{pid}/fd").iterdir():
-        if os.readlink(fd).startswith("socket:"):
-            copy = socket.socket(fileno=ctypes.CDLL(None).syscall(PIDFD_GETFD, process, int(fd.name), 0))
-            held.append(copy)
-            if copy.family is not socket.AF_UNIX:
-                held.pop().close()  # the guest's service socket, whose address the secondary needs
-    os.close(process)
-    assert held
-    try:
+    with ExitStack() as stack:
+        process = syscalls.pidfd_open(pid)
+        stack.callback(os.close, process)
+        copies = []
+        for fd in Path(f"/proc/{pid}/fd").iterdir():
+            if os.readlink(fd).startswith("socket:"):
+                number = ctypes.CDLL(None, use_errno=True).syscall(PIDFD_GETFD, process, int(fd.name), 0)
+                if number < 0 and ctypes.get_errno() in (errno.EPERM, errno.ENOSYS):
+                    pytest.skip(f"pidfd_getfd() fails here: {os.strerror(ctypes.get_errno())}")
+                copies.append(stack.enter_context(socket.socket(fileno=number)))
+                if copies[-1].family is not socket.AF_UNIX:
+                    copies.pop().close()  # the guest's service socket, whose address the secondary needs
+        assert copies
         yield
-    finally:
-        for copy in held:
-            copy.close()
 
 
 @pytest.mark.parametrize("unmapping", [False, True])

@@ -24,6 +24,7 @@ from deploy.demos import scenario
 from deploy.demos.rig import Daemon
 from tests.support.harness import timeouts
 from tests.support.harness.clock import DIRECTORY_VARIABLE, SkippingClock
+from tests.support.harness.prerequisites import missing, skip_if
 from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 
@@ -126,6 +127,7 @@ def test_demo_fails_over_and_loses_nothing(short: Path) -> None:
 
 @pytest.mark.slow
 def test_cluster_demo_moves_the_guest_twice_and_loses_nothing(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_if(missing("etcd", "etcdctl"))
     # Requests to the failed host and to its etcd member must time out.
     monkeypatch.setenv(timeouts.VARIABLE, timeouts.PRODUCT)
     monkeypatch.setenv("CHECKPOINTD_TIMEOUT_FACTOR", "4")

@@ -19,15 +19,15 @@ from checkpointd.ha.store import OwnershipStore
 from checkpointd.util import atomic, reserve
 from checkpointd.util.errors import StateError
 from checkpointd.util.fitness import OK, Condition
+from tests.support.harness.prerequisites import failure_of, skip_if
 
 GUEST = "11111111-1111-4111-8111-111111111111"
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[OwnershipStore]:
-    mount = ("mount", "--mkdir", "-t", "tmpfs", "-o", "size=1M,nr_inodes=64", "state", tmp_path / "state")
-    if subprocess.run(mount, check=False).returncode:
-        pytest.skip("needs root, to mount a file system")
+    (tmp_path / "state").mkdir()
+    skip_if(failure_of("mount", "-t", "tmpfs", "-o", "size=1M,nr_inodes=64", "state", tmp_path / "state"))
     made = OwnershipStore(tmp_path / "state")
     made.reserve_epochs(GUEST)
     yield made

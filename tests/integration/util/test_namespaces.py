@@ -13,6 +13,7 @@ import pytest
 
 from checkpointd.daemon.control import ControlServer
 from checkpointd.daemon.registry import Registration
+from tests.support.harness.prerequisites import failure_of, skip_if
 from tests.support.rigs.embedded_guests import Side
 from tests.support.rigs.host_processes import wait_exit
 
@@ -46,8 +47,8 @@ FROM = {
 def probe_from(where: str, side: Side, host: Any) -> dict[str, Any]:
     as_user = ["--user", "--map-root-user"] * (os.geteuid() != 0 and bool(FROM[where]))
     box = ["unshare", *as_user, *FROM[where]] if FROM[where] else []
-    if box and subprocess.run([*box, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user may make no such namespaces")
+    if box:
+        skip_if(failure_of(*box, "true"))
     run_dir = side.hypervisor.namespace.parent.parent
     done = subprocess.run(
         [*box, sys.executable, "-P", "-c", PROBE, str(run_dir), json.dumps(asdict(host))],

@@ -18,8 +18,9 @@ from checkpointd.wire import listener, rate_limit, sockets
 from checkpointd.wire.keys import KeyPair, KeyStore
 from checkpointd.wire.server import ReplicationServer
 from tests.support import ROOT
+from tests.support.harness.prerequisites import skip_if
 from tests.support.harness.processes import TIMEOUT, until
-from tests.support.rigs.network import Host
+from tests.support.rigs.network import Host, skip_reason
 
 GREETING = (b"\xff" + bytes(8) + b"\x7f\x03\x00CURVE").ljust(64, b"\0")
 # The prefix of a machine's address, and where the server listens. The tests connect to its last address.
@@ -83,11 +84,8 @@ class Port:
 @pytest.fixture(params=list(product(("control", "bulk", "agent"), NETWORKS)), ids="-".join)
 def port(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Port]:
     monkeypatch.setattr(sockets, "HANDSHAKE_MS", round(4000 * TIMEOUT))
-    try:
-        host = Host()
-    except PermissionError:
-        pytest.skip("creating a network namespace requires root")
-    with host, host.entered(), ExitStack() as stack:
+    skip_if(skip_reason())
+    with Host() as host, host.entered(), ExitStack() as stack:
         host.ip("route add local fd00::/64 dev lo")
         Path("/proc/sys/net/ipv6/ip_nonlocal_bind").write_text("1", encoding="ascii")
         made = Port(stack, tmp_path, *request.param)

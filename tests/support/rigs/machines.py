@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import shutil
 import subprocess
 import sys
 import uuid
@@ -21,8 +20,8 @@ from typing import Any
 from checkpointd.daemon.registry import DaemonEntry
 from deploy.demos.rig import Rig
 from tests.support import ROOT
+from tests.support.harness.prerequisites import failure_of, missing
 from tests.support.harness.processes import TIMEOUT, send_signal, state_of, until
-from tests.support.lab import requirements
 from tests.support.rigs.fork_server import in_namespaces_of
 
 # Runs a command in new network, mount and PID namespaces, which are destroyed when it exits.
@@ -64,14 +63,8 @@ def parse_in_box(parser: argparse.ArgumentParser) -> argparse.Namespace:
 
 
 def unsupported_reason() -> str:
-    """Return why this machine cannot create hosts, or "" if it can. Installs iproute2 if it is missing."""
-    if os.geteuid():
-        return "creating network and mount namespaces requires root"
-    if subprocess.run([*BOX, "true"], check=False, capture_output=True).returncode:
-        return "root cannot create namespaces on this machine; it may be a container"
-    if not shutil.which("ip", path=requirements.PATH):
-        requirements.install(["iproute2"])
-    return ""
+    """Return why this machine cannot create hosts, or "" if it can."""
+    return failure_of(*BOX, "true") or missing("ip", "tc", "setpriv", "nsenter")
 
 
 def _try(*argv: str) -> None:

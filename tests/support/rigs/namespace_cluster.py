@@ -27,8 +27,6 @@ from itertools import product
 from pathlib import Path
 from typing import Any, ParamSpec
 
-import pytest
-
 from checkpointd.ha.term import TermRecord
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
@@ -39,6 +37,7 @@ from deploy.demos.cluster_rig import wait_ready
 from deploy.demos.etcd import EtcdCluster, Member
 from deploy.demos.rig import Daemon
 from tests.support import ROOT
+from tests.support.harness.prerequisites import failure_of, missing, skip_if
 from tests.support.harness.processes import TIMEOUT, command_line, send_signal, until
 from tests.support.oracles.durability import DurabilityClient
 from tests.support.rigs.faulty_storage import FaultyStorage
@@ -66,11 +65,11 @@ def in_box(**environment: str) -> Callable[[Callable[_Arguments, None]], Callabl
     def decorate(test: Callable[_Arguments, None]) -> Callable[_Arguments, None]:
         @functools.wraps(test)
         def outside(*_: _Arguments.args, **__: _Arguments.kwargs) -> None:
-            if reason := unsupported_reason():
-                pytest.skip(reason)
+            skip_if(unsupported_reason() or missing("etcd", "etcdctl") or failure_of("head", "-c0", "/dev/fuse"))
             name = os.environ["PYTEST_CURRENT_TEST"].removesuffix(" (call)")
             directory = tempfile.mkdtemp(prefix="box", dir="/tmp")  # short enough for Unix sockets
-            options = ("-q", "--tb=short", "-m", "", "-p", "no:cacheprovider", f"--basetemp={directory}")
+            options = ["-q", "--tb=short", "--nested", "-pno:cacheprovider", f"--basetemp={directory}"]
+            options.append("-ptests.support.harness.skips")  # a skip in there would count as a pass
             inherited = {key: value for key, value in os.environ.items() if not key.startswith("PYTEST_")}
             command = [*WITH_PARENT, *BOX, sys.executable, "-m", "pytest", *options, name]
             done = subprocess.run(command, cwd=ROOT, env=inherited | environment | {"IN_BOX": "1"}, check=False)

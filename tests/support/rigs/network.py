@@ -171,7 +171,7 @@ def skip_reason() -> str | None:
     except OSError as error:
         if error.errno != errno.EPERM:
             raise
-        return "needs root, for network namespaces"
+        return "needs CAP_SYS_ADMIN, to create network namespaces"
     except subprocess.CalledProcessError as error:
         return f"needs a kernel that can do this: {' '.join(error.cmd)}"
     return None if Path("/dev/net/tun").exists() else "needs /dev/net/tun"

@@ -10,13 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.harness.prerequisites import failure_of, skip_if
+
 
 @contextmanager
 def small_file_system(path: Path, size: int) -> Iterator[None]:
     """Mount a tmpfs of `size` bytes during a `with` block."""
-    mount = ("mount", "--mkdir", "-t", "tmpfs", "-o", f"size={size},mode=700", "small", path)
-    if subprocess.run(mount, check=False).returncode:
-        pytest.skip("needs root, to mount a file system")
+    path.mkdir(parents=True, exist_ok=True)
+    skip_if(failure_of("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "small", path))
     try:
         yield
     finally:

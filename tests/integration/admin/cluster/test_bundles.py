@@ -31,6 +31,7 @@ from deploy.demos.cluster_rig import ClusterHost
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support import ROOT
+from tests.support.harness.prerequisites import missing, skip_if
 from tests.support.harness.processes import TIMEOUT, send_signal, until
 from tests.support.rigs.etcd import store_of
 
@@ -107,6 +108,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 def start_three(machines: Machines) -> str:
     """Set up three members, store a key, and return the cluster ID."""
+    skip_if(missing("etcd", "etcdctl"))
     assert machines.certificates("abc") == 0
     for name in "abc":
         result = machines.setup(name)

@@ -25,6 +25,7 @@ from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from tests.support.fakes.dom0 import SUSPEND, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.pause import SuspendRig, compile_fake_pause
+from tests.support.harness.prerequisites import failure_of, skip_if
 from tests.support.harness.processes import until
 from tests.support.rigs import device_model
 from tests.support.rigs.device_model import SECTOR, DeviceModel
@@ -252,10 +253,8 @@ def volume(tmp_path: Path) -> Iterator[tuple[str, Path]]:
     """
     file = tmp_path / "volume"
     file.write_bytes(bytes(1 << 20))
-    try:
-        device = subprocess.check_output(["losetup", "--find", "--show", file], text=True).strip()
-    except (OSError, subprocess.CalledProcessError):
-        pytest.skip("no loop device: that needs root")
+    skip_if(failure_of("losetup", "--find", file))
+    device = subprocess.check_output(["losetup", "--associated", file], text=True).partition(":")[0]
     yield device, file
     subprocess.run(["losetup", "--detach", device], check=True)
 
