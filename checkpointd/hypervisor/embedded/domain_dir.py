@@ -82,7 +82,8 @@ class DomainDir:
             if not isinstance(error, BlockingIOError):
                 raise lock_failed(directory / "lock", error) from error
             raise DomainBusyError(
-                f"Domain {domid} is already running in {namespace}. Stop it, or use another --domid or --namespace."
+                f"Domain {domid} is already running in {namespace}. Use another --domid, or destroy it with "
+                f"`checkpointd guest destroy {domid} --namespace {namespace.name}`."
             ) from error
         domain_dir = cls(directory, lock)
         domain_dir.control.unlink(missing_ok=True)

@@ -72,7 +72,8 @@ def bind(address: str, timeout: float = 0.0) -> socket.socket:
             udp.close()
             raise HypervisorError(
                 f"Cannot bind the guest's address {address}: {error.strerror}. "
-                "Stop the process that uses it, or choose another address with --listen."
+                "Choose another address with --listen, or stop the process that uses it. "
+                "`checkpointd guest list` shows whether that is a guest."
             ) from error
         return udp
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -231,13 +232,21 @@ class EmbeddedHypervisor:
                     f"Domain {info.domid} ({info.name}) is in the namespace {namespace}, not in "
                     f"{self.namespace.name}. Add --namespace {namespace}."
                 )
-        wanted = " ".join(
-            text for text in (f"domid {domid}" if domid is not None else "", f"UUID {uuid}" if uuid else "") if text
-        )
-        there = ", ".join(f"{info.domid} ({info.name}, {info.uuid})" for info in domains) or "none"
+        command = ["checkpointd", "guest"]
+        for option, value, default in (
+            ("--domid", domid, None),
+            ("--uuid", uuid, None),
+            ("--namespace", self.namespace.name, "primary"),
+            ("--run-dir", self._run_dir or paths.default_run_dir(), paths.default_run_dir()),
+        ):
+            if value != default:
+                command += [option, str(value)]
+        wanted = " and ".join([f"domain ID {domid}"] * (domid is not None) + [f"UUID {uuid}"] * bool(uuid))
+        listed = ", ".join(f"{info.domid} ({info.name}, {info.uuid})" for info in domains)
+        others = f" Other guests: {listed}." if domains else ""
         raise NoSuchDomainError(
-            f"No embedded guest with {wanted} in {self.namespace} (guests there: {there}). "
-            "Start one with `checkpointd guest`."
+            f"Xen is not in use, and no simulated guest has {wanted}.{others} "
+            f"Start one in another terminal with `{shlex.join(command)}`."
         )
 
     def is_guest(self, info: DomainInfo, *, promoted: bool) -> bool:

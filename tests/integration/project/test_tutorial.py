@@ -2,25 +2,18 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
+import sysconfig
 from pathlib import Path
 
 import pytest
 
 from tests.support import ROOT
-from tests.support.harness import clock
+from tests.support.rigs.terminal import Terminal
 
 TUTORIAL = ROOT / "docs/guide/tutorial.md"
-LIMIT = 600.0  # s; the tutorial takes about 30 s, most of it for two heartbeat timeouts
-UNSHARE = ["unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child"]
-AS_USER = ["--user", "--map-root-user"]
-# SIOCSIFFLAGS, IFF_UP: `ip link set lo up` without iproute2.
 PRELUDE = f"""
-{sys.executable} -c 'import fcntl, socket, struct
-fcntl.ioctl(socket.socket(), 0x8914, struct.pack("16sh22x", b"lo", 1))'
+PATH='{sysconfig.get_path("scripts")}':$PATH
 reach() {{ until $1 2>/dev/null | grep -q "$2"; do sleep 0.1; done; }}
 """
 RUNS = 'reach "checkpointd guest list" "running, not protected"'
@@ -46,33 +39,17 @@ def script_and_output() -> tuple[list[str], list[str]]:
 
 
 def pattern(output: str) -> str:
-    """Return a regular expression for a documented output, in which each run of white space is one space."""
-    return r"\S+".join(re.escape(part) for part in VARIABLE.split(" ".join(output.split())))
+    """Return a regular expression for a documented output, with any white space between its words."""
+    parts = VARIABLE.split(" ".join(output.split()))
+    return r"\S+".join(r"\s+".join(map(re.escape, part.split(" "))) for part in parts)
 
 
 @pytest.mark.slow
-def test_tutorial_with_two_failovers_prints_documented_output(tmp_path: Path) -> None:
-    unshare = UNSHARE + AS_USER * (os.geteuid() != 0)
-    if subprocess.run([*unshare, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user cannot create namespaces")
+def test_tutorial_with_two_failovers_prints_documented_output(short_tmp_path: Path) -> None:
     script, outputs = script_and_output()
-    script.append("wait $secondary")
-    own = {"CHECKPOINTD_STATE_DIR": str(tmp_path / "state"), "CHECKPOINTD_RUN_DIR": str(tmp_path / "run")}
-    own |= clock.environment(tmp_path) | {"CHECKPOINTD_PEER_TIMEOUT": clock.IN_REAL_TIME}
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    done = subprocess.run(
-        [*unshare, "bash", "-c", "\n".join(script)],
-        env={**os.environ, **own, "PATH": path},
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=LIMIT,
-        check=False,
-    )
     assert outputs
-    rest = " ".join(done.stdout.split())
-    for output in [*outputs, "destroyed"]:
-        found = re.search(pattern(output), rest)
-        assert found, (output, done)
-        rest = rest[found.end() :]
-    assert done.returncode == 0, done
+    with Terminal(short_tmp_path) as terminal:
+        terminal.enter("\n".join([*script, "wait $secondary"]))
+        for output in [*outputs, "destroyed"]:
+            terminal.expect(pattern(output))
+        terminal.expect_success()
