@@ -1,4 +1,4 @@
-# Runs the README's commands on minimal Debian systems, and searches for races each night.
+# Runs the README's commands on minimal Debian systems and in default containers, and searches for races each night.
 name: Test
 
 on:
@@ -39,3 +39,24 @@ jobs:
       - run: deploy/test
       - run: deploy/test --all --jitter
         if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+
+  unprivileged:
+    name: ${{ matrix.name }}, without privileges
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - { name: Python 3.11, image: "python:3.11" }
+          - { name: The newest Python, image: "python:3" }
+    container: ${{ matrix.image }} # with Docker's defaults: few capabilities, a seccomp filter and no init process
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: python -m venv .venv && .venv/bin/pip install '.[test]'
+      - run: .venv/bin/pytest
+      - run: deploy/demo
+      - name: No tracked file has changed
+        run: git -c safe.directory='*' diff --exit-code
