@@ -31,6 +31,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, wait_for_last_messages
 from tests.support.rigs.embedded_hosts import NAME, UUID, Host
 
+pytestmark = pytest.mark.slow
+
 
 class Member(Host):
     """A host with its own key, and the actions of its agent."""
@@ -154,7 +156,6 @@ def test_guest_moves_there_and_back_and_there_without_restart_of_secondaries(clu
         until(lambda old=old: not old.hypervisor.domains(), "the end of the stale domain")  # type: ignore[misc]  # a default
 
 
-@pytest.mark.slow
 def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_brain(cluster: Cluster) -> None:
     """The secondary dies right after its claim. Its next process has no replica, and must not report that to the
     owner.
@@ -191,7 +192,6 @@ def test_relinquished_guest_continues_on_old_owner_and_resyncs_without_split_bra
     until(lambda: beta.has("two"), "the resync of the disk", PATIENCE)
 
 
-@pytest.mark.slow
 def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cluster) -> None:
     alpha, beta = cluster.alpha, cluster.beta
     beta.patch(
@@ -228,7 +228,6 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
     assert beta.read() == "one"
 
 
-@pytest.mark.slow
 def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None:
     """The old domain still has the guest's address, so the start fails after the volumes were handed over."""
     alpha, beta = cluster.alpha, cluster.beta
@@ -258,7 +257,6 @@ def test_failed_start_can_be_cancelled_and_overwritten(cluster: Cluster) -> None
     until(lambda: beta.has("two"), "the resync of the disk", PATIENCE)
 
 
-@pytest.mark.slow
 def test_guest_reboots_without_agent_but_not_after_reboot_of_host(cluster: Cluster) -> None:
     alpha, beta = cluster.alpha, cluster.beta
     beta.run_secondary()

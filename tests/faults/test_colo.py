@@ -33,6 +33,8 @@ from tests.support.oracles.kv_history import read_input_logs, surviving_history,
 from tests.support.rigs.kv_clients import RecordingTransport
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
+pytestmark = pytest.mark.slow
+
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 HOUR = 3_600_000 * MS
 
@@ -114,6 +116,7 @@ def assert_detected(found: str, planted: bool, symptom: str) -> None:
 # -------------------------------------------------------------------- from end to end
 
 
+@pytest.mark.representative
 def test_matching_output_needs_no_checkpoint_and_a_divergence_needs_one(start: Callable[..., Colo]) -> None:
     colo = start(disk=1 << 20)
     epoch, vm_pid = colo.engine.epoch, colo.vm._process.pid
@@ -145,8 +148,8 @@ def test_frequent_divergences_cause_a_fallback_to_remus(
     assert colo.fail_over() == ""
 
 
-PLANS = [steady("secondary-vm.restored", MACHINE, 38)]
-SLOW_PLANS = [
+PLANS = [
+    steady("secondary-vm.restored", MACHINE, 38),
     steady("primary.diverged", ENGINE, 38),  # the VM stays the copy to promote across a lost engine
     steady("secondary.after-output-ack", VM_ONLY, 38),
     steady("secondary.after-output-ack", VM_AND_MACHINE, 38),
@@ -155,9 +158,8 @@ SLOW_PLANS = [
 ]
 
 
-@pytest.mark.parametrize(
-    "plan", [*PLANS, *(pytest.param(plan, marks=pytest.mark.slow) for plan in SLOW_PLANS)], ids=str
-)
+@pytest.mark.representative
+@pytest.mark.parametrize("plan", PLANS, ids=str)
 def test_kill_in_colo_mode_violates_no_guarantee(plan: Plan, short_tmp_path: Path) -> None:
     report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)

@@ -43,6 +43,8 @@ from tests.support.oracles.resources import status_of
 from tests.support.rigs.daemon_clocks import ClockedRig, clock_of, expire, heartbeat_ages, reported
 from tests.support.rigs.installation import check_exit
 
+pytestmark = pytest.mark.slow
+
 DOMID = 4
 TIMEOUT = 60.0  # s; expires only if the test fails
 QUICK = ("--engine-restart-timeout", "0s")
@@ -175,6 +177,7 @@ def test_reload_by_command_and_signal_keeps_the_session_and_survives_a_reboot(si
 # -------------------------------------------------------------------- shutdown
 
 
+@pytest.mark.representative
 def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> None:
     primary, secondary = site.protect()
     assert site.view().buffering
@@ -191,7 +194,6 @@ def test_primary_sigterm_leaves_the_guest_running_unprotected(site: Site) -> Non
     assert site.client("after").set("key", "value").version == 1
 
 
-@pytest.mark.slow
 def test_secondary_clean_restart_does_not_block_output(site: Site) -> None:
     """Clients get replies while no secondary runs, and while the next one has no complete epoch."""
     primary, secondary = site.protect()
@@ -222,7 +224,6 @@ def test_secondary_sigterm_with_the_only_copy_fails_over_before_exit(site: Site)
     assert site.client("user").get("key").value == "kept"
 
 
-@pytest.mark.slow
 def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: Site) -> None:
     """One guest dies as the secondary gets SIGTERM. Fencing its host would also kill the other guest."""
     primary, secondary = site.protect()
@@ -251,7 +252,6 @@ def test_secondary_sigterm_keeps_all_replicas_of_a_host_that_it_may_fence(site: 
     assert states.index(f"STATUS={site.info.uuid} active") < states.index(f"STATUS={healthy} invalidated")
 
 
-@pytest.mark.slow
 def test_primary_sigterm_after_guest_death_keeps_the_replica(site: Site) -> None:
     """The engine gets SIGTERM before it detects the guest's death."""
     primary, secondary = site.protect()
@@ -289,7 +289,6 @@ def _accepts_standalone(entry: registry.DaemonEntry, guest: DomainInfo) -> bool:
         return False
 
 
-@pytest.mark.slow
 def test_standalone_without_engine_releases_output_only_after_secondary_loss(site: Site) -> None:
     standalone = "standalone", site.info.name, "--force"
     primary, secondary = site.protect()
@@ -309,7 +308,6 @@ def test_standalone_without_engine_releases_output_only_after_secondary_loss(sit
     assert site.client("after").set("key", "alone").version == 1
 
 
-@pytest.mark.slow
 def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(site: Site) -> None:
     primary, _ = site.protect()
     primary.kill()
@@ -318,7 +316,6 @@ def test_primary_with_another_secondary_is_refused_while_a_replica_may_exist(sit
     assert "may still have a replica" in elsewhere.tail()
 
 
-@pytest.mark.slow
 def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
     """The secondary that promoted the guest has no replica left."""
     primary, standby = site.protect()
@@ -329,7 +326,6 @@ def test_primary_after_failover_accepts_any_secondary(site: Site) -> None:
     site.rig.start("back", "primary", *argv).ready()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("verb", "code"), [("poweroff", 0), ("crash", 1), ("destroy", 0)])
 def test_guest_shutdown_causes_no_failover(site: Site, verb: str, code: int) -> None:
     primary, secondary = site.protect()
@@ -385,7 +381,6 @@ def test_secondary_loss_with_block_policy_buffers_output(site: Site) -> None:
     assert site.client("writer").set("key", "value").version == 1  # from the buffered reply
 
 
-@pytest.mark.slow
 def test_secondary_frozen_beyond_its_timeout_does_not_fail_over(site: Site) -> None:
     """A frozen secondary receives no heartbeats, which proves nothing about the primary. The session must continue."""
     primary, secondary = site.protect()
@@ -416,7 +411,6 @@ def test_second_primary_for_one_guest_is_refused(site: Site) -> None:
     assert status_of(site.rig, primary)["state"] == "protected"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("site", [("--memory", "16MiB", "--program", "dirty:4000@200")], indirect=True)
 def test_primary_with_dirty_rate_above_link_rate_protects_the_guest(site: Site) -> None:
     secondary = site.rig.secondary(*QUICK).ready()
@@ -428,7 +422,6 @@ def test_primary_with_dirty_rate_above_link_rate_protects_the_guest(site: Site) 
 # -------------------------------------------------------------------- failovers
 
 
-@pytest.mark.slow
 def test_heartbeat_timeout_expires_by_the_real_clock(site: Site) -> None:
     """The primary dies in its first full sync. If a busy machine causes an earlier timeout, the result is the same."""
     with patch.dict(site.rig.environment, {DIRECTORY_VARIABLE: ""}):
@@ -442,6 +435,7 @@ def test_heartbeat_timeout_expires_by_the_real_clock(site: Site) -> None:
     until(timed_out, "the heartbeat timeout")
 
 
+@pytest.mark.representative
 def test_frozen_primary_is_fenced(site: Site) -> None:
     primary, secondary = site.protect()
     answer = site.client("writer").set("key", "value")
@@ -455,7 +449,6 @@ def test_frozen_primary_is_fenced(site: Site) -> None:
     assert prove_guest(site.rig.run_dir, DOMID).equal
 
 
-@pytest.mark.slow
 def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> None:
     """The guest returns to the old primary host as a new domain. Its engine starts with the old term, which must not be
     mistaken for a split brain.
@@ -478,6 +471,7 @@ def test_guest_migrated_back_after_failover_is_protected_again(site: Site) -> No
         assert KvClient(transport, "writer", timeout=TIMEOUT).set("key", "value").version == 1
 
 
+@pytest.mark.representative
 def test_replica_fails_over_and_kept_image_verifies(site: Site, tmp_path: Path) -> None:
     keep = tmp_path / "keep"
     site.rig.environment["CHECKPOINTD_KEEP_IMAGES"] = str(keep)
@@ -494,7 +488,6 @@ def test_replica_fails_over_and_kept_image_verifies(site: Site, tmp_path: Path) 
     assert prove_guest(site.rig.run_dir, DOMID).equal
 
 
-@pytest.mark.slow
 def test_status_with_fencing_disabled_shows_a_warning(site: Site) -> None:
     _, secondary = site.protect(secondary=(*QUICK, "--unsafe-no-fencing"))
     shown = site.checkpointd("status")
@@ -505,7 +498,6 @@ def test_status_with_fencing_disabled_shows_a_warning(site: Site) -> None:
     assert secondary.process.poll() is None
 
 
-@pytest.mark.slow
 def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         metrics = "--metrics", f"127.0.0.1:{taken.getsockname()[1]}"
@@ -516,7 +508,6 @@ def test_daemons_metrics_port_taken_still_protect_the_guest(site: Site) -> None:
         assert daemon.process.poll() is None
 
 
-@pytest.mark.slow
 def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path: Path) -> None:
     """This happens when one guest was started on this host, and the other was promoted."""
     with ClockedRig(tmp_path) as rig:
@@ -528,7 +519,6 @@ def test_guests_with_equal_domids_in_two_namespaces_are_both_protected(tmp_path:
         assert {send_command(entry, requests.Status())["domain"] for entry in engines} == {"of-primary", "of-secondary"}
 
 
-@pytest.mark.slow
 def test_check_protected_guest_exits_with_zero(site: Site) -> None:
     site.rig.secondary()
     site.rig.primary(DOMID)

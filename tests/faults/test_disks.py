@@ -32,6 +32,8 @@ from tests.support.oracles.resources import value_of
 from tests.support.rigs.installation import Installation, wait_failover
 from tests.support.rigs.pair import Engine, Guest, Pair, Secondary, reserved_ports
 
+pytestmark = pytest.mark.slow
+
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
 SATURATING = "disk:1500@100"
@@ -60,6 +62,7 @@ def store(pair: Pair) -> Guest:
     return guest
 
 
+@pytest.mark.representative
 def test_resync_by_a_new_primary_sends_only_changed_regions(pair: Pair, store: Guest) -> None:
     secondary = pair.secondary()
     first = protected(pair.engine(store, secondary))
@@ -151,7 +154,6 @@ def test_scrub_rewrites_a_region_that_the_secondary_cannot_read(
     assert_consistent(secondary, store)
 
 
-@pytest.mark.slow
 def test_slow_link_and_volume_keep_a_saturating_guest_protected(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """The initial sync competes with the guest. Then the link, and later the volume, stop until its writes wait."""
     guest, secondary = pair.guest(SATURATING, disk=SIZE), pair.secondary(disk_journal=1 << 20)
@@ -181,7 +183,6 @@ def test_slow_link_and_volume_keep_a_saturating_guest_protected(pair: Pair, monk
     assert_consistent(secondary, guest)
 
 
-@pytest.mark.slow
 def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tmp_path: Path) -> None:
     report = Report(plan := Plan(1, Phase.STEADY, MACHINE))
     with Installation(short_tmp_path, seed=plan.seed, interval="5s") as on:
@@ -204,7 +205,6 @@ def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tm
         assert not on.prove_guest("secondary")
 
 
-@pytest.mark.slow
 def test_daemons_in_colo_mode_stay_protected_while_writes_fill_the_overlay(short_tmp_path: Path) -> None:
     report = Report(plan := Plan(1, Phase.STEADY, MACHINE))
     with Installation(short_tmp_path, seed=plan.seed, interval=None) as on:
@@ -221,7 +221,6 @@ def test_daemons_in_colo_mode_stay_protected_while_writes_fill_the_overlay(short
         assert not on.prove_guest("secondary")
 
 
-@pytest.mark.slow
 def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     """The link stalls until backpressure ends. The guest keeps writing, and is protected again afterwards."""
     guest, secondary, engine = pair.protected(WIDE, disk=SIZE)
@@ -240,6 +239,7 @@ def test_write_log_overflow_is_repaired_by_a_resync(pair: Pair, monkeypatch: pyt
     assert_consistent(secondary, guest)
 
 
+@pytest.mark.representative
 def test_failover_under_random_writes_leaves_a_bootable_disk(pair: Pair) -> None:
     """The guest crashes at boot if its disk contains anything that it has not written."""
     guest, secondary, _ = pair.protected(LOAD, disk=SIZE)

@@ -17,6 +17,8 @@ from deploy.demos.rig import Daemon
 from tests.support.harness.processes import TIMEOUT, command_line, until, wait_stopped
 from tests.support.rigs.installation import Installation, resume, wait_failover
 
+pytestmark = pytest.mark.slow
+
 STEPS = ("created", "pages-written", "copied", "started", "verified", "probed", "removing")
 ENDLESS = "sleep 86400 & sleep 86400"  # a probe with a child in the background
 
@@ -82,7 +84,6 @@ def test_probe_decides_the_exit_code_and_dies_with_its_command(site: Installatio
     assert site.secondary_status()["last_drill"]["outcome"] == "failed"
 
 
-@pytest.mark.slow
 def test_failure_stays_in_status_and_metrics_after_a_restart_until_a_drill_passes(site: Installation) -> None:
     def reports_failure() -> tuple[bool, bool]:
         metrics = send_command(site.rig.entries("secondary")[0], requests.Metrics()).splitlines()
@@ -102,7 +103,6 @@ def test_failure_stays_in_status_and_metrics_after_a_restart_until_a_drill_passe
     assert reports_failure() == (False, False)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", STEPS)
 def test_killed_command_or_secondary_leaves_nothing_behind(site: Installation, step: str) -> None:
     secondary = protect(site, faults=f"drill.{step}=stop,drill.removing>drill.{step}=kill")
@@ -119,7 +119,6 @@ def test_killed_command_or_secondary_leaves_nothing_behind(site: Installation, s
     assert site.prove_secondary_disk() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "event"), [("remus", "failover"), ("colo", "failover"), ("remus", "switchover")])
 def test_takeover_under_load_aborts_the_drill_and_loses_nothing(site: Installation, mode: str, event: str) -> None:
     protect(site, "--mode", mode)

@@ -22,6 +22,8 @@ from tests.support.rigs.embedded_hosts import (
     two_hosts,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
@@ -29,7 +31,6 @@ def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
         yield both
 
 
-@pytest.mark.slow
 def test_restore_without_change_log_needs_accept_and_then_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest, primary, _ = protected(alpha, beta)
@@ -51,7 +52,6 @@ def test_restore_without_change_log_needs_accept_and_then_discard(hosts: Hosts) 
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-@pytest.mark.slow
 def test_volume_restored_under_the_running_guest_does_not_overwrite_the_replica(hosts: Hosts) -> None:
     """All records are in order, and the volume has its identity. Only its content differs."""
     alpha, beta = hosts
@@ -65,7 +65,6 @@ def test_volume_restored_under_the_running_guest_does_not_overwrite_the_replica(
     assert_split_brain(alpha, beta, "current")
 
 
-@pytest.mark.slow
 def test_rollback_that_its_own_host_cannot_detect_is_refused_by_the_peer(hosts: Hosts) -> None:
     """As after the rollback of a snapshot with both the volume and the state directory."""
     alpha, beta = hosts
@@ -95,7 +94,6 @@ def test_replica_without_its_journal_is_not_overwritten(hosts: Hosts) -> None:
     assert_split_brain(alpha, beta, "old")
 
 
-@pytest.mark.slow
 def test_closed_replica_that_was_written_outside_all_samples_is_neither_booted_nor_resynced(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest, primary, _ = protected(alpha, beta)
@@ -112,7 +110,6 @@ def test_closed_replica_that_was_written_outside_all_samples_is_neither_booted_n
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-@pytest.mark.slow
 def test_era_map_that_was_rolled_back_under_the_guest_is_complete_after_its_next_write(hosts: Hosts) -> None:
     alpha, _ = hosts
     alpha.boot()
@@ -148,7 +145,6 @@ def test_peer_without_a_current_record_objects_to_a_boot(hosts: Hosts) -> None:
     assert "Verified:     nothing" in alpha.run("standalone", NAME, "--force")
 
 
-@pytest.mark.slow
 def test_secondary_that_never_had_a_session_does_not_block_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest = alpha.boot()

@@ -33,6 +33,8 @@ from tests.support.oracles.resources import value_of
 from tests.support.rigs.pair import MS, Engine, Guest, Pair, Secondary, Table
 from tests.support.rigs.proxy import Proxy
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 PAGE = 4096
 # Calls before a fault triggers: enough to complete the initial sync.
@@ -82,7 +84,6 @@ def test_dropped_output_raises_one_alarm_per_burst(
     assert status.output_buffered_bytes == 900
 
 
-@pytest.mark.slow
 def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     engine = pair.engine(pair.guest(), pair.secondary(), interval=10_000 * MS)
     engine.wait("protected")
@@ -90,6 +91,7 @@ def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pyt
     until(lambda: engine.service.status().early_epochs.get("output-full", 0) >= 2, "two early epochs")
 
 
+@pytest.mark.representative
 def test_without_interval_each_reply_starts_a_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(IdleInterval, "update", lambda *_: NEVER_NS)
     guest, secondary = pair.guest(), pair.secondary()
@@ -102,7 +104,6 @@ def test_without_interval_each_reply_starts_a_checkpoint(pair: Pair, monkeypatch
     until(lambda: client.incr("key") and engine.service.status().latency_ns, "the latency in the status")
 
 
-@pytest.mark.slow
 def test_busy_neighbour_halves_the_budget_until_it_hangs(pair: Pair) -> None:
     guest, _, engine = pair.protected(interval=None, max_overhead=0.5)
     client, status = guest.client("c"), engine.service.status
@@ -141,6 +142,7 @@ def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
 # -------------------------------------------------------------------- failing calls
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
 def test_hypervisor_call_failing_once_loses_no_dirty_pages(
     pair: Pair, point: str, monkeypatch: pytest.MonkeyPatch
@@ -156,7 +158,6 @@ def test_hypervisor_call_failing_once_loses_no_dirty_pages(
     assert not secondary.alarm(guest)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("point", sorted(set(ENGINE_POINTS) - {"hv.resume"}))
 def test_hypervisor_call_always_failing_loses_no_dirty_pages(pair: Pair, point: str) -> None:
     """The guest keeps running with blocked output. The next engine brings the replica up to date."""
@@ -265,6 +266,7 @@ def test_hypervisor_call_failing_while_disconnected_is_retried(pair: Pair, call:
 # -------------------------------------------------------------------- the guest's memory
 
 
+@pytest.mark.representative
 def test_ballooning_under_protection_keeps_the_replica_exact(pair: Pair) -> None:
     guest, secondary, engine = pair.protected("dirty:256@20", memory=4 * MIB)
     pages = list(range(100, 300))
@@ -301,6 +303,7 @@ def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: 
     assert not secondary.alarm(guest)
 
 
+@pytest.mark.representative
 def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
     guest, secondary = pair.guest("dirty:2000@10", memory=8 * MIB), pair.secondary()
     toolstack.pause(guest.info)
@@ -356,7 +359,6 @@ def test_failed_epoch_reservation_stops_protection_cleanly(pair: Pair) -> None:
 # -------------------------------------------------------------------- several guests, several engines
 
 
-@pytest.mark.slow
 def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
     secondary = pair.secondary()
     guests = [pair.guest("dirty:64@50", 2 * MIB, domid) for domid in (4, 5, 6)]
@@ -398,6 +400,7 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
 # -------------------------------------------------------------------- the network
 
 
+@pytest.mark.representative
 def test_connection_cut_shorter_than_the_timeout_resumes_the_session(pair: Pair) -> None:
     """At the cut the secondary has all pages of an epoch, but not its end frame. Only that frame is resent."""
     guest = pair.guest("dirty:600@20", 4 * MIB)
@@ -472,6 +475,7 @@ def test_release_succeeds_although_it_lets_a_stopping_secondary_exit(pair: Pair)
     secondary.thread.join()
 
 
+@pytest.mark.representative
 def test_daemon_crash_writes_a_report(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
     guest, secondary, engine = pair.protected()
 

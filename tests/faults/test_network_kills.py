@@ -105,6 +105,7 @@ def kill_at(path: Path, steps: list[str], point: str, guest: socket.socket) -> N
     guest.send(frame(b"afterwards"))
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(("left", "steps", "point", "blocked", "may_unplug"), KILLS)
 def test_killed_engine_leaks_no_output_and_leaves_an_accurate_state_file(
     net: Network,

@@ -34,6 +34,8 @@ from tests.support.rigs.embedded_hosts import (
     two_hosts,
 )
 
+pytestmark = pytest.mark.slow
+
 NEWER = "written-on-beta"
 FORCE = (NAME, "--force")
 
@@ -88,7 +90,6 @@ def test_renamed_volume_of_a_protected_guest_stays_assigned(hosts: Hosts) -> Non
 # -------------------------------------------------------------------- ancestry
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("then", ["failover", "switchover", "failover with buffered output"])
 def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_writes(hosts: Hosts, then: str) -> None:
     alpha, beta = hosts
@@ -112,7 +113,6 @@ def test_copy_with_unbuffered_output_is_kept_unless_a_later_checkpoint_has_its_w
     until(lambda: alpha.has(NEWER), "the resync")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("attempt", ["stop", "stop+fail"])
 def test_replica_is_not_started_after_a_boot_during_its_promotion(hosts: Hosts, attempt: str) -> None:
     """Its memory is older than the volumes. This applies to the attempt in progress, and to a retry."""
@@ -136,7 +136,6 @@ def test_replica_is_not_started_after_a_boot_during_its_promotion(hosts: Hosts, 
     assert beta.has(NEWER)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stale", [True, False])
 def test_readded_disk_boots_and_overwrites_only_if_it_has_the_last_writes(hosts: Hosts, stale: bool) -> None:
     alpha, beta = hosts
@@ -179,7 +178,6 @@ def diverge(alpha: Host, beta: Host) -> Daemon:
     return secondary
 
 
-@pytest.mark.slow
 def test_volume_replaced_under_running_guest_is_reported_and_not_booted(hosts: Hosts) -> None:
     alpha, beta = hosts
     guest, primary, _ = protected(alpha, beta)
@@ -223,7 +221,6 @@ def test_stale_disk_overwrites_newer_one_only_after_discard(hosts: Hosts) -> Non
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-@pytest.mark.slow
 def test_volume_larger_than_the_disk_allows_failover_and_reboot(hosts: Hosts) -> None:
     alpha, beta = hosts
     running = protected(alpha, beta)
@@ -246,7 +243,6 @@ def test_failover_and_return_need_no_discard(hosts: Hosts) -> None:
     alpha.protect(beta)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("accident", ["lost", "restored"])
 @pytest.mark.parametrize("where", ["alpha", "beta", "both"])
 def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, where: str, accident: str) -> None:
@@ -268,7 +264,6 @@ def test_newer_disk_survives_a_lost_or_restored_state_directory(hosts: Hosts, wh
     assert_split_brain(alpha, beta, NEWER)
 
 
-@pytest.mark.slow
 def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     alpha, beta = hosts
     alpha.shut_down(alpha.boot())
@@ -279,7 +274,6 @@ def test_restored_record_does_not_permit_a_boot(hosts: Hosts) -> None:
     assert_refused(alpha.try_boot(), "lost, restored or copied")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("disk", ["2MiB", "0B"], ids=["disk", "diskless"])
 def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_path: Path) -> None:
     """The clone runs on a third host, with a copy of the original's disk. The original's replica stays usable."""
@@ -302,6 +296,7 @@ def test_clone_does_not_displace_the_replica(hosts: Hosts, disk: str, short_tmp_
 # -------------------------------------------------------------------- the start gate
 
 
+@pytest.mark.representative
 def test_old_host_does_not_boot_after_failover(hosts: Hosts) -> None:
     """The old host has not rebooted, which proves nothing about a failover."""
     alpha, beta = hosts
@@ -329,7 +324,6 @@ def test_secondary_does_not_boot_its_replica(hosts: Hosts) -> None:
     assert_refused(beta.try_boot(*elsewhere), "the disks here may be stale")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restore", [os.replace, shutil.copyfile], ids=["replaced", "in-place"])
 def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Path], object]) -> None:
     alpha, beta = hosts
@@ -344,7 +338,6 @@ def test_restored_volume_does_not_boot(hosts: Hosts, restore: Callable[[Path, Pa
     assert_split_brain(alpha, beta, "current")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("restored", [False, True], ids=["untouched", "restored"])
 def test_volume_after_a_crash_boots_unless_it_was_restored_in_place(hosts: Hosts, *, restored: bool) -> None:
     """The guest has written only to dirty regions since the backup, so no sample differs."""
@@ -383,7 +376,6 @@ def reboot_without_primary(alpha: Host, beta: Host) -> Daemon:
     return secondary
 
 
-@pytest.mark.slow
 def test_reboot_without_primary_waits_until_the_replica_is_dropped(hosts: Hosts) -> None:
     alpha, beta = hosts
     reboot_without_primary(alpha, beta).kill()
@@ -405,7 +397,6 @@ def protect_onto_foreign_file(alpha: Host, beta: Host) -> None:
     assert_split_brain(alpha, beta, "another guest's data")
 
 
-@pytest.mark.slow
 def test_foreign_file_is_overwritten_only_after_discard(hosts: Hosts) -> None:
     alpha, beta = hosts
     protect_onto_foreign_file(alpha, beta)
@@ -441,7 +432,6 @@ PLANTED: dict[str, tuple[str, Callable[[Host, Host], object], str]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("bug", PLANTED)
 def test_planted_bug_is_caught(hosts: Hosts, bug: str) -> None:
     """The tests above run the same scenarios without the bug."""
@@ -452,7 +442,6 @@ def test_planted_bug_is_caught(hosts: Hosts, bug: str) -> None:
         scenario(*hosts)
 
 
-@pytest.mark.slow
 def test_primary_stops_when_the_key_of_its_secondary_is_removed(hosts: Hosts) -> None:
     alpha, beta = hosts
     (beta.directory / "state/keys").unlink()

@@ -41,6 +41,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.backends import CLEAN, FINAL, PEEK
 from tests.support.rigs.pair import LIMIT, MS, Engine, Guest, Pair, Secondary, Table
 
+pytestmark = pytest.mark.slow
+
 planted_or_not = pytest.mark.parametrize("planted", [False, True], ids=["sound", "planted"])
 
 
@@ -71,7 +73,6 @@ class StaleMappings:
         return int(original(domain, bitmap, mode))
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_mapping_cache_without_invalidation_is_detected(pair: Pair, planted: bool) -> None:
     """A page that is ballooned out and in again gets a new frame, but a stale mapping shows the old one."""
@@ -112,7 +113,6 @@ def _dirty_pages(guest: Guest) -> list[int]:
 # -------------------------------------------------------------------- the delta cache
 
 
-@pytest.mark.slow
 @planted_or_not
 @pytest.mark.usefixtures("audit_each_epoch")
 @pytest.mark.parametrize("workload", ["kv", "dirty:64@200"], ids=["page-stays", "page-changes-again"])
@@ -144,7 +144,6 @@ def kept_log(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hot_set.HotSet, "_is_above_mean", lambda *_: False)
 
 
-@pytest.mark.slow
 @planted_or_not
 @pytest.mark.usefixtures("audit_each_epoch", "kept_log")
 @pytest.mark.parametrize("bug", ["not-compared", "delta-lost"])
@@ -169,7 +168,6 @@ def test_missed_write_to_a_hot_page_is_detected(pair: Pair, planted: bool, bug: 
     assert_detected(_alarm_before_recovery(guest, secondary, engine, session, expected=planted), planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 @pytest.mark.usefixtures("audit_each_epoch", "kept_log")
 def test_foreign_clean_of_a_kept_log_is_detected(pair: Pair, planted: bool) -> None:
@@ -216,7 +214,6 @@ def _alarm_before_recovery(
 # -------------------------------------------------------------------- the replica's memory
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("audit_each_epoch")
 @pytest.mark.parametrize(
     ("changes", "nbytes", "alarm"),
@@ -265,7 +262,6 @@ def test_damage_to_a_hot_page_of_the_replica_is_detected(pair: Pair, changes: bo
 # -------------------------------------------------------------------- arenas
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The native call refuses an arena whose epoch is not acknowledged."""
@@ -293,7 +289,6 @@ def test_arena_freed_before_its_ack_is_detected(pair: Pair, planted: bool, monke
     assert_detected(secondary.replica(guest).difference, planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bool) -> None:
     """Two epochs are staged into the same memory, bypassing the native check. The staged digest detects it."""
@@ -323,7 +318,6 @@ def test_arena_overwritten_before_it_is_sent_is_detected(pair: Pair, planted: bo
 # -------------------------------------------------------------------- dirty bits
 
 
-@pytest.mark.slow
 @planted_or_not
 @pytest.mark.parametrize("audit_pages", [0, 64], ids=["oracle", "audit"])
 @pytest.mark.usefixtures("audit_each_epoch")
@@ -359,7 +353,6 @@ def test_dirty_pages_dropped_after_a_failed_send_are_detected(
     assert_detected(secondary.alarm(guest) or secondary.replica(guest).difference, planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_dirty_pages_dropped_with_a_lost_session_are_detected(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch
@@ -544,7 +537,6 @@ def test_failover_to_an_unacked_epoch_is_detected(pair: Pair, planted: bool, cut
     assert_detected(found, planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_stale_device_state_is_detected(pair: Pair, planted: bool) -> None:
     """The secondary commits the memory of each epoch, but keeps the device state of the first."""

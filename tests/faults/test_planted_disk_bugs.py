@@ -27,6 +27,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.kv_clients import Overwriter
 from tests.support.rigs.pair import Guest, Pair, Secondary, disk_bytes
 
+pytestmark = pytest.mark.slow
+
 LOAD = "disk:300@1"  # 300 random writes per second, which the secondary can sustain on a busy machine
 WIDE = "disk:600@1"  # writes more blocks than the write log can hold
 SIZE = 4 << 20  # bytes
@@ -46,7 +48,6 @@ def wait_writes(guest: Guest) -> None:
     until(lambda: guest.step >= end, "the guest's writes")
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: bool) -> None:
     """The guest writes in between, so the epoch's memory records writes that are missing from its disk."""
@@ -71,7 +72,6 @@ def test_disk_epoch_closed_before_the_suspend_is_detected(pair: Pair, planted: b
     assert_detected(secondary.replica(guest).difference, planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_merge_that_keeps_the_earlier_write_is_detected(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -130,7 +130,6 @@ def test_ack_with_a_missing_write_frame_is_detected(pair: Pair, planted: bool, m
     assert_detected(secondary.replica(guest).difference, planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -173,7 +172,6 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     assert_detected(f"blocks {wrong} are not of step {step}" if wrong else "", planted)
 
 
-@pytest.mark.slow
 @planted_or_not
 def test_failover_to_disks_in_resync_is_detected(pair: Pair, planted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """The link stalls until the write log overflows, and the resync does not fit the journal. The secondary must

@@ -24,6 +24,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Pair
 from tests.support.rigs.small_epochs import checkpoints_only_for_output, stopped
 
+pytestmark = pytest.mark.slow
+
 FAULT = Problem("internal-error", "A planted fault.")
 
 
@@ -117,6 +119,7 @@ def secondary_receives_split_brain(pair: Pair) -> Transition:
     return on_secondary(pair, lambda driver: driver.on_control(driver.session[0], message))
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("run", [primary_ends_protection, secondary_drops_replica, secondary_receives_split_brain])
 def test_transition_is_published_at_once_with_its_alarm(pair: Pair, run: Callable[[Pair], Transition]) -> None:
     transition = run(pair)

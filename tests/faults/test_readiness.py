@@ -15,6 +15,8 @@ from tests.support.fakes.scripts import script
 from tests.support.harness.processes import until
 from tests.support.rigs.pair import Guest, Pair, Secondary
 
+pytestmark = pytest.mark.slow
+
 PYTHON = sys.executable
 
 
@@ -45,7 +47,6 @@ def check_readiness_follows(
     until(lambda: secondary.service.not_ready() == [], "readiness after the repair")
 
 
-@pytest.mark.slow
 def test_secondary_without_interpreter_or_directory_is_not_ready(pair: Pair, python: Path) -> None:
     guest, secondary = protected(pair)
     away = python.with_name("away")

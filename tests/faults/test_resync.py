@@ -22,6 +22,8 @@ from tests.support.harness.processes import until
 from tests.support.oracles.resources import value_of
 from tests.support.rigs.pair import DISK_KINDS, Engine, Gate, Guest, Pair, Secondary, reserved_ports
 
+pytestmark = pytest.mark.slow
+
 MIB = REGION_BYTES
 REGIONS = 32
 STOP = 24 * MIB  # bytes that are sent before the interruption
@@ -87,7 +89,6 @@ def guest(pair: Pair) -> Guest:
     return made
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first_copy", [True, False], ids=["initial sync", "resync"])
 @pytest.mark.parametrize("lost", ["secondary", "engine", "link"])
 def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
@@ -141,9 +142,7 @@ def test_sync_after_an_interruption_reads_and_sends_only_the_remainder(
     assert equal
 
 
-@pytest.mark.parametrize(
-    "overflow", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["within the bound", "overflow"]
-)
+@pytest.mark.parametrize("overflow", [False, True], ids=["within the bound", "overflow"])
 def test_primary_lost_during_a_resync_leaves_disks_that_boot(
     pair: Pair, guest: Guest, overflow: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

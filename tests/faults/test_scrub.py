@@ -17,6 +17,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, use_skipping_clocks
 from tests.support.rigs.embedded_hosts import NAME, Hosts, two_hosts
 
+pytestmark = pytest.mark.slow
+
 FAST_SCRUB = "from checkpointd.primary.disk import scrub\nscrub.INTERVAL, scrub.RECHECK_DELAY = 0.05, 1.0"
 VALUE = "acknowledged"
 
@@ -59,7 +61,6 @@ def test_restored_volume_replaces_the_replica_only_after_discard(restored: Hosts
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-@pytest.mark.slow
 def test_restored_volume_is_discarded_and_the_guest_boots_from_the_replica(restored: Hosts) -> None:
     alpha, beta = restored
     alpha.shut_down()
@@ -72,7 +73,6 @@ def test_restored_volume_is_discarded_and_the_guest_boots_from_the_replica(resto
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-@pytest.mark.slow
 def test_corrupt_volume_in_a_cluster_replaces_the_replica_only_after_discard(
     short_tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,6 +21,8 @@ from deploy.demos.rig import Rig
 from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import ClockedRig
 
+pytestmark = pytest.mark.slow
+
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MIB = 1 << 20
 
@@ -93,7 +95,6 @@ def test_resize_secondary_too_small_changes_nothing_otherwise_restarts_the_sessi
     until(lambda: (now := site.status()).get("state") == "protected" and now["since"] > since, "a new session")
 
 
-@pytest.mark.slow
 def test_embedded_guest_booted_with_larger_disk_grows_both_files(site: Site) -> None:
     site.guest.process.terminate()
     site.guest.process.wait()

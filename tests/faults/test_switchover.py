@@ -24,6 +24,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.daemon_clocks import clock_of, expire
 from tests.support.rigs.embedded_hosts import NAME, UUID, two_hosts
 
+pytestmark = pytest.mark.slow
+
 METER = Path(__file__).parents[1] / "support" / "measurement" / "disk_meter"
 DISK = 64 << 20  # bytes
 
@@ -73,7 +75,6 @@ def test_switchover_round_trips_keep_memory_and_disk_and_read_only_changed_regio
         assert max(read[1:]) <= (2 * FINGERPRINT_REGIONS + 8) * REGION_BYTES, read  # the fingerprint is read twice
 
 
-@pytest.mark.slow
 def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_path: Path) -> None:
     pages = 6000  # of 8192
     with two_hosts(tmp_path) as (alpha, beta):
@@ -114,7 +115,7 @@ def test_reversal_sends_only_changed_pages_and_fails_over_to_exact_memory(tmp_pa
         assert (difference.extra, difference.changed) == ([], [])
 
 
-@pytest.mark.parametrize("mode", ["remus", pytest.param("colo", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("mode", ["remus", "colo"])
 def test_owner_without_its_state_directory_yields_and_the_history_names_the_cause(tmp_path: Path, mode: str) -> None:
     with two_hosts(tmp_path) as (source, target):
         client = source.client()
@@ -133,7 +134,6 @@ def test_owner_without_its_state_directory_yields_and_the_history_names_the_caus
         until(lambda: "unfit: The state" in " ".join(target.call("history").stdout.split()), "the cause")
 
 
-@pytest.mark.slow
 def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its_protection(tmp_path: Path) -> None:
     with two_hosts(tmp_path) as (source, target):
         client = source.client()
@@ -151,7 +151,6 @@ def test_switchover_that_the_secondary_cannot_complete_resumes_the_guest_and_its
         assert target.record.generations == source.record.generations, "the promotion has left no generation"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "restart", [pytest.param(False, marks=pytest.mark.campaign), True], ids=["without a primary", "with a new primary"]
 )
@@ -180,7 +179,6 @@ def test_handed_over_guest_stays_paused_without_its_secondary_until_standalone_f
         assert source.handover is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("point", "victim", "owner"),
     [("primary.handover-stored", ENGINE, TARGET), ("secondary.after-term", TARGET, SOURCE)],

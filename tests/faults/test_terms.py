@@ -13,6 +13,8 @@ from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.daemon_clocks import expire, reported
 from tests.support.rigs.installation import FAILOVER_STATES, QUIET, Installation, check_exit, wait_failover
 
+pytestmark = pytest.mark.slow
+
 SEED = 7
 
 
@@ -36,7 +38,6 @@ def check_promoted_guest(on: Installation) -> list[str]:
     return violations + on.clients.finish() + on.prove_guest("secondary") + on.prove_replies()
 
 
-@pytest.mark.slow
 def test_stale_engine_is_refused_across_secondary_restarts(installation: Installation) -> None:
     """The promoted guest survives the restart of the secondary, and the old term stays invalid."""
     on = installation
@@ -86,13 +87,11 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
     assert check_promoted_guest(on) == []
 
 
-@pytest.mark.slow
 def test_status_with_fencing_disabled_lists_the_unsafe_option(installation: Installation) -> None:
     installation.start_secondary("--unsafe-no-fencing")
     assert any(problem["code"] == "unsafe-no-fencing" for problem in installation.rig.status("secondary")["unsafe"])
 
 
-@pytest.mark.slow
 def test_secondary_without_a_session_never_fails_over(installation: Installation) -> None:
     """The primary, the guest and the secondary die. A new secondary has no session, so it takes no action."""
     on = installation

@@ -425,6 +425,7 @@ def test_drain_empties_the_host(world: Cluster, drained: int, *, third_host: boo
     assert (world.is_protected(), other.problem) == (third_host, None if third_host else "no-standby")
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("lost", "abc")
 def test_host_lost_at_each_step_of_a_learner_loses_no_write(lost: str) -> None:
     for step in count():

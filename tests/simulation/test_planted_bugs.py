@@ -35,6 +35,7 @@ def search(mode: str, check: str, first_seed: int = 0) -> None:
                 raise
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("mode", "plant", "check"),
     [

@@ -53,6 +53,7 @@ def test_random_faults_violate_nothing_and_end_protected(mode: str, schedules: i
     assert missing == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_replay_with_another_hash_seed_prints_the_same_trace(mode: str) -> None:
     command = [sys.executable, "-m", "tests.support.simulation", "replay", mode, "0", "1", "2"]

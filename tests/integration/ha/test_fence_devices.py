@@ -25,7 +25,7 @@ from checkpointd.util.fence_device import FenceDevice
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.bmc import PASSWORD, Bmc, missing_program
 
-pytestmark = pytest.mark.skipif(bool(missing_program()), reason=missing_program())
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(missing_program()), reason=missing_program())]
 
 HOST = "192.0.2.1"
 Fences = Callable[..., DeviceFence]
@@ -70,20 +70,19 @@ def hasty(device: FenceDevice, directory: Path) -> FenceDevice:
     return replace(device, agent=str(agent))
 
 
+@pytest.mark.representative
 def test_fence_powers_off_and_reads_the_status(bmc: Bmc, fence: Fences) -> None:
     result = fence(bmc.device(HOST)).fence(TIMEOUT)
     assert (result.fenced, result.detail) == (True, "fence_ipmilan reports that 192.0.2.1 is off")
     assert bmc.requests == ["get power", "set power 0", "get power", "get power"], "the last one is the proof"
 
 
-@pytest.mark.slow
 def test_fence_host_already_off_succeeds(bmc: Bmc, fence: Fences) -> None:
     bmc.set_power(on=False)
     assert fence(bmc.device(HOST)).fence(TIMEOUT).fenced
     assert set(bmc.requests) == {"get power"}
 
 
-@pytest.mark.slow
 def test_fence_wrong_password_fails_with_the_last_line(bmc: Bmc, fence: Fences) -> None:
     device = bmc.device(HOST, password="wrong")
     result = fence(device).fence(TIMEOUT)
@@ -95,7 +94,6 @@ def test_fence_wrong_password_fails_with_the_last_line(bmc: Bmc, fence: Fences) 
     assert bmc.on
 
 
-@pytest.mark.slow
 def test_fence_dead_bmc_fails_and_next_device_is_tried(bmc: Bmc, slow_bmc: Bmc, fence: Fences) -> None:
     dead = slow_bmc.device(HOST, power_timeout=1)
     slow_bmc.close()
@@ -123,7 +121,6 @@ def test_fence_bmc_accepts_but_stays_on_fails(slow_bmc: Bmc, fence: Fences, tmp_
     assert slow_bmc.on
 
 
-@pytest.mark.slow
 def test_fence_bmc_switches_late_succeeds(slow_bmc: Bmc, fence: Fences, tmp_path: Path) -> None:
     device = hasty(slow_bmc.device(HOST), tmp_path)
     with ThreadPoolExecutor() as pool:
@@ -133,7 +130,6 @@ def test_fence_bmc_switches_late_succeeds(slow_bmc: Bmc, fence: Fences, tmp_path
         assert result.result().fenced
 
 
-@pytest.mark.slow
 def test_fence_two_power_supplies_needs_both_off(bmc: Bmc, tmp_path: Path, fence: Fences) -> None:
     with Bmc(tmp_path / "second") as second:
         first = bmc.device(HOST)
@@ -158,7 +154,6 @@ sys.exit(not DeviceFence([device], target, Path(run_dir)).fence(60).fenced)
 """
 
 
-@pytest.mark.slow
 def test_fence_several_guests_and_daemons_power_off_once(bmc: Bmc, fence: Fences, tmp_path: Path) -> None:
     device = bmc.device(HOST)
     late, *others = [fence(device) for _ in range(5)]
@@ -181,13 +176,11 @@ def test_fence_earlier_success_does_not_count_for_a_later_boot(bmc: Bmc, fence: 
     assert (bmc.off_requests, bmc.on) == (3, False)
 
 
-@pytest.mark.slow
 def test_fence_unusable_run_directory_still_powers_off(bmc: Bmc, fence: Fences, tmp_path: Path) -> None:
     (tmp_path / "run").touch()
     assert fence(bmc.device(HOST)).fence(TIMEOUT).fenced
 
 
-@pytest.mark.slow
 def test_fence_result_that_another_user_could_forge_is_ignored(bmc: Bmc, fence: Fences, tmp_path: Path) -> None:
     first, second = fence(bmc.device(HOST)), fence(bmc.device(HOST))
     assert first.fence(TIMEOUT).fenced
@@ -196,7 +189,6 @@ def test_fence_result_that_another_user_could_forge_is_ignored(bmc: Bmc, fence: 
     assert (second.fence(TIMEOUT).fenced, bmc.on) == (True, False)
 
 
-@pytest.mark.slow
 def test_fence_hung_lock_holder_does_not_block_for_ever(bmc: Bmc, fence: Fences, tmp_path: Path) -> None:
     (tmp_path / "run" / "fence").mkdir(0o700, parents=True)
     (tmp_path / "run").chmod(0o700)
@@ -206,7 +198,6 @@ def test_fence_hung_lock_holder_does_not_block_for_ever(bmc: Bmc, fence: Fences,
         assert any(fence(bmc.device(HOST)).fence(timeout).fenced for timeout in timeouts)
 
 
-@pytest.mark.slow
 def test_check_is_shared_and_never_switches(bmc: Bmc, fence: Fences) -> None:
     device = bmc.device(HOST)
     assert [each.check() for each in [fence(device) for _ in range(3)]] == [None] * 3
@@ -217,7 +208,6 @@ def test_check_is_shared_and_never_switches(bmc: Bmc, fence: Fences) -> None:
     assert set(bmc.requests) == {"get power"}
 
 
-@pytest.mark.slow
 def test_misspelt_option_is_reported_and_nothing_is_switched(bmc: Bmc, fence: Fences) -> None:
     misspelt = fence(bmc.device(HOST, pasword=PASSWORD))
     problem = misspelt.check()

@@ -22,6 +22,8 @@ from checkpointd.wire.mirror_client import MirrorLink
 from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair, pair_in
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3_600_000 * MS
 
 
@@ -57,6 +59,7 @@ def await_reason(engine: Engine, code: str) -> None:
     until(lambda: (reason := colo(engine).reason) is not None and reason.code == code, code)
 
 
+@pytest.mark.representative
 def test_acked_output_leaves_while_the_epoch_loop_is_blocked(pair: Pair) -> None:
     client, engine = start(pair)
     await_colo(engine)
@@ -138,6 +141,7 @@ def test_mirror_that_cannot_be_opened_gives_remus(pair: Pair, monkeypatch: pytes
     engine.acked_beyond(2)
 
 
+@pytest.mark.representative
 def test_switchover_leaves_colo_and_moves_the_guest(pair: Pair) -> None:
     client, engine = start(pair)
     await_colo(engine)

@@ -33,9 +33,12 @@ from tests.support.harness.clock import NEVER_NS
 from tests.support.harness.processes import until
 from tests.support.rigs.pair import LIMIT, MS, Pair
 
+pytestmark = pytest.mark.slow
+
 ARENA_PAGES = 512  # all of the guest's memory
 
 
+@pytest.mark.representative
 def test_restart_with_idle_guest_protects_without_sending_pages(pair: Pair) -> None:
     """Every page is known, so pre-copy stages no part. Its dirty bits must not stay in the arena."""
     guest = pair.guest()
@@ -98,6 +101,7 @@ def test_checkpoint_clears_replica_digests(pair: Pair, tmp_path: Path) -> None:
             assert capture.known is None
 
 
+@pytest.mark.representative
 def test_after_reboot_returns_new_domain(pair: Pair, tmp_path: Path) -> None:
     """The new domain does not exist yet when the old one ends."""
     guest = pair.guest()

@@ -12,6 +12,8 @@ from checkpointd.util.errors import UsageError
 from tests.support.harness.processes import until
 from tests.support.rigs.pair import MS, Engine, Pair
 
+pytestmark = pytest.mark.slow
+
 HOUR = 3_600_000 * MS
 CHANGES: dict[str, Any] = {
     "mode": "colo",
@@ -51,6 +53,7 @@ def parameters(engine: Engine) -> list[object]:
     ]
 
 
+@pytest.mark.representative
 def test_reloaded_engine_has_the_parameters_of_a_new_one(pair: Pair) -> None:
     assert set(RELOADABLE) - CHANGES.keys() == {"log_level", "fence_devices", "probe_address"}, "add it to CHANGES"
     guest, secondary = pair.guest(disk=1 << 20), pair.secondary()

@@ -14,6 +14,7 @@ from tests.support.rigs.pair import Pair
 MIB = 1 << 20
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("disk", "short"), [(0, 0), (2 * MIB, 0), (2 * MIB, 2 * MIB)], ids=["no disk", "before the disk", "after the disk"]
 )

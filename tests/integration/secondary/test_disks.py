@@ -24,6 +24,8 @@ from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 SIZE = 4 * MIB
 GUEST = replace(INFO, disks={"xvda": SIZE})
@@ -54,6 +56,7 @@ def protected(lab: SecondaryLab) -> ScriptedEngine:
     return engine
 
 
+@pytest.mark.representative
 def test_failover_disks_match_last_epoch(lab: SecondaryLab) -> None:
     engine = protected(lab)
     engine.send(engine.frames(3, {1: 3}, final=False, writes=written(0, 0, Y, 3)))
@@ -64,6 +67,7 @@ def test_failover_disks_match_last_epoch(lab: SecondaryLab) -> None:
     assert (memory[4096], volume(lab)) == (2, X)
 
 
+@pytest.mark.representative
 def test_synced_epoch_is_reported_and_survives_restart(lab: SecondaryLab) -> None:
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
@@ -79,6 +83,7 @@ def test_synced_epoch_is_reported_and_survives_restart(lab: SecondaryLab) -> Non
     assert disks.session != disks.baselines[0].points[0].session
 
 
+@pytest.mark.representative
 def test_volume_replaced_while_down_is_overwritten_only_after_discard(lab: SecondaryLab) -> None:
     engine = protected(lab)
     until(lambda: any(isinstance(got, m.HeartbeatAck) and got.synced_epoch == 2 for got in list(engine.got)), "a sync")
@@ -101,6 +106,7 @@ def test_session_volume_that_a_process_writes_to_is_refused(lab: SecondaryLab) -
         assert "is in use by process" in lab.engine(info=GUEST).wait(m.Refused).text
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("all_written", [True, False])
 def test_poweroff_last_writes_are_on_volume_before_invalidated(lab: SecondaryLab, all_written: bool) -> None:
     engine = protected(lab)

@@ -24,6 +24,8 @@ from deploy.demos.kv import KvClient, UdpTransport
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.pair import Pair
 
+pytestmark = pytest.mark.slow
+
 SETTINGS = DrillSettings(timeout_ns=86400 * SECOND, buffer=1 << 20)
 
 
@@ -61,6 +63,7 @@ def site(pair: Pair) -> Site:
     return Site(pair)
 
 
+@pytest.mark.representative
 def test_copy_and_guest_do_not_affect_each_other(site: Site) -> None:
     with closing(UdpTransport(site.probing())) as transport:
         copy = KvClient(transport, "probe", timeout=TIMEOUT)
@@ -110,14 +113,12 @@ def test_damaged_volume_fails_the_drill(site: Site) -> None:
     assert "has failed. The replica is damaged" in site.result(0)
 
 
-@pytest.mark.slow
 def test_copy_that_crashes_fails_the_drill_despite_its_probe(site: Site) -> None:
     with closing(UdpTransport(site.probing())) as transport:
         transport.send(b"probe 1 crash")
     assert "has failed. The copy has resumed, but then" in site.result(0)
 
 
-@pytest.mark.slow
 def test_error_or_bug_in_any_step_fails_only_the_drill(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     for step in ("removing", "created", "pages-written", "copied", "started", "verified", "probed"):
         failpoints.arm(f"drill.{step}=fail")
@@ -129,7 +130,7 @@ def test_error_or_bug_in_any_step_fails_only_the_drill(site: Site, monkeypatch: 
     assert site.secondary.replica(site.guest).equal
 
 
-@pytest.mark.parametrize("call", ["write", pytest.param("close", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("call", ["write", "close"])
 def test_failover_does_not_wait_for_a_hung_backend(site: Site, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     original, hung, released = getattr(EmbeddedCopy, call), threading.Event(), threading.Event()
 
@@ -163,7 +164,6 @@ def test_drill_without_memory_or_during_a_failover_is_refused(site: Site, monkey
     assert (list(site.drills._recent), site.secondary.status(site.guest).last_drill) == ([], None)
 
 
-@pytest.mark.slow
 def test_new_replica_gets_the_memory_of_a_drill(pair: Pair, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.probing()
     full, empty = Capacity(0, 0), Capacity(1 << 30, 1 << 30)
@@ -172,7 +172,6 @@ def test_new_replica_gets_the_memory_of_a_drill(pair: Pair, site: Site, monkeypa
     assert "needs the copy's memory" in site.result()
 
 
-@pytest.mark.slow
 def test_exit_of_the_secondary_removes_the_copy(site: Site) -> None:
     site.probing()
     assert site.drills._current is not None

@@ -36,7 +36,10 @@ from tests.support.harness.processes import until
 from tests.support.oracles.deltas import entry
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, TAIL, SecondaryLab, page_of
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.representative
 def test_failover_starts_last_acked_epoch(lab: SecondaryLab) -> None:
     engine = lab.engine()
     engine.wait(m.HelloAck)
@@ -141,6 +144,7 @@ def test_wrong_delta_base_while_peer_is_lost_causes_resync_when_it_returns(lab: 
     assert "Page 0x1 differs" in back.wait(m.ResyncRequest).reason
 
 
+@pytest.mark.representative
 def test_failed_fence_promotes_nothing_and_primary_resumes(lab: SecondaryLab) -> None:
     lab.secondary.fence.result = FenceResult(False, "it does not answer; pull its plug")
     engine = lab.engine().protect()
@@ -199,6 +203,7 @@ def test_stop_just_after_host_loss_completes_failover(
     assert lab.secondary.hypervisor.started, "the guest runs nowhere"
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("watched", [False, True])
 def test_new_engine_before_fence_cancels_it(lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, watched: bool) -> None:
     """A busy disk delays the failover record, and meanwhile a new engine starts. `watched`: the fence follows the
@@ -354,6 +359,7 @@ def no_space(*_: object, **__: object) -> None:
     raise OSError(errno.ENOSPC, "No space left on device")
 
 
+@pytest.mark.representative
 def test_fence_command_success_promotes_guest(lab: SecondaryLab) -> None:
     lab.restart_secondary(own_fence=True, fence_command=("/bin/echo", "outlet 4 is off"))
     engine = lab.engine().protect()
@@ -488,6 +494,7 @@ def test_rig_drops_late_heartbeat_of_closed_engine(lab: SecondaryLab, caplog: py
     assert "engine-lost -> standby" not in caplog.text
 
 
+@pytest.mark.representative
 def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:
     lab.restart_secondary(engine_restart_timeout=NEVER_NS)
     with closing(lost_engine(lab)) as supervisor:
@@ -497,6 +504,7 @@ def test_supervisor_timeout_fails_over(lab: SecondaryLab) -> None:
     assert lab.secondary.fence.calls == ["probe", "fence"]
 
 
+@pytest.mark.representative
 def test_stale_replica_waits_for_override(lab: SecondaryLab) -> None:
     """The engine is lost, the guest runs beyond the restart timeout, and then its host becomes unreachable."""
     lab.restart_secondary(engine_restart_timeout=ON_REQUEST_NS)
@@ -603,6 +611,7 @@ def test_guest_ended_after_engine_loss_is_invalidated(lab: SecondaryLab) -> None
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("message", [m.Invalidate("stopped"), m.End(EndReason.POWEROFF)])
 def test_invalidated_replica_is_never_promoted(
     lab: SecondaryLab, caplog: pytest.LogCaptureFixture, message: m.Invalidate | m.End

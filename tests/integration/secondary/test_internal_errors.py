@@ -28,6 +28,8 @@ from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, ScriptedEngine, SecondaryLab, lab_in
 
+pytestmark = pytest.mark.slow
+
 SIZE = 1 << 20
 GUEST = replace(INFO, disks={"xvda": SIZE})
 BYSTANDER = replace(OTHER, host=HostIdentity("another boot", 2, 2))
@@ -108,6 +110,7 @@ def guest(lab: SecondaryLab) -> Iterator[Guest]:
     assert (lab.secondary.domain(OTHER)["state"], error_time(lab, OTHER.uuid)) == ("standby", 0)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     "path",
     [
@@ -194,6 +197,7 @@ def test_error_at_each_step_of_failover_starts_the_last_epoch_once(
     guest.assert_started_once_from_epoch_2()
 
 
+@pytest.mark.representative
 def test_error_between_ack_and_commit_keeps_the_acked_epoch(guest: Guest, monkeypatch: pytest.MonkeyPatch) -> None:
     guest.ignore_heartbeats()
     fail_at_instruction(monkeypatch, ev.SendAck, executed=True)

@@ -181,6 +181,7 @@ def test_crash_before_term_is_reported_and_primary_resyncs(scene: Scene, point: 
         assert secondary.service.status().domains == (), "it is over"
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("point", ["secondary.after-claim", "secondary.after-term", "secondary.before-start"])
 def test_crash_with_uncertain_epoch_is_reported_and_guest_does_not_run(scene: Scene, point: str) -> None:
     scene.protect_and_die(point)
@@ -237,6 +238,7 @@ def test_crash_after_start_guest_gone_is_not_rebuilt(scene: Scene, point: str) -
         assert secondary.service.not_ready()
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     "point",
     [

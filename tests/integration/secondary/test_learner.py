@@ -51,6 +51,8 @@ from checkpointd.wire.frames import Kind
 from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, SecondaryLab, lab_in
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 SIZES = {"xvda": 6 * MIB, "xvdb": MIB + 4608}
 UUID = INFO.uuid
@@ -264,7 +266,8 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
     assert site.violations == []
 
 
-@pytest.mark.parametrize("site", [SIZES, pytest.param({"xvda": 2 << 40}, marks=pytest.mark.slow)], indirect=True)
+@pytest.mark.representative
+@pytest.mark.parametrize("site", [SIZES, {"xvda": 2 << 40}], indirect=True)
 def test_scattered_writes_in_flight_are_copied_by_block(site: Site) -> None:
     site.writes_left = writes = 16
     site.start()
@@ -302,7 +305,6 @@ RUNNING_STEPS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", RUNNING_STEPS, ids=str)
 def test_interrupted_copy_continues(site: Site, step: tuple[str, int]) -> None:
     site.writes_left, site.hooks[step] = 20, fail
@@ -383,6 +385,7 @@ def test_foreign_write_between_sessions_is_found_by_comparison(site: Site) -> No
     assert site.sent_bytes < 4096
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("obstacle", ["other owner", "other term", "standby", "pair", "domain", "unknown data"])
 def test_refused_session_writes_nothing(site: Site, obstacle: str) -> None:
     changes: dict[str, Any] = {
@@ -434,6 +437,7 @@ def test_learner_whose_storage_hangs_has_failed(site: Site, monkeypatch: pytest.
         resume.set()
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("site", [SIZES, {}], indirect=True, ids=["disks", "no disks"])
 def test_copy_of_a_stopped_guest_is_final_and_boots(site: Site) -> None:
     site.shut_down()
@@ -446,7 +450,6 @@ def test_copy_of_a_stopped_guest_is_final_and_boots(site: Site) -> None:
     assert all(disk.to_resync() for disk in site.disks), "a resync after a boot there is incremental"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("step", ["disk.mid-apply", "disk.copy-complete", "learner.consistent", "learner.final"])
 def test_interrupted_copy_of_a_stopped_guest_is_final_only_if_complete(site: Site, step: str) -> None:
     site.shut_down()

@@ -37,6 +37,8 @@ from tests.support.harness.processes import until
 from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 
+pytestmark = pytest.mark.slow
+
 SIZE = 1 << 20
 GUEST = replace(INFO, disks={"xvda": SIZE})
 VM_DOMID = 99
@@ -223,6 +225,7 @@ def fail() -> None:
     raise HypervisorError("the bridge is missing")
 
 
+@pytest.mark.representative
 def test_output_of_only_secondary_vm_is_reported_as_divergence(pair: Pair) -> None:
     pair.ack_output()
     pair.send(MirrorRecord(RecordKind.INPUT, 0, pair.epoch + 1, 0, b"unanswered").encode())
@@ -241,6 +244,7 @@ def test_overuse_ends_colo_only_with_a_neighbour_and_keeps_the_copy_to_promote(
     until(lambda: pair.vm.calls == ["pause", "close"], "the end of the VM")
 
 
+@pytest.mark.representative
 def test_failover_after_output_ack_promotes_vm_with_its_writes_despite_failed_steps(pair: Pair) -> None:
     pair.ack_output()
     assert pair.secondary.domain()["copy_to_promote"] == "secondary-vm"
@@ -321,6 +325,7 @@ def test_vm_gives_its_memory_to_a_later_replica_at_the_next_checkpoint(pair: Pai
     pair.wait_report(attempt=3, state=State.COMPARING)
 
 
+@pytest.mark.representative
 def test_failover_after_later_ack_destroys_vm_and_promotes_checkpoint(pair: Pair) -> None:
     pair.ack_output()
     pair.checkpoint()

@@ -27,7 +27,10 @@ from tests.support.harness.clock import NEVER_NS
 from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, KEY, LIMIT_S, OTHER, SecondaryLab
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.representative
 def test_audit_mismatch_requests_resync(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     audit = struct.pack("<Q", 2) + KEY.digest(b"\7" * 4096)
@@ -161,6 +164,7 @@ def test_hello_other_hypervisor_is_refused(lab: SecondaryLab) -> None:
     assert lab.secondary.service.status().domains == ()
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     "news",
     [
@@ -203,6 +207,7 @@ def test_clone_of_guest_on_secondary_host_is_refused(lab: SecondaryLab) -> None:
     assert lab.secondary.service.status().domains == ()
 
 
+@pytest.mark.representative
 def test_lost_frames_are_requested(lab: SecondaryLab) -> None:
     engine = lab.engine()
     engine.wait(m.HelloAck)
@@ -242,6 +247,7 @@ def test_epoch_aborted_during_admission_is_not_acked(lab: SecondaryLab) -> None:
     until(lambda: lab.secondary.domain()["committed_epoch"] == 3, "commit of 3")
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("complete", [False, True])
 def test_epoch_beyond_receive_buffer_fails_over_entirely_or_not_at_all(lab: SecondaryLab, complete: bool) -> None:
     lab.restart_secondary(receive_buffer=1 << 20)
@@ -390,6 +396,7 @@ def test_bad_frame_suspends_only_its_session_and_keeps_replica(lab: SecondaryLab
     assert lab.secondary.domain(OTHER)["committed_epoch"] == 2
 
 
+@pytest.mark.representative
 def test_restarted_secondary_acks_nothing_of_old_session(lab: SecondaryLab) -> None:
     engine = lab.engine().protect()
     lab.restart_secondary()

@@ -30,6 +30,8 @@ from tests.support.harness.clock import ON_REQUEST_NS
 from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
 
+pytestmark = pytest.mark.slow
+
 SIZE = 1 << 20
 DATA = b"x" * 512
 INLINE = ["disk.admitted", "secondary.after-ack", "secondary.mid-commit"]
@@ -108,6 +110,7 @@ def hanging(owner: object, method: str) -> Iterator[threading.Event]:
             resume.set()
 
 
+@pytest.mark.representative
 def test_small_epochs_are_acked_and_then_committed_inline_and_survive_a_failover(guest: Guest) -> None:
     assert guest.commit() == INLINE
     assert guest.commit(writes=guest.write()) == INLINE
@@ -128,6 +131,7 @@ SLOW_CONTENT: dict[str, dict[str, Any]] = {
 }
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("name", SLOW_CONTENT)
 def test_epoch_that_may_take_long_is_queued_and_the_next_one_is_not(guest: Guest, name: str) -> None:
     assert guest.commit(**SLOW_CONTENT[name]) == QUEUED

@@ -25,6 +25,8 @@ from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import until
 from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
 
+pytestmark = pytest.mark.slow
+
 MIB = 1 << 20
 SIZE = 4 * MIB
 GUEST = replace(INFO, disks={"xvda": SIZE})
@@ -89,6 +91,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
 }
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("change", CHANGES)
 def test_volume_changed_during_session_drops_the_replica(lab: SecondaryLab, volume: Path, change: str) -> None:
     engine = protect(lab)
@@ -161,6 +164,7 @@ def test_volume_grown_during_session_keeps_the_replica(lab: SecondaryLab, volume
     assert volume.read_bytes()[:512] == Y
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("secondary_first", [False, True])
 def test_disk_grown_between_sessions_keeps_its_epoch(lab: SecondaryLab, volume: Path, secondary_first: bool) -> None:
     engine = protect(lab)
@@ -250,6 +254,7 @@ class Backup:
         self._orders[requests.Unquiesce](INFO.uuid, token=self.quiesced["token"])
 
 
+@pytest.mark.representative
 def test_quiesce_epochs_continue_and_the_volume_is_unchanged(lab: SecondaryLab, volume: Path) -> None:
     engine = protect(lab)
     backup = Backup(lab)

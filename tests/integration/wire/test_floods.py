@@ -98,6 +98,7 @@ def is_open(connection: socket.socket) -> bool:
     return connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, 1) == b"\1"  # TCP_ESTABLISHED
 
 
+@pytest.mark.representative
 def test_idle_connections_are_bounded_and_spare_peers(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listener, "SWEEP", 4 * TIMEOUT)  # so the peer is still listed when the limit is reached
     established, slow = port.authenticate(REGISTERED), port.connect(LATE)
@@ -121,6 +122,7 @@ def test_large_handshake_is_ended(port: Port) -> None:
     until(lambda: not any(map(is_open, connections)), "the end of the connections")
 
 
+@pytest.mark.representative
 def test_flood_is_dropped_and_peers_connect(port: Port, caplog: pytest.LogCaptureFixture) -> None:
     established = port.authenticate(UNREGISTERED)
     for _ in range(rate_limit.UNKNOWN_RATE + 1):

@@ -74,6 +74,7 @@ def overwrite_and_lose_log(host: OwnedHost) -> None:
     ChangeLog(host.state_dir, WEB, "xvda").remove()
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("line", [WHOLE, REMOVED, LOST])
 @pytest.mark.parametrize("change", [overwrite, exchange, use_other_path, overwrite_and_lose_log])
 def test_other_data_than_the_accepted_is_refused(

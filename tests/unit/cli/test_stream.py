@@ -309,6 +309,7 @@ def test_damaged_zstd_is_rejected(spoil: Any, complaint: str, folder: Path, caps
     assert complaint in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_decompression_bomb_uses_bounded_memory(folder: Path) -> None:
     """24 KiB that unpack to 768 MiB of zeros, of which a stream parser holds 128 MiB at most."""
     megabytes = 768

@@ -118,6 +118,7 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_workload_prints_parsable_ticks(work: Path) -> None:
     with subprocess.Popen([work], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True) as process:
         assert process.stdout is not None
@@ -135,6 +136,7 @@ def test_workload_prints_parsable_ticks(work: Path) -> None:
     assert second.mem_kb > 0
 
 
+@pytest.mark.slow
 def test_spinning_workload_reports_a_stall(work: Path) -> None:
     """SIGSTOP simulates a suspend."""
     with subprocess.Popen(

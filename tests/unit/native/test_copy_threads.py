@@ -28,6 +28,7 @@ def copy_threads(request: pytest.FixtureRequest) -> Iterator[CopyThreads]:
     made.close()
 
 
+@pytest.mark.representative
 def test_arena_content_is_independent_of_thread_count(
     make_guest: Callable[..., Guest], copy_threads: CopyThreads
 ) -> None:

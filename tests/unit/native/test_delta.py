@@ -116,6 +116,7 @@ def test_pages_and_largest_deltas_share_a_full_arena(make_guest: Callable[..., G
         assert forms(pair.pause(copy_threads=threads)) == (whole, 0, 768 - whole, 0)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(("whole", "status"), [(255, 0), (257, 0), (300, TOO_MANY)])
 def test_more_deltas_than_the_arena_has_pages_leave_its_records_intact(
     make_guest: Callable[..., Guest], whole: int, status: int
@@ -163,6 +164,7 @@ def test_failed_pause_leaves_no_change_only_in_the_cache(guest: Guest, call: str
     assert pair.pause().status == 0
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("sets", [1, 3, 32], ids=["tiny-cache", "small-cache", "large-cache"])
 @pytest.mark.parametrize("seed", range(3))
 def test_replica_is_exact_with_a_moving_working_set(make_guest: Callable[..., Guest], sets: int, seed: int) -> None:

@@ -107,6 +107,7 @@ def test_failed_suspend_that_took_effect_is_resumed(guest: Guest) -> None:
 # Randomised: after any sequence of failures, the replica converges to the guest.
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("seed", range(12))
 def test_replica_converges_after_random_failures(make_guest: Callable[..., Guest], seed: int) -> None:
     dice = random.Random(seed)

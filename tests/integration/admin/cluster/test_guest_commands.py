@@ -60,6 +60,8 @@ from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.etcd_members import ELSEWHERE, LOCAL
 from tests.support.rigs import etcd as rig
 
+pytestmark = pytest.mark.slow
+
 WEB = replace(rig.example_guest(1, rig.example_host("any", 1)).spec.info, name="web", disks={"xvda": 1 << 20})
 CHANGED = replace(WEB, config={"memory": "larger"})
 CONFIGURE = "configure web --memory 1GiB --restart"
@@ -311,6 +313,7 @@ def lose_etcd(cluster: FakeCluster) -> None:
 # -------------------------------------------------------------------- protect
 
 
+@pytest.mark.representative
 def test_protect_with_bad_input_changes_nothing(cluster: FakeCluster) -> None:
     cluster.refuses("protect mail", 4, "No reachable host runs a guest mail")
     cluster.refuses("protect 1", 4, "No reachable host runs")  # a domain ID of another host
@@ -503,6 +506,7 @@ def test_protect_while_copy_is_queued_waits_until_timeout(cluster: FakeCluster) 
 # -------------------------------------------------------------------- the other commands
 
 
+@pytest.mark.representative
 def test_unprotect_keeps_volumes_until_purge_and_reuses_no_term(protected: FakeCluster) -> None:
     assert protected.run("unprotect web")[1].startswith("web keeps running on alpha, unprotected.")
     assert not any(agent.purged for agent in protected.agents)
@@ -534,6 +538,7 @@ def test_purge_refuses_name_of_several_former_guests(protected: FakeCluster) -> 
     assert protected.run(f"unprotect {other} --purge")[0] == 0
 
 
+@pytest.mark.representative
 def test_start_boots_stopped_guest(protected: FakeCluster) -> None:
     spec = protected.web.spec
     protected.store.update_spec(WEB.uuid, spec, replace(spec, desired=Desired.STOPPED))
@@ -764,6 +769,7 @@ def test_undrain_returns_only_guests_of_that_host(protected: FakeCluster) -> Non
     assert not json.loads(protected.run("undrain alpha --return-guests --json")[1])["changed"]
 
 
+@pytest.mark.representative
 def test_switchover_moves_guest_and_waits_for_protection(protected: FakeCluster) -> None:
     assert protected.run("switchover web --to alpha") == (0, "web already runs on alpha.\nweb is protected by beta.\n")
     protected.refuses("switchover web --to delta", 2, "no host delta")
@@ -863,6 +869,7 @@ def test_request_does_not_conflict_with_the_progress_of_a_move(
     assert (protected.web.spec.move_term, protected.web.spec.options) == (2, {"interval": "50ms"})
 
 
+@pytest.mark.representative
 def test_drain_succeeds_only_when_the_guests_are_protected(
     protected: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -1025,6 +1032,7 @@ def test_status_without_etcd_and_local_agent_shows_newest_records(protected: Fak
     assert protected.run("status --wait protected --timeout 1ms")[0] == 14
 
 
+@pytest.mark.representative
 def test_history_merges_hosts_and_names_missing_ones(protected: FakeCluster) -> None:
     down = StateChange("agent", "", "", "host-up", "host-down", "delta is unreachable.", 100)
     protected.alpha.events += [down, StateChange("primary", "web", WEB.uuid, "syncing", "protected", "", 104)]

@@ -33,6 +33,8 @@ from deploy.demos.etcd import EtcdCluster
 from deploy.demos.ports import free_port
 from tests.support.rigs.etcd import clear, client_of, etcd_cluster, example_guest, store_of, write_bundle
 
+pytestmark = pytest.mark.slow
+
 UUID = "00000000-0000-0000-0000-000000000001"
 
 
@@ -83,6 +85,7 @@ def site(server: EtcdCluster, tmp_path: Path, capsys: pytest.CaptureFixture[str]
     return made
 
 
+@pytest.mark.representative
 def test_join_again_keeps_entry_and_needs_no_options(site: Site) -> None:
     with site.store("beta") as beta:
         beta.update_host(site.hosts()["beta"], replace(site.hosts()["beta"], drain=Drain.OPERATOR))
@@ -182,6 +185,7 @@ def test_join_and_leave_control_unit_under_systemd(site: Site, monkeypatch: pyte
     assert calls == ["enable", "restart"] * 2 + ["enable", "start", "disable --now"]
 
 
+@pytest.mark.representative
 def test_leave_removes_entry_membership_and_cluster_records(site: Site) -> None:
     site.add_guest("alpha", None)
     records, run_dir = OwnershipStore(site.directory / "beta"), site.directory / "run"
@@ -193,6 +197,7 @@ def test_leave_removes_entry_membership_and_cluster_records(site: Site) -> None:
     assert records.load(UUID).arbiter is ArbiterKind.PAIR
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("host", "arguments", "advice"),
     [
@@ -230,6 +235,7 @@ def test_removed_dead_standby_cannot_fail_over_and_can_leave(site: Site) -> None
     assert site.run("beta", "leave")[0] == 0
 
 
+@pytest.mark.representative
 def test_removal_is_final(site: Site) -> None:
     site.add_guest("beta", "alpha")
     beta, before = site.hosts()["beta"].id, site.values()

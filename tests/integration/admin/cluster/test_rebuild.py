@@ -27,6 +27,8 @@ from checkpointd.wire.keys import KeyStore
 from deploy.demos.etcd import EtcdCluster
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, example_host, join, post, store_of
 
+pytestmark = pytest.mark.slow
+
 UUID = "00000000-0000-0000-0000-000000000001"
 
 
@@ -89,6 +91,7 @@ def hosts(server: EtcdCluster, tmp_path: Path) -> Iterator[tuple[Member, Member]
         yield alpha, beta
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("fault", ["restored", "empty", "same ID"])
 def test_rebuild_rebuilds_content_and_every_host_pins_new_id(
     hosts: tuple[Member, Member], server: EtcdCluster, tmp_path: Path, fault: str
@@ -136,7 +139,6 @@ def test_rebuild_keeps_a_removed_host_out(
         assert (set(state.hosts), state.removed) == ({alpha.host.id, beta.host.id}, (gamma.host.id,))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("from_backup", [False, True])
 def test_new_ca_keeps_only_the_hosts_that_have_joined(
     hosts: tuple[Member, Member], tmp_path: Path, *, from_backup: bool
@@ -171,6 +173,7 @@ def test_guest_with_lost_standby_stays_frozen_until_override(
     assert alpha.record() == TermRecord(4, alpha.host.id, None, Cause.FORCED)
 
 
+@pytest.mark.representative
 def test_forced_failover_with_quorum_is_written_to_etcd_unless_owner_replies(hosts: tuple[Member, Member]) -> None:
     alpha, beta = hosts
     before = beta.record()

@@ -31,6 +31,8 @@ from tests.support.oracles.rebuild import rebuild
 from tests.support.rigs.embedded_guests import Side, capture, client_of
 from tests.support.rigs.host_processes import PATIENCE, wait_exit, wait_step
 
+pytestmark = pytest.mark.slow
+
 
 def nothing(done: int, total: int) -> None:
     pass
@@ -78,6 +80,7 @@ def left(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.iterdir() if path.is_file())
 
 
+@pytest.mark.representative
 def test_save_running_guest_matches_oracle(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, transports: list[UdpTransport]
 ) -> None:
@@ -179,6 +182,7 @@ def small_files() -> Iterator[Callable[[int], None]]:
     resource.setrlimit(resource.RLIMIT_FSIZE, before)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("after", AfterSave)
 def test_save_to_full_disk_leaves_no_file_and_running_guest(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path, small_files: Callable[[int], None], after: AfterSave
@@ -253,6 +257,7 @@ def test_save_interrupted_by_signal_leaves_no_file_and_running_guest(
     wait_step(info, toolstack.query(info).step + 2)
 
 
+@pytest.mark.representative
 def test_save_replaces_existing_file_only_with_force(
     primary: Side, save: Callable[..., SaveResult], run_dir: Path
 ) -> None:

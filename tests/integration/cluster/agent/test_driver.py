@@ -44,6 +44,8 @@ from tests.support.harness.clock import SkippingClock, long_timeouts
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs.etcd import clear, etcd_cluster, example_guest, join, no_space_alarm, post, store_of
 
+pytestmark = pytest.mark.slow
+
 
 class RecordingHost(FakeLocalHost):
     """Records its actions. Those of the guest `hung` wait for `release`."""
@@ -181,6 +183,7 @@ def test_owner_that_would_refuse_the_next_boot_reports_it(cluster: Cluster) -> N
     until(lambda: "alpha could not boot the guest. Set storage-paths." in repr(alpha.agent.summary()), "the refusal")
 
 
+@pytest.mark.representative
 def test_agents_protect_fail_over_and_protect_again_by_wake_ups_alone(cluster: Cluster) -> None:
     alpha, beta, gamma = cluster.start()
     uuid = alpha.protect(1)
@@ -275,6 +278,7 @@ def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypa
     assert (seen[0], observe()) == ((True, True, True), (False, False, False))
 
 
+@pytest.mark.representative
 def test_claim_quorum_lost_since_last_read_waits_for_etcd(cluster: Cluster) -> None:
     alpha, beta, _ = cluster.start()
     uuid = alpha.protect(1)
@@ -316,6 +320,7 @@ def test_freeze_record_missing_from_etcd_is_written_and_recorded(cluster: Cluste
     until(lambda: beta.has_event("frozen"), "the freeze")
 
 
+@pytest.mark.representative
 def test_hung_action_delays_no_other_guest_and_is_not_repeated(cluster: Cluster) -> None:
     alpha, _, _ = cluster.start()
     alpha.local.hung = example_guest(1, alpha.host).spec.info.uuid

@@ -49,6 +49,8 @@ from tests.support.harness.processes import TIMEOUT, send_signal, state_of, stop
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.consent import overwriting
 
+pytestmark = pytest.mark.slow
+
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 MARK = "LOCAL_HOST_TEST"  # in the environment of all processes of a test
 _clients = itertools.count()  # the guest answers a repeated request of one client from its cache
@@ -178,7 +180,6 @@ def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
                 send_signal(pid)
 
 
-@pytest.mark.slow
 def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
     site.manage()
     for old, new in ((site.a, site.b), (site.b, site.c), (site.c, site.a)):
@@ -201,7 +202,6 @@ def test_guest_moves_through_three_hosts_and_back(site: Site) -> None:
     assert bases[0] == 0 < bases[1] < bases[2] < bases[3]
 
 
-@pytest.mark.slow
 def test_former_owner_without_memory_for_two_copies_becomes_the_standby(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,6 +276,7 @@ def test_frozen_daemons_are_reported_and_owner_continues_alone(site: Site) -> No
     assert owner.local.purge_volumes(UUID, source).removed == []
 
 
+@pytest.mark.representative
 def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     host = site.a
     site.manage()
@@ -347,7 +348,6 @@ def test_engine_that_exits_at_once_is_reported_with_its_message(site: Site) -> N
     assert site.a.guest.engine is None
 
 
-@pytest.mark.slow
 def test_changed_address_restarts_the_secondary_only_after_its_failover(site: Site) -> None:
     site.manage()
     site.protect(site.a, site.b)
@@ -414,6 +414,7 @@ def test_configured_peer_timeout_overrides_cluster_default(tmp_path: Path, text:
     )
 
 
+@pytest.mark.representative
 def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     info, local = site.spec.info, site.b.local
     for change, code in (
@@ -442,6 +443,7 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
     assert "--overwrite" in str(local.prepare_standby(site.spec, site.a.host))
 
 
+@pytest.mark.representative
 def test_describe_guest_finds_and_checks_it(site: Site) -> None:
     info = site.a.local.describe_guest("web")
     assert info == site.a.local.describe_guest(UUID) == site.a.local.describe_guest(str(info.domid))
@@ -477,7 +479,6 @@ def has_same_disk(site: Site, *members: Member) -> bool:
     return len({each.local.hypervisor.volume_paths(site.spec.info)["disk"].read_bytes() for each in members}) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("site", [32 << 20], indirect=True)
 @pytest.mark.parametrize(
     ("mode", "fault"),
@@ -537,7 +538,6 @@ def test_learner_of_a_writing_guest_becomes_the_standby_by_a_short_resync(
     until(lambda: has_same_disk(site, site.a, site.c), "the standby's flush")
 
 
-@pytest.mark.slow
 def test_agent_copies_a_stopped_guest_over_an_outdated_replica(site: Site) -> None:
     site.manage()
     site.protect(site.a, site.c)

@@ -39,6 +39,8 @@ from tests.support.harness.processes import until
 from tests.support.harness.timeouts import LONG
 from tests.support.rigs.pair import Guest, Pair, Secondary
 
+pytestmark = pytest.mark.slow
+
 SHORT = 0.1  # s; for a wait that must time out
 
 
@@ -85,6 +87,7 @@ def refused(results: list[CheckResult]) -> dict[str, CheckResult]:
     return {result.name: result for result in results if result.verdict is Verdict.REFUSED}
 
 
+@pytest.mark.representative
 def test_check_passes_and_leaves_no_state(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     results = check(pair, secondary.ports)
     assert not refused(results), results
@@ -126,6 +129,7 @@ def test_check_does_not_disturb_protection(pair: Pair, guest: Guest, secondary: 
     assert secondary.state(guest) == "standby"
 
 
+@pytest.mark.representative
 def test_missing_or_paused_guest_is_refused(pair: Pair, guest: Guest, secondary: Secondary) -> None:
     results = check(pair, secondary.ports, domid=5)
     assert exit_code(results) == NoSuchDomainError.exit_code
@@ -238,6 +242,7 @@ def test_missing_xen_is_refused(pair: Pair, secondary: Secondary) -> None:
     assert "hypervisor" in refused(results)
 
 
+@pytest.mark.representative
 def test_command_accepts_primary_options_and_prints_json(
     pair: Pair, guest: Guest, secondary: Secondary, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -398,6 +398,7 @@ def test_destroyed_domain_fails_refresh_and_needs_no_cleanup(guest: XenGuest) ->
     assert guest.lib.fake_end() == 0, "what is gone needs no undoing"
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("seed", range(8))
 def test_replica_is_exact_under_random_ballooning(make: Callable[..., XenGuest], seed: int) -> None:
     """Compares the replica with the guest's memory. Pages are removed, added, replaced and written, also between any

@@ -122,6 +122,7 @@ def test_throttle_bounds_the_wait_and_uses_the_link(load: Load, cause: ThrottleC
     assert status.bytes_per_s == pytest.approx(GIGABIT, rel=0.05)
 
 
+@pytest.mark.representative
 @each_schedule
 @pytest.mark.parametrize(
     ("load", "link"),
@@ -175,6 +176,7 @@ def test_busy_guest_at_most_doubles_the_wait_of_a_quiet_neighbour() -> None:
     assert not quiet.throttles
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("oversized", [False, True])
 @pytest.mark.parametrize(
     "event",
@@ -197,6 +199,7 @@ def test_end_of_replication_resumes_the_guest_at_once(event: e.PrimaryEvent, ove
     assert guest.machine.handle(event, host.now)[0] == e.ResumeGuest()
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("oversized", [False, True])
 @pytest.mark.parametrize("heartbeats", [False, True], ids=["lost", "hung"])
 def test_guest_is_not_kept_suspended_for_a_secondary_without_progress(heartbeats: bool, oversized: bool) -> None:
@@ -294,6 +297,7 @@ def test_switchover_completes_under_load(oversized: bool) -> None:
     assert (guest.machine.state, guest.suspended) == (PrimaryState.HANDED_OVER, True)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("limit", [0, 0.3, 0.8])
 def test_max_throttle_keeps_the_speed_and_loses_protection_until_the_load_ends(limit: float) -> None:
     host, guest = protected(Guest(IDLE, max_throttle=limit))

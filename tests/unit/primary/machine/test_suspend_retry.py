@@ -78,6 +78,7 @@ class Engine:
         return str(self.machine.state) == "protected" and self.machine.suspend_problem is None
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(("timeout_ns", "needs_thaw"), [(SETTINGS, True), (SETTINGS, False), (STOCK, False)])
 @pytest.mark.parametrize("interval", [BASE.interval, OutputDriven()], ids=["fixed", "default"])
 def test_repeated_short_blocks_keep_the_replica(interval: IntervalPolicy, timeout_ns: int, needs_thaw: bool) -> None:
@@ -116,6 +117,7 @@ def test_thaw_over_the_network_gets_its_output(timeout_ns: int) -> None:
         assert engine.is_protected
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("clients", [False, True])
 @pytest.mark.parametrize("timeout_ns", [POLL, SETTINGS, 5 * SECOND, STOCK])
 def test_hung_task_leaves_the_guest_half_of_its_time_and_never_ends_the_engine(timeout_ns: int, clients: bool) -> None:

@@ -25,6 +25,7 @@ def play(errors: float = 0.0, skip_sync: str = "", scenarios: int = PLANTED) -> 
     return merged
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("errors", [0.0, 0.05])
 def test_boot_after_power_cut_has_every_write_confirmed_before_last_sync(errors: float) -> None:
     assert play(errors, scenarios=SCENARIOS).keys() == {DiskState.CONSISTENT, DiskState.INCONSISTENT}
@@ -35,6 +36,7 @@ def test_planted_missing_sync_is_found() -> None:
         play(skip_sync=OVERLAY)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["append", "detect_records"])
 def test_planted_missing_step_is_found(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(OverlayLog, method, lambda *_: None)
@@ -42,6 +44,7 @@ def test_planted_missing_step_is_found(method: str, monkeypatch: pytest.MonkeyPa
         play()
 
 
+@pytest.mark.slow
 def test_planted_removal_of_log_before_checkpoint_is_durable_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     admit = DiskStore.admit
 

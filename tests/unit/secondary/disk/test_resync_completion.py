@@ -107,6 +107,7 @@ def hosts(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Hosts]:
 causes = pytest.mark.parametrize("cause", ["new session", "overflow", "resumed"])
 
 
+@pytest.mark.representative
 @causes
 @pytest.mark.parametrize("missing", [0, 1])
 def test_end_is_final_only_if_no_region_is_missing(hosts: Hosts, cause: str, missing: int) -> None:
@@ -140,6 +141,7 @@ def test_resume_point_beyond_a_missing_region_is_refused(hosts: Hosts) -> None:
         hosts.disks.admit(hosts.epoch, [], [], ResumePoint(1, (Span(6, 99),)), final=False, no_replica=True)
 
 
+@pytest.mark.representative
 @causes
 @pytest.mark.parametrize("reconnect", [False, True])
 def test_cancelled_copy_is_not_progress_and_is_repeated(hosts: Hosts, cause: str, *, reconnect: bool) -> None:

@@ -56,6 +56,7 @@ PLANTED = 200  # the most scenarios until a planted bug is found; the rarest sho
 # ---------------------------------------------------------------- power cuts
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("errors", [0.0, 0.05])
 def test_power_cut_leaves_complete_epoch_or_inconsistent_state(errors: float) -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
@@ -102,6 +103,7 @@ def is_found(seed: int, skip_sync: str = "", exchanges: float = 0.0) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("skip_sync", ["batch", "volume", "mark", "left", "spill"])
 def test_planted_missing_sync_is_found(skip_sync: str) -> None:
     assert any(is_found(seed, skip_sync) for seed in range(PLANTED))
@@ -154,12 +156,14 @@ def test_undo_log_not_synced_is_found() -> None:
     assert any(is_found(seed, "undo") for seed in range(PLANTED))
 
 
+@pytest.mark.slow
 def test_undo_log_applied_oldest_first_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     rollback = UndoLog.rollback
     monkeypatch.setattr(UndoLog, "rollback", lambda log, _: reversed([*rollback(log, 0)]))
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
+@pytest.mark.slow
 def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     overwrite = DiskStore._overwrite
     monkeypatch.setattr(DiskStore, "_overwrite", lambda store, writes, _: overwrite(store, writes, store.resume))

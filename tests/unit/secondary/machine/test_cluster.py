@@ -359,6 +359,7 @@ class ColoModel(Model):
                 self.handle(OVERRIDE)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("disks", [False, True])
 def test_colo_model_promotes_only_a_copy_with_all_released_output(disks: bool) -> None:
     reached: Counter[str] = Counter()

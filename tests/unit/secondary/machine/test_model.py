@@ -662,6 +662,7 @@ def test_vm_ending_at_each_failover_step_starts_checkpoint_only_before_merge(job
     assert {*model.reached} == ({"forced checkpoint"} if jobs < 3 else {"vm", "memory lost"})
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("disks", [False, True])
 def test_colo_model_promotes_only_a_copy_with_all_released_output(disks: bool) -> None:
     reached: Counter[str] = Counter()

@@ -171,6 +171,7 @@ def test_write_above_the_soft_limit_is_delayed_unless_the_guest_suspends(
     assert (write_log.waiting, device.reconnects) == (False, 0)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("disks", [DISKS, {"xvda": 8 << 20}], ids=["two disks", "one disk"])
 def test_server_killed_or_stopped_is_replaced_without_losing_writes(host: HostWithDisks, disks: dict[str, int]) -> None:
     replica, load = Replica(list(disks.values()), host.start_engine(**disks).write_log), host.load(disks, AHEAD)
@@ -223,6 +224,7 @@ def test_supervisor_that_is_slow_to_die_is_replaced_at_detach(
     assert host.adopt_supervisor() != host.supervisors[0]
 
 
+@pytest.mark.slow
 def test_engine_failure_with_dead_supervisor_starts_a_new_one(host: HostWithDisks) -> None:
     """Without a supervisor, the guest would stay suspended, and the secondary would fence this host."""
     engine = host.engine()
@@ -275,6 +277,7 @@ def test_supervisor_killed_without_engine_does_not_interrupt_writes(host: HostWi
     assert_tracked(client, closed, load)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("engine_end", ["detach", "crash"])
 def test_server_killed_or_stopped_without_engine_is_replaced(host: HostWithDisks, engine_end: str) -> None:
     engine = host.engine()

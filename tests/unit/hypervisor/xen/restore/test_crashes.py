@@ -69,6 +69,7 @@ def stored(xen: FakeDomains) -> FailoverRecord:
     return found
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("point", "here"),
     [
@@ -189,6 +190,7 @@ def test_resume_with_uncertain_epoch_leaves_domain_paused_and_raises(
     assert restorer.resume(stored(xen)) == number, "the operator has unpaused it"
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("point", "phase"),
     [

@@ -217,6 +217,7 @@ def test_xl_is_recorded_before_it_can_create_domain(xen: FakeDomains, restorer: 
 # ---------------------------------------------------------------- the domain is lost, unpaused or paused
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("lose", [destroy, suspend, rename, kill_xl])
 @pytest.mark.parametrize("noticed", [True, False])
 def test_replica_outlives_its_domain(
@@ -313,6 +314,7 @@ def test_secondary_vm_without_memory_in_dom0_keeps_the_domain(
 # ---------------------------------------------------------------- xl fails or hangs
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("faults", [["bad-device"], ["no-finish"], ["no-finish", "no-destroy"]], ids=str)
 def test_failed_promotion_keeps_the_replica(
     xen: FakeDomains, make: Callable[..., XenRestorer], faults: list[str]
