@@ -121,9 +121,9 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                 stop_markers.create(options.run_dir, info.uuid)
             if action is NextAction.LEAVE:
                 return status.exit_code
+            if stored and unprotected and status.guest is None:
+                hypervisor.unblock_output(info)  # here, because a signal or an error can prevent the next engine
             if action is NextAction.NEW_TERM and arbiter.has_ended(records.load(info.uuid)):
-                if stored and unprotected:  # as the next engine would
-                    hypervisor.unblock_output(info)
                 return status.exit_code
             if status.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: stop.requested, run_dir=options.run_dir)

@@ -18,6 +18,7 @@ from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.ha import requests
+from checkpointd.ha.owner.arbiter import LaterTerm
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.store import EPOCH_BLOCK, OwnershipStore
@@ -147,6 +148,29 @@ def test_primary_of_a_pair_protects_the_domain_that_on_crash_has_started(
         assert main.run_primary(reloader) == exit_code
     assert [call.args[2].domid for call in protect.call_args_list] == domids
     assert bool(hypervisor.settled) == (arbiter is ArbiterKind.PAIR)
+
+
+@pytest.mark.parametrize("replicated", [False, True])
+@pytest.mark.parametrize("stops", [False, True], ids=["next-engine-fails", "sigterm"])
+def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
+    tmp_path: Path, records: OwnershipStore, *, stops: bool, replicated: bool
+) -> None:
+    records.update(UUID, lambda old: replace(old, term=1, domain=identity_of(guest("xen")), replicated=True))
+    terms: list[int] = []  # as stored at each release
+    hypervisor = Mock(records=OwnershipStore, unblock_output=lambda _: terms.append(records.load(UUID).term))
+    status = ExitStatus(0, Problem("peer-fenced", "It is off."), decision=LaterTerm(3), replicated=replicated)
+    with (
+        patch.multiple(
+            main,
+            choose_hypervisor=lambda *_: hypervisor,
+            stop_on_signal=lambda *_: nullcontext(Mock(requested=stops)),
+            _find=lambda *_: guest("xen"),
+            _protect=Mock(side_effect=[status, KeyFileError("There is no trusted key.")]),
+        ),
+        nullcontext() if stops else pytest.raises(KeyFileError),
+    ):
+        main.run_primary(Reloader(lambda _: PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path), {}))
+    assert terms == ([] if replicated else [3])
 
 
 def test_find_crashed_guest_that_xl_restarts_waits(find: Callable[..., DomainInfo], records: OwnershipStore) -> None:
