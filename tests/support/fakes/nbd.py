@@ -176,23 +176,23 @@ class RemoteDevices:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def _ask(self, *request: str | int, server: socket.socket | None = None) -> Any:
+    def ask(self, *request: str | int, server: socket.socket | None = None) -> Any:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as kernel:
             kernel.connect(str(self._path))
             socket.send_fds(kernel, [json.dumps(request).encode()], [server.fileno()] if server else [])
             return json.loads(kernel.recv(4096))
 
     def find(self, prefix: str) -> dict[str, int]:
-        return dict(self._ask("find", prefix))
+        return dict(self.ask("find", prefix))
 
     def connect(self, server: socket.socket, size: int, name: str) -> int:
-        return int(self._ask("connect", name, size, server=server))
+        return int(self.ask("connect", name, size, server=server))
 
     def reconnect(self, index: int, server: socket.socket, name: str) -> None:
-        self._ask("reconnect", index, name, server=server)
+        self.ask("reconnect", index, name, server=server)
 
     def disconnect(self, index: int) -> None:
-        self._ask("disconnect", index)
+        self.ask("disconnect", index)
 
     def number(self, index: int) -> tuple[int, int]:
         return 43, index

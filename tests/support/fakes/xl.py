@@ -229,8 +229,45 @@ def _log(text: str) -> None:
         os.write(2, text.encode())
 
 
-class _EndedError(Exception):
+class EndedError(Exception):
     """The input has ended, or the restore has failed."""
+
+
+def _read(nbytes: int) -> bytes:
+    data = b""
+    while len(data) < nbytes:
+        if not (some := os.read(0, nbytes - len(data))):
+            raise EndedError("Failed to read Record Header from stream")
+        data += some
+    return data
+
+
+def read_records(last: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the type and the bytes of each record before the next one of the type `last`."""
+    while True:
+        kind, length = struct.unpack("<II", head := _read(8))
+        if kind == last:
+            return
+        yield kind, head + _read(length + -length % 8)
+
+
+def read_config() -> Any:
+    header = _read(48)
+    assert header.startswith(b"Xen saved domain, xl format"), header
+    length = int.from_bytes(header[44:48], "little")
+    return json.loads(_read(length)[4:-1])
+
+
+def read_static_records() -> None:
+    assert _read(16).startswith(b"LibxlFmt")
+    assert struct.unpack("<II", _read(8)) == (1, 0), "no LIBXC_CONTEXT"
+    assert _read(40).startswith(b"\xff" * 8), "no image header"
+    list(read_records(STATIC_DATA_END))
+
+
+def read_permission() -> None:
+    os.write(1, b"domain received, ready to unpause\0")
+    assert _read(44) == b"domain is yours, you are cleared to unpause\0"
 
 
 class _Receiver:
@@ -239,22 +276,6 @@ class _Receiver:
         self.fault = domains.fault
         self.uuid = ""
         self.name = ""
-
-    def read(self, nbytes: int) -> bytes:
-        data = b""
-        while len(data) < nbytes:
-            if not (some := os.read(0, nbytes - len(data))):
-                raise _EndedError("Failed to read Record Header from stream")
-            data += some
-        return data
-
-    def records(self, last: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the type and the bytes of each record before the next one of the type `last`."""
-        while True:
-            kind, length = struct.unpack("<II", head := self.read(8))
-            if kind == last:
-                return
-            yield kind, head + self.read(length + -length % 8)
 
     def run(self) -> int:
         os.write(1, b"xl migration receiver ready, send binary domain data.\n")
@@ -265,7 +286,7 @@ class _Receiver:
         try:
             self.begin()
             self.finish()
-        except _EndedError as error:
+        except EndedError as error:
             if self.uuid:
                 (self.domains.folder / "domains" / self.uuid).unlink(missing_ok=True)
             _log(f"xc: error: {error}\nmigration target: Domain creation failed (code -3).\n")
@@ -273,10 +294,7 @@ class _Receiver:
         return 0
 
     def begin(self) -> None:
-        header = self.read(48)
-        assert header.startswith(b"Xen saved domain, xl format"), header
-        length = int.from_bytes(header[44:48], "little")
-        config = json.loads(self.read(length)[4:-1])
+        config = read_config()
         self.uuid, self.name = config["c_info"]["uuid"], config["c_info"]["name"]
         target = config.get("b_info", {}).get("target_memkb", 0)
         if self.fault("no-domain") is not None:
@@ -296,12 +314,9 @@ class _Receiver:
             target=target,  # KiB
             xl=os.getpid(),
         )
-        assert self.read(16).startswith(b"LibxlFmt")
-        assert struct.unpack("<II", self.read(8)) == (1, 0), "no LIBXC_CONTEXT"
-        assert self.read(40).startswith(b"\xff" * 8), "no image header"
-        list(self.records(STATIC_DATA_END))
+        read_static_records()
         if self.fault("bad-policy") is not None:
-            raise _EndedError("Failed to set CPUID policy")
+            raise EndedError("Failed to set CPUID policy")
 
     def others(self) -> Iterator[dict[str, Any]]:
         for path in (self.domains.folder / "domains").iterdir():
@@ -309,24 +324,23 @@ class _Receiver:
 
     def finish(self) -> None:
         context = b""
-        for kind, data in self.records(END):
+        for kind, data in read_records(END):
             if kind == PAGE_DATA:
                 assert data[8:] == struct.pack("<IIQ", 1, 0, XTAB << 60), "libxc would replace the mapped frames"
             else:
                 context += data
-        devices = dict(self.records(END))
+        devices = dict(read_records(END))
         assert set(devices) <= {EMULATOR_CONTEXT}
         if self.domains.get(self.uuid) is None:
-            raise _EndedError("Unable to restore HVM context")
+            raise EndedError("Unable to restore HVM context")
         assert self.domains.the(self.uuid)["pauses"], "the guest would run without its devices"
         self.domains.put(self.uuid, context=context.hex())
         if self.fault("no-finish") is not None:
             time.sleep(3600)
         if self.fault("bad-device") is not None:
-            raise _EndedError("unable to add vif devices")
+            raise EndedError("unable to add vif devices")
         (self.domains.folder / f"{self.uuid}.devices").write_bytes(devices.get(EMULATOR_CONTEXT, b""))
-        os.write(1, b"domain received, ready to unpause\0")
-        assert self.read(44) == b"domain is yours, you are cleared to unpause\0"
+        read_permission()
         self.domains.put(self.uuid, name=self.name, qemu="stopped")
 
 

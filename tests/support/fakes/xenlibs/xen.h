@@ -31,8 +31,9 @@
 #define PAGE CK_PAGE_SIZE
 #define SHUTDOWN_NODE "/local/domain/4/control/shutdown" /* of DOMID */
 
-/* Each library function as the backend declares it, so that a fake with other arguments does not compile. */
-#define XEN_PROTOTYPE(library, result, name, arguments) result name arguments;
+/* Each library function as the backend declares it, so that a fake with other arguments does not compile. They
+ * are weak, because ../xen_host/domains.c replaces some. */
+#define XEN_PROTOTYPE(library, result, name, arguments) __attribute__((weak)) result name arguments;
 XEN_FUNCTIONS(XEN_PROTOTYPE)
 
 /* `struct xen_libs libs = { XEN_FUNCTIONS(XEN_ENTRY) }`: for a backend that is linked with the fake. */
