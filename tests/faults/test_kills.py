@@ -30,12 +30,10 @@ SEED = 41
 
 
 PLANS = [
-    steady("hv.output_close", ENGINE, SEED),
     steady("secondary.mid-commit", MACHINE, SEED),
+    steady("hv.output_close", ENGINE, SEED),
     Plan(SEED, Phase.STEADY, POWER, "disk.mid-apply", 5),  # only epochs with a saved value hit it
     during_failover("secondary.after-term", MACHINE, SECONDARY_ONLY, SEED),
-]
-SLOW_PLANS = [
     # the pause. Until the first frame is sent, the secondary sees the same after any loss of the whole machine
     steady("hv.suspend", MACHINE, SEED),
     steady("hv.harvest", ENGINE, SEED, returns=False),
@@ -70,9 +68,8 @@ SLOW_PLANS = [
 ]
 
 
-@pytest.mark.parametrize(
-    "plan", [*PLANS, *(pytest.param(plan, marks=pytest.mark.slow) for plan in SLOW_PLANS)], ids=str
-)
+@pytest.mark.representative
+@pytest.mark.parametrize("plan", PLANS, ids=str)
 def test_kill_at_failpoint_violates_no_guarantee(plan: Plan, short_tmp_path: Path) -> None:
     report = run_plan(plan, short_tmp_path)
     assert not report.violations, "\n".join(report.violations)

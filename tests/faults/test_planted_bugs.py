@@ -435,7 +435,7 @@ def test_output_released_before_its_ack_is_detected(pair: Pair, planted: bool) -
     if planted:
         pause = engine.service._checkpointer.checkpoint
 
-        def leaking(step: Checkpoint) -> ProtectionEvent:
+        def leaking(step: Checkpoint) -> PrimaryEvent:
             staged = pause(step)
             if isinstance(staged, Staged) and staged.closed is not None:
                 engine.domain.output.release(staged.closed)

@@ -138,6 +138,7 @@ def test_emptied_host_is_not_used_when_a_third_host_joins(drained: str, left: st
     assert (site.settle(), f"g0: sync to {drained}" in site.history) == ([f"{left}c"], False)
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("lost", "abc")
 def test_host_lost_at_each_step_of_a_replacement_needs_no_full_copy_after_its_return(lost: str) -> None:
     for step in count():

@@ -17,6 +17,7 @@ def run_rounds(mode: str, count: int) -> Counter[str]:
     return sum((check_round(mode, seed) for seed in range(count)), Counter[str]())
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("mode", MODES)
 def test_partial_failures_keep_the_promise(mode: str) -> None:
     assert run_rounds(mode, 15).keys() >= {"protected", "not protected", "yields"}
@@ -42,6 +43,7 @@ def test_planted_bug_is_found_by_partial_failures(
         run_rounds(mode, 300)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "fault", "victim"),
     [

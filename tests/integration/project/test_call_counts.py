@@ -74,6 +74,7 @@ def test_small_epoch_takes_one_thread_and_one_message_on_each_host(tmp_path: Pat
     pytest.fail("\n".join(failures), pytrace=False)
 
 
+@pytest.mark.slow
 def test_idle_second_has_few_calls_and_messages(tmp_path: Path) -> None:
     """The periodic work of a guest with a disk, without its checkpoints. A slow machine only does less of it."""
     with counting_calls() as counter, pair_in(tmp_path) as pair:

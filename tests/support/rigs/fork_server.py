@@ -313,6 +313,7 @@ def main(client: str, constants: str, *setup: str) -> NoReturn:
     for module in pkgutil.walk_packages(importlib.import_module("checkpointd").__path__, "checkpointd."):
         if ".csrc" not in module.name:
             importlib.import_module(module.name)
+    importlib.import_module("etcd3gw.client")  # the product imports it only in a cluster
     for name, value in json.loads(constants).items():
         patch(name, value).start()
     for name in setup:

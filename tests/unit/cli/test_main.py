@@ -165,6 +165,7 @@ def test_closed_pipe_exits_quietly() -> None:
     assert (ended.returncode, ended.stderr) == (141, "")
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("argv", "loaded"),
     [

@@ -104,6 +104,7 @@ def test_only_the_changes_of_hot_pages_count_toward_the_arena(
     assert pair.pause().status == 0
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("whole", [0, 257, 767])
 def test_pages_and_largest_deltas_share_a_full_arena(make_guest: Callable[..., Guest], whole: int) -> None:
     pair = Replicated(make_guest(capacity=768))

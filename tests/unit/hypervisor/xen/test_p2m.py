@@ -43,6 +43,7 @@ def guest(make: Callable[..., XenGuest]) -> XenGuest:
     return guest
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("marks", [False, True], ids=["4.17", "4.20.3"])
 def test_page_replaced_within_epoch_is_copied_from_new_frame(make: Callable[..., XenGuest], *, marks: bool) -> None:
     guest = make(marks=marks)

@@ -34,6 +34,7 @@ def make(tmp_path: Path) -> Iterator[MakePair]:
         yield lambda regions: stack.enter_context(closing(SparsePair(tmp_path / str(regions), regions)))
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize(
     ("source", "more_sent"), [("change logs", 1024), ("write log", 0), ("holes", 3 * LARGE // 8 + 1024)]
 )
@@ -60,6 +61,7 @@ def test_resync_of_one_region_costs_about_the_same_on_a_large_disk(make: MakePai
     assert sent <= more_sent
 
 
+@pytest.mark.representative
 @pytest.mark.parametrize("pattern", ["alternate", "random"])
 def test_resync_of_a_million_ranges_takes_no_step_for_each(make: MakePair, pattern: str) -> None:
     pair = make(LARGE)

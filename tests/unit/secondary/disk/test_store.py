@@ -86,6 +86,7 @@ def test_power_cut_on_real_files_leaves_complete_epoch(tmp_path: Path) -> None:
         PowerCutScenario(seed, on_disk(tmp_path)).play()
 
 
+@pytest.mark.slow
 def test_volume_replaced_at_any_time_is_not_consistent() -> None:
     seen: Counter[tuple[DiskState, bool]] = Counter()
     for seed in range(SCENARIOS):

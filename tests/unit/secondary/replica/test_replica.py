@@ -134,6 +134,7 @@ def test_commit_after_part_of_other_epoch_raises(replica: Replica) -> None:
     assert (replica.state, contents(replica)) == (ImageState.COMPLETE, {1: page(1)})
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32), st.sampled_from([0, 10, 25, NR_PFNS]))
 def test_random_epochs_match_dict_model(seed: int, pages_in_memory: int) -> None:
