@@ -60,11 +60,11 @@ class Site:
     transport: UdpTransport
 
     @classmethod
-    def build(cls, directory: Path, *arguments: str) -> Site:
+    def build(cls, directory: Path) -> Site:
         rig = ClockedRig(directory)
         address = f"127.0.0.1:{rig.udp_port()}"
         try:
-            guest = rig.guest_is_up(rig.guest(DOMID, "--listen", address, *arguments))
+            guest = rig.guest_is_up(rig.guest(DOMID, "--listen", address, "--memory", "4MiB"))
         except BaseException:
             rig.close()
             raise
@@ -109,16 +109,15 @@ class Site:
 
 
 @pytest.fixture
-def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    """A rig with one guest; the parameter is the guest's arguments. The working directory has decoy Python modules."""
-    arguments: tuple[str, ...] = getattr(request, "param", ("--memory", "4MiB"))
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    """A rig with one guest. The working directory has decoy Python modules."""
     decoys = tmp_path / "strange"
     decoys.mkdir()
     for name in ("json.py", "checkpointd.py"):
         (decoys / name).write_text("raise SystemExit('a decoy module was imported')")
     monkeypatch.chdir(decoys)
     with nothing_leaks():
-        made = Site.build(tmp_path, *arguments)
+        made = Site.build(tmp_path)
         try:
             yield made
         finally:
@@ -411,14 +410,6 @@ def test_second_primary_for_one_guest_is_refused(site: Site) -> None:
     assert status_of(site.rig, primary)["state"] == "protected"
 
 
-@pytest.mark.parametrize("site", [("--memory", "16MiB", "--program", "dirty:4000@200")], indirect=True)
-def test_primary_with_dirty_rate_above_link_rate_protects_the_guest(site: Site) -> None:
-    secondary = site.rig.secondary(*QUICK).ready()
-    site.rig.primary(DOMID, "--checkpoint-buffer", "1MiB").state("protected")
-    secondary.state("standby")
-    site.wait_step()
-
-
 # -------------------------------------------------------------------- failovers
 
 
@@ -495,6 +486,7 @@ def test_status_with_fencing_disabled_shows_a_warning(site: Site) -> None:
     assert "unsafe-no-fencing" in shown.stdout
     document = json.loads(site.checkpointd("status", "--json").stdout)
     assert "unsafe-no-fencing" in json.dumps(document)
+    assert any(problem["code"] == "unsafe-no-fencing" for problem in site.rig.status("secondary")["unsafe"])
     assert secondary.process.poll() is None
 
 

@@ -10,8 +10,8 @@ from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.util.errors import RefusedError
 from tests.support.chaos.kills import stale_engine_refused
 from tests.support.harness.processes import TIMEOUT, until
-from tests.support.rigs.daemon_clocks import expire, reported
-from tests.support.rigs.installation import FAILOVER_STATES, QUIET, Installation, check_exit, wait_failover
+from tests.support.rigs.daemon_clocks import expire
+from tests.support.rigs.installation import Installation, check_exit, wait_failover
 
 pytestmark = pytest.mark.slow
 
@@ -85,25 +85,3 @@ def test_unfenced_old_guest_is_paused_by_its_restarted_engine(installation: Inst
     toolstack.destroy(view.info)
     until(lambda: on.secondary_status()["state"] == "active", "the failover, once the address is free")
     assert check_promoted_guest(on) == []
-
-
-def test_status_with_fencing_disabled_lists_the_unsafe_option(installation: Installation) -> None:
-    installation.start_secondary("--unsafe-no-fencing")
-    assert any(problem["code"] == "unsafe-no-fencing" for problem in installation.rig.status("secondary")["unsafe"])
-
-
-def test_secondary_without_a_session_never_fails_over(installation: Installation) -> None:
-    """The primary, the guest and the secondary die. A new secondary has no session, so it takes no action."""
-    on = installation
-    on.start_secondary()
-    on.start_primary().state("protected")
-    assert on.guest is not None
-    for daemon in (on.process_of("secondary"), on.process_of("primary"), on.guest):
-        daemon.kill()
-    secondary = on.start_secondary()
-    on.outlast_timeout()
-    assert on.clients.no_replies_for(QUIET)
-    assert not reported(secondary, *FAILOVER_STATES)
-    assert on.hosts() == []
-    assert on.clients.abort() == []
-    assert on.prove_replies() == []

@@ -394,21 +394,14 @@ def test_acked_write_reaches_storage_when_periodic_syncs_end(
         recover_quickly(monkeypatch, 10**15)
         fail_at_instruction(monkeypatch, ev.ProbePeer, executed=False)
         pair.fail_over(SecondaryState.QUARANTINED)
+        # The VM gets no input while it waits for the operator, so its connections would time out.
+        until(lambda: "pause" in pair.vm.calls, "the pause")
     elif then == "invalidation":
         pair.engine.control.send(m.Invalidate("stopped"))
     else:
         pair.secondary.close()
     (log,) = pair.lab.directory.rglob("*.overlay")
     until(lambda: b"confirmed" in log.read_bytes(), "the record")
-
-
-def test_quarantine_pauses_vm_that_has_acked_output(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It gets no input while it waits for the operator, so its connections would time out."""
-    pair.ack_output()
-    recover_quickly(monkeypatch, 10**15)
-    fail_at_instruction(monkeypatch, ev.ProbePeer, executed=False)
-    pair.fail_over(SecondaryState.QUARANTINED)
-    until(lambda: "pause" in pair.vm.calls, "the pause")
 
 
 @pytest.mark.parametrize("replaced", [False, True])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import mmap
 import os
 import resource
 import signal
@@ -104,6 +103,9 @@ def test_save_running_guest_matches_oracle(
     assert report.ok, report.findings
     assert (report.shape, report.closed, report.notes) == (Shape.PLAIN, True, 0)
     assert left(run_dir) == ["guest.save"]
+    data = path.read_bytes()
+    config_length = int.from_bytes(data[48:52], "little")
+    assert json.loads(data[52 : 52 + config_length - 1])["checkpointd"]["uuid"] == info.uuid
 
 
 def test_save_with_pause_leaves_guest_in_saved_state(
@@ -332,15 +334,6 @@ def test_save_to_zst_compresses(primary: Side, save: Callable[..., SaveResult], 
     saved = save(info, target=str(path))
     assert path.stat().st_size < saved.nbytes // 2
     same_as_oracle(path, info, primary)
-
-
-def test_save_stores_guest_configuration(primary: Side, save: Callable[..., SaveResult], run_dir: Path) -> None:
-    info = primary.guest()
-    save(info)
-    with (run_dir / "guest.save").open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as data:
-        length = int.from_bytes(data[48:52], "little")
-        config = json.loads(data[52 : 52 + length - 1])
-    assert config["checkpointd"]["uuid"] == info.uuid
 
 
 def test_save_of_attached_guest_is_refused(primary: Side, save: Callable[..., SaveResult]) -> None:
