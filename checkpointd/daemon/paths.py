@@ -33,9 +33,12 @@ def config_file(environ: Mapping[str, str] = os.environ) -> Path | None:
     """
     if given := environ.get(CONFIG_VARIABLE):
         return Path(given)
-    # lexists: a dangling link is reported as an error, because the defaults would include running without a fence.
-    if not os.path.lexists(CONFIG_FILE) or (os.geteuid() != 0 and not os.access(CONFIG_FILE, os.R_OK)):
-        return None
+    try:
+        os.close(os.open(CONFIG_FILE, os.O_RDONLY))
+    except OSError as error:
+        # The reader reports any other error, such as a dangling link: the defaults include running without a fence.
+        if not os.path.lexists(CONFIG_FILE) or (isinstance(error, PermissionError) and os.geteuid() != 0):
+            return None
     return CONFIG_FILE
 
 
