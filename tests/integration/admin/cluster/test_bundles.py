@@ -76,6 +76,7 @@ class Machines:
         )
 
     def setup(self, name: str, options: str = "") -> subprocess.CompletedProcess[str]:
+        skip_if(missing("etcd", "etcdctl"))
         return self.shell(name, f"sh out/{name}/setup-etcd {options}")
 
     def etcdctl(self, name: str, arguments: str) -> subprocess.CompletedProcess[str]:
@@ -108,7 +109,6 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
 
 def start_three(machines: Machines) -> str:
     """Set up three members, store a key, and return the cluster ID."""
-    skip_if(missing("etcd", "etcdctl"))
     assert machines.certificates("abc") == 0
     for name in "abc":
         result = machines.setup(name)
