@@ -9,7 +9,7 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -85,7 +85,10 @@ def test_primary_stopped_as_the_guest_dies_allows_failover(pair: Pair, unmapping
     deliver_invalidation_instantly(engine, secondary, guest)
     blocked, unblock = block_epoch_loop(engine)
     assert blocked.wait(LIMIT)
-    with sockets_kept_open(guest.process.pid) if unmapping else nullcontext():
+    with ExitStack() as stack:
+        stack.callback(unblock.set)  # also after a skip
+        if unmapping:
+            stack.enter_context(sockets_kept_open(guest.process.pid))
         guest.kill()
         engine.service.stop()
         unblock.set()
