@@ -122,7 +122,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
             if action is NextAction.LEAVE:
                 return status.exit_code
             if stored and unprotected and status.guest is None:
-                hypervisor.unblock_output(info)  # here, because a signal or an error can prevent the next engine
+                _unblock_output(hypervisor, info)  # here, because a signal or an error can prevent the next engine
             if action is NextAction.NEW_TERM and arbiter.has_ended(records.load(info.uuid)):
                 return status.exit_code
             if status.guest is EndReason.REBOOT:
@@ -159,6 +159,14 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     info.name,
                 )
                 return status.exit_code
+
+
+def _unblock_output(hypervisor: Hypervisor, info: DomainInfo) -> None:
+    """Release the output of a guest without a replica. An error must not prevent the next engine, which retries."""
+    try:
+        hypervisor.unblock_output(info)
+    except CheckpointdError as error:
+        log.error("Cannot release the guest's output. Run `checkpointd status` to see if it stays blocked. %s", error)
 
 
 def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainInfo:

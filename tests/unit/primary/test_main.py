@@ -28,7 +28,7 @@ from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Reloader
 from checkpointd.util.domain_info import ArbiterKind, identity_of
-from checkpointd.util.errors import KeyFileError, NoSuchDomainError, StateError, UsageError
+from checkpointd.util.errors import HypervisorError, KeyFileError, NoSuchDomainError, StateError, UsageError
 from checkpointd.util.problem import Problem, ProblemCode
 from checkpointd.wire.keys import KeyStore
 from tests.support.examples.records import failed_over
@@ -157,7 +157,12 @@ def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
 ) -> None:
     records.update(UUID, lambda old: replace(old, term=1, domain=identity_of(guest("xen")), replicated=True))
     terms: list[int] = []  # as stored at each release
-    hypervisor = Mock(records=OwnershipStore, unblock_output=lambda _: terms.append(records.load(UUID).term))
+
+    def unblock_output(_: DomainInfo) -> None:
+        terms.append(records.load(UUID).term)
+        raise HypervisorError("This must not prevent the next engine.")
+
+    hypervisor = Mock(records=OwnershipStore, unblock_output=unblock_output)
     status = ExitStatus(0, Problem("peer-fenced", "It is off."), decision=LaterTerm(3), replicated=replicated)
     with (
         patch.multiple(
