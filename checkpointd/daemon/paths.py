@@ -98,14 +98,16 @@ def default_state_dir() -> Path:
     """Return the state directory without reading the configuration file.
 
     $CHECKPOINTD_STATE_DIR names it; otherwise it is /var/lib/checkpointd for root, and below the XDG state directory
-    for other users.
+    for other users. Raises UsageError if such a user has no home directory.
     """
     if given := os.environ.get(STATE_VARIABLE):
         return Path(given).absolute()
     if os.geteuid() == 0:
         return Path("/var/lib/checkpointd")
-    home = os.environ.get("XDG_STATE_HOME")
-    return (Path(home) if home else Path.home() / ".local" / "state") / "checkpointd"
+    try:
+        return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "checkpointd"
+    except RuntimeError:
+        raise UsageError(f"This user has no home directory for checkpointd's state. Set {STATE_VARIABLE}.") from None
 
 
 def default_run_dir() -> Path:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
+import re
 import secrets
 import shutil
 import sys
@@ -65,6 +67,10 @@ def _size(text: str) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    # The user's settings may name a real secondary or fence. Longer timeouts are harmless, and help on a slow machine.
+    for name in list(os.environ):
+        if re.match("CHECKPOINTD_(?!STRICT|.*TIMEOUT)", name):
+            del os.environ[name]
     return exit_code_of(lambda: _run(_parser().parse_args(argv)))
 
 

@@ -120,7 +120,8 @@ def run_demo(directory: Path, failure: str, *options: str) -> Any:
 
 
 @pytest.mark.slow
-def test_demo_fails_over_and_loses_nothing(short: Path) -> None:
+def test_demo_fails_over_and_loses_nothing(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CHECKPOINTD_FENCE_COMMAND", "false")  # the demo must not use this host's settings
     assert run_demo(short, "Killed the guest's host", "--interval=20ms")["answered"] > 0
     until(lambda: not users_of(short), "the end of all that it started")
 
