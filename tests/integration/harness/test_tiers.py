@@ -43,6 +43,10 @@ SELECTED = {
     "--slow": "slow variant[b]",
     "--all": "default slow variant[a] variant[b]",
     "tests/test_each.py": "default slow variant[a] variant[b]",
+    "--slow tests/test_each.py::test_variant[b]": "variant[b]",
+    "tests/test_each.py tests": "default slow variant[a] variant[b]",
+    "-m not(xen)": "default variant[a]",
+    "--lf": "slow",
     "-m campaign": "",
     "tests/test_each.py::test_package": "",
     "--campaign": "campaign",
@@ -55,6 +59,8 @@ def selected(directory: Path, arguments: str) -> str:
     shutil.copy(ROOT / "pyproject.toml", directory)
     (directory / "tests").mkdir()
     (directory / "tests/test_each.py").write_text(SUITE)
+    (directory / ".pytest_cache/v/cache").mkdir(parents=True)
+    (directory / ".pytest_cache/v/cache/lastfailed").write_text('{"tests/test_each.py::test_slow": true}')
     command = [sys.executable, "-P", "-m", "pytest", "--collect-only", "-q", "-o", "pythonpath=", *arguments.split()]
     environment = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
     done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)

@@ -219,7 +219,7 @@ def install(folder: Path) -> FakeDomains:
     """Create a host in `folder`, with its programs in `folder`/bin."""
     (folder / "bin").mkdir()
     program = folder / "bin" / "xl"
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} -IS {__file__} {folder} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -IS "{__file__}" "{folder}" "$@"\n')
     program.chmod(0o755)
     return FakeDomains(folder)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -43,9 +44,15 @@ def pytest_load_initial_conftests(early_config: pytest.Config, parser: pytest.Pa
     # Cached bytecode halves the startup time of an interpreter.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     sys.dont_write_bytecode = False
+    os.environ["PYTHON_COLORS"] = "0"  # from Python 3.14 on, FORCE_COLOR would change the help texts
     # With these, pytest prints full diffs. The diff of two disk images takes hours to compute.
     for name in ("CI", "BUILD_NUMBER"):
         os.environ.pop(name, None)
+    # Only the other tiers download packages, or have settings in the environment.
+    if {"slow", "all"}.issuperset(early_config.known_args_namespace.selections or ()):
+        for name in list(os.environ):
+            if name.startswith("CHECKPOINTD_") or name.lower().endswith("_proxy"):
+                del os.environ[name]
 
 
 def _copy_compiled_modules() -> None:
@@ -64,7 +71,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if _is_nested(config):
         return
     candidates = (ROOT / ".state", Path(tempfile.gettempdir()).resolve(), Path("/tmp"))
-    parent = next(path for path in candidates if len(bytes(path)) <= PARENT_MAX)
+    # Tests put these paths into shell commands and xl's configuration files.
+    parent = next(path for path in candidates if len(bytes(path)) <= PARENT_MAX and shlex.quote(str(path)) == str(path))
     parent.mkdir(exist_ok=True)
     temporary = tempfile.TemporaryDirectory(prefix="", dir=parent, ignore_cleanup_errors=True)
     config.add_cleanup(temporary.cleanup)

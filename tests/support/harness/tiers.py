@@ -101,7 +101,7 @@ def pytest_load_initial_conftests(early_config: pytest.Config, parser: pytest.Pa
     only_files = bool(paths) and all(path.is_file() for path in paths)
     match sorted(set(options.selections or ())):
         case []:
-            selection = SELECTIONS["all"] if only_files or options.markexpr else DEFAULT
+            selection = DEFAULT
         case [name]:
             selection = SELECTIONS[name]
         case names:
@@ -114,7 +114,8 @@ def pytest_load_initial_conftests(early_config: pytest.Config, parser: pytest.Pa
     parser.addini("faulthandler_timeout", "depends on the tier", default=selection.hang)
     # Before the user's arguments, which override these.
     args[:0] = selection.arguments
-    if selection.parallel and not only_files and options.capture != "no" and hasattr(options, "numprocesses"):
+    interactive = options.capture == "no" or options.trace
+    if selection.parallel and not only_files and not interactive and hasattr(options, "numprocesses"):
         args[:0] = ["--numprocesses=auto", "--dist=worksteal"]
     if not paths and selection.path != DEFAULT.path:
         args.insert(0, str(ROOT / selection.path))
@@ -127,18 +128,34 @@ def pytest_xdist_auto_num_workers() -> int:
     return min(len(os.sched_getaffinity(0)) + 1, WORKERS_MAX)
 
 
+def _is_further_variant(item: pytest.Item) -> bool:
+    return hasattr(item, "callspec") and any(item.callspec.indices.values())
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.get_closest_marker("representative") and _is_further_variant(item):
+        item.add_marker("slow")
+
+
+def _tier_of(item: pytest.Item) -> str:
+    markers = {marker.name for marker in item.iter_markers()}
+    if "representative" in markers and not _is_further_variant(item):
+        markers.discard("slow")
+    return next(name for name, needed in TIERS.items() if needed <= markers)
+
+
 @pytest.hookimpl(hookwrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Iterator[None]:
+    """Select by tier. Without an option, a slow test also runs if it is requested by its file, by -m or by --lf."""
     yield  # the conftest.py files of tests/system mark their tests
+    selection = config.stash[_selection]
+    named = {Path(os.path.normpath(config.invocation_params.dir / word.partition("::")[0])) for word in config.args}
+    failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
     selected, deselected = [], []
-    first_variants: dict[str, pytest.Item] = {}
     for item in items:
-        markers = {marker.name for marker in item.iter_markers()}
-        if "representative" in markers:
-            is_first = first_variants.setdefault(item.nodeid.partition("[")[0], item) is item
-            markers = markers - {"slow"} if is_first else markers | {"slow"}
-        tier = next(name for name, needed in TIERS.items() if needed <= markers)
-        if tier in config.stash[_selection].tiers and ("short" in markers or not config.getoption("short")):
+        requested = item.path in named or item.nodeid in failed or "slow" in config.option.markexpr
+        tiers = SELECTIONS["all"].tiers if requested and selection is DEFAULT else selection.tiers
+        if _tier_of(item) in tiers and (not config.option.short or item.get_closest_marker("short")):
             selected.append(item)
         else:
             deselected.append(item)

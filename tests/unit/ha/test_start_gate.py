@@ -245,7 +245,7 @@ def hotplug(
     store.write("/local/domain/4/vm", f"/vm/{WEB}")
     store.write("/local/domain/4/name", name)
     store.write(f"{VIF}/hotplug-error", "")
-    script(store.programs / "checkpointd", program or f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
+    script(store.programs / "checkpointd", program or f'exec "{sys.executable}" -P -m checkpointd.cli.main "$@"')
     variables = {"XENBUS_PATH": VIF, "CHECKPOINTD_STATE_DIR": str(host.state_dir), "HOOK": str(HOOK)}
     env = {**os.environ, **variables, "PATH": f"{store.programs}:/usr/bin:/bin"}
     ended = subprocess.run(["bash", "-c", vif_script, "vif-bridge", command], env=env, check=False)

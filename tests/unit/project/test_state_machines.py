@@ -31,7 +31,7 @@ def assignments(tree: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
         match node:
             case ast.Assign([ast.Tuple(targets)], ast.Tuple(values)):
                 yield from zip(targets, values, strict=False)
-            case ast.Assign([target], value) | ast.NamedExpr(target, value):
+            case ast.Assign([target], value) | ast.NamedExpr(target, value) | ast.AnnAssign(target, _, value) if value:
                 yield target, value
 
 
@@ -52,6 +52,8 @@ def changes(text: str) -> Iterator[str]:
             aliases.add(ast.unparse(target))
     for node in ast.walk(tree):
         match node:
+            case ast.Call(ast.Name("setattr" | "partial"), [value, *_]) if is_in_machine(value):
+                yield ast.unparse(node)
             case ast.Call(ast.Attribute(value, name)) if name not in QUERIES and is_in_machine(value):
                 yield f"{name}()"
             case ast.Attribute(value, _, context) | ast.Subscript(value, _, context):
@@ -88,6 +90,9 @@ def test_drivers_change_a_machine_only_at_its_entry_point() -> None:
         "flow, now = self._machine.flow, 0; flow.counted(1, 0, now)",
         "self._scheduler = machine.scheduler; self._scheduler.share_with(())",
         "self._record.arbiter.set_fence_delay(None)",
+        "flow: FlowControl = machine.flow; flow.counted(1, 0, 0)",
+        "partial(machine.flow.counted, 1, 0)",
+        "setattr(machine, 'reason', None)",
     ],
 )
 def test_planted_change_of_a_machine_is_found(text: str) -> None:

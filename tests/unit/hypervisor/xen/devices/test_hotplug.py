@@ -427,7 +427,7 @@ def test_script_reports_refusal_in_xenstore(dom0: Dom0) -> None:
     if Path(dm.CONTROL).exists():  # the real command queries it
         skip_if(failure_of("head", "-c0", dm.CONTROL))
     dom0.stand_by()
-    program(dom0.store.programs / "checkpointd", f'exec {sys.executable} -P -m checkpointd.cli.main "$@"')
+    program(dom0.store.programs / "checkpointd", f'exec "{sys.executable}" -P -m checkpointd.cli.main "$@"')
     state = str(dom0.state_dir)
     ended = subprocess.run(
         [INSTALLED, "add"],
