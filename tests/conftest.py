@@ -67,10 +67,14 @@ def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
     if in_dom0 or all(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
         yield
         return
+    from checkpointd.ha.fencing import program
+    from checkpointd.hypervisor.xen.recovery import supervisor_handle
     from tests.support.rigs.fork_server import forking  # imported late: not needed in the lab's dom0
 
     with forking():
         yield
+    for process in (*program._unkillable, *supervisor_handle._detached):
+        process.poll()  # the product reaps these only when it starts another, and Python would warn at its exit
 
 
 @pytest.fixture(autouse=True)
