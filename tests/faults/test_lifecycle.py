@@ -311,6 +311,8 @@ def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
     engine.wait("protected")
     iterations = value_of(engine.metrics, "precopy_iterations_total")
     with engine.no_epochs():
+        # Otherwise the throttle could suspend the guest until a capture, which is blocked.
+        until(lambda: engine.before_capture, "the next capture")
         start = guest.step
         toolstack.unpause(guest.info)
         until(lambda: guest.step > start + 2000, "all its pages rewritten")

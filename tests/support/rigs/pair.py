@@ -510,6 +510,7 @@ class Engine:
             self.states: list[str] = []
             self.service._control._on_error = self.service._events.put  # a malformed message fails the test
             self._between = threading.Lock()
+            self.before_capture = False  # within no_epochs(): the loop is blocked
             self._taken_at = -1  # the loop's progress counter at the last checkpoint
             self._take = self.service._memory.take
             self.service._memory.take = self._taken  # type: ignore[method-assign]  # the tap
@@ -535,7 +536,9 @@ class Engine:
             self._settling.get()(self.service.status())
 
     def _taken(self, *arguments: Any, **options: Any) -> Any:
+        self.before_capture = True
         with self._between:
+            self.before_capture = False
             self._taken_at = self.service._progress
             return self._take(*arguments, **options)
 
