@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 
 import pytest
@@ -105,8 +106,12 @@ class Prometheus(Closing):
 
     def get(self, path: str, **parameters: str | float) -> str:
         """Raises OSError."""
-        with urllib.request.urlopen(f"{self.url}/{path}?{urlencode(parameters)}", timeout=HTTP_TIMEOUT) as response:
-            return str(response.read().decode())
+        try:
+            with urllib.request.urlopen(f"{self.url}/{path}?{urlencode(parameters)}", timeout=HTTP_TIMEOUT) as response:
+                return str(response.read().decode())
+        except HTTPError as error:
+            error.close()
+            raise
 
     def query(self, expression: str) -> list[dict[str, Any]]:
         """Return the instant vector. Each sample has `metric` (labels) and `value` (timestamp and number)."""
