@@ -33,7 +33,6 @@ from tests.support.chaos.volume_changes import replaced
 from tests.support.examples.records import promoting
 from tests.support.fakes.scripts import script as program
 from tests.support.fakes.xenstore import BACKEND, FakeXenstore
-from tests.support.harness.prerequisites import failure_of, skip_if
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 DEVICE = f"ckpt-{WEB}-xvda"
@@ -424,8 +423,8 @@ def test_script_skips_checkpointd_only_for_a_disk_that_the_secondary_has_admitte
 
 
 def test_script_reports_refusal_in_xenstore(dom0: Dom0) -> None:
-    if Path(dm.CONTROL).exists():  # the real command queries it
-        skip_if(failure_of("head", "-c0", dm.CONTROL))
+    if Path(dm.CONTROL).exists() and not os.access(dm.CONTROL, os.R_OK | os.W_OK):
+        pytest.skip(f"needs access to {dm.CONTROL}, which the real command queries")
     dom0.stand_by()
     program(dom0.store.programs / "checkpointd", f'exec "{sys.executable}" -P -m checkpointd.cli.main "$@"')
     state = str(dom0.state_dir)
