@@ -121,9 +121,11 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                 stop_markers.create(options.run_dir, info.uuid)
             if action is NextAction.LEAVE:
                 return status.exit_code
-            if stored and unprotected and status.guest is None:
-                _unblock_output(hypervisor, info)  # here, because a signal or an error can prevent the next engine
-            if action is NextAction.NEW_TERM and arbiter.has_ended(records.load(info.uuid)):
+            term_ended = action is NextAction.NEW_TERM and arbiter.has_ended(records.load(info.uuid))
+            if stored and unprotected and status.guest is None:  # a signal or an error can prevent the next engine
+                follows = action is NextAction.NEW_TERM and not term_ended and not stop.requested
+                _unblock_output(hypervisor, info, engine_follows=follows)
+            if term_ended:
                 return status.exit_code
             if status.guest is EndReason.REBOOT:
                 start_gate.wait(records, info.uuid, log.error, lambda: stop.requested, run_dir=options.run_dir)
@@ -161,11 +163,13 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                 return status.exit_code
 
 
-def _unblock_output(hypervisor: Hypervisor, info: DomainInfo) -> None:
-    """Release the output of a guest without a replica. An error must not prevent the next engine, which retries."""
+def _unblock_output(hypervisor: Hypervisor, info: DomainInfo, *, engine_follows: bool) -> None:
+    """Release the output of a guest without a replica. Raises CheckpointdError, unless the next engine will retry."""
     try:
         hypervisor.unblock_output(info)
     except CheckpointdError as error:
+        if not engine_follows:
+            raise
         log.error("Cannot release the guest's output. Run `checkpointd status` to see if it stays blocked. %s", error)
 
 

@@ -160,7 +160,7 @@ def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
 
     def unblock_output(_: DomainInfo) -> None:
         terms.append(records.load(UUID).term)
-        raise HypervisorError("This must not prevent the next engine.")
+        raise HypervisorError("This ends the primary only if no engine follows.")
 
     hypervisor = Mock(records=OwnershipStore, unblock_output=unblock_output)
     status = ExitStatus(0, Problem("peer-fenced", "It is off."), decision=LaterTerm(3), replicated=replicated)
@@ -172,7 +172,7 @@ def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
             _find=lambda *_: guest("xen"),
             _protect=Mock(side_effect=[status, KeyFileError("There is no trusted key.")]),
         ),
-        nullcontext() if stops else pytest.raises(KeyFileError),
+        nullcontext() if stops and replicated else pytest.raises(HypervisorError if stops else KeyFileError),
     ):
         main.run_primary(Reloader(lambda _: PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path), {}))
     assert terms == ([] if replicated else [3])
