@@ -21,6 +21,7 @@ from tests.support import ROOT
 from tests.support.chaos.operators.forms import all_forms
 from tests.support.chaos.operators.storage import CONFIGURATIONS
 from tests.support.harness import timeouts
+from tests.support.harness.prerequisites import skip_if
 from tests.support.rigs.machines import unsupported_reason
 
 SHORT_SEED = 1
@@ -58,8 +59,7 @@ def failure(result: dict[str, Any]) -> str:
 
 @pytest.fixture(autouse=True)
 def _require_namespaces() -> None:
-    if reason := unsupported_reason():
-        pytest.skip(reason)
+    skip_if(unsupported_reason())
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ import pytest
 
 from tests.campaign.runs import CLEAN_ENVIRONMENT, Run
 from tests.support.chaos.partial_failures import DIRECTED, FAULTS, OWNER, STANDBY, Part
+from tests.support.harness.prerequisites import skip_if
 from tests.support.rigs.machines import WITH_PARENT, unsupported_reason
 
 pytestmark = pytest.mark.campaign
@@ -29,8 +30,7 @@ POWER_CUTS = "Power cuts after `protected`"
 
 def run_rounds(run: Run, rounds: Sequence[str]) -> list[dict[str, Any]]:
     """Run rounds on several clusters at once. Count their results, and return them."""
-    if reason := unsupported_reason():
-        pytest.skip(reason)
+    skip_if(unsupported_reason())
     directory = tempfile.mkdtemp(prefix="rounds", dir="/tmp")  # it must outlast deploy/test
     options = f"--seed={run.options.seed}", f"--minutes={run.options.minutes}", directory, *run.shuffled(rounds)
     command = [*WITH_PARENT, sys.executable, "-m", "tests.support.chaos.partial_failures", *options]

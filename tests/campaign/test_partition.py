@@ -10,6 +10,7 @@ import pytest
 from tests.campaign.runs import Run
 from tests.support.chaos.partition import PartitionedPair
 from tests.support.harness.clock import IN_REAL_TIME
+from tests.support.harness.prerequisites import skip_if
 from tests.support.rigs.bmc import missing_program
 from tests.support.rigs.namespace_cluster import in_box
 
@@ -25,8 +26,7 @@ FENCE_TIME = 5.0  # s for the peer timeout, the fence and the guest's next reply
 
 @pytest.fixture(autouse=True)
 def _require_bmc() -> None:
-    if reason := missing_program():
-        pytest.skip(reason)
+    skip_if(missing_program())
 
 
 def check(scenario: str, result: dict[str, Any]) -> None:

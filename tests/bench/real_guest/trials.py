@@ -24,14 +24,13 @@ from tests.bench.real_guest.plan import BUSY, COLO, DEFAULT, FIXED, INSIDE, SUSP
 from tests.bench.real_guest.results import Trial, WorkloadTrial
 from tests.support.docs import report
 from tests.support.lab import bare_suspend, daemons, database, machine, provision
-from tests.support.lab.database import DRIVE, UUID
+from tests.support.lab.database import DRIVE, PSQL, UUID
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.machine import Machine
-from tests.support.lab.paths import HOSTS, SUITES, LabError, Place
+from tests.support.lab.paths import HOSTS, PAIR, SUITES, LabError, Place
 from tests.support.lab.requirements import run
 from tests.support.lab.rig import CONSOLE_FILE, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import CARD, Wire
-from tests.support.lab.tellers import PSQL
 
 HERE = Path(__file__).parent
 # s of virtual time, by method: how long a load runs before it is measured, and how long it is measured. Each second
@@ -74,8 +73,8 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=place.path)))
         stack.callback(machine.down, place)
-        configs = dict.fromkeys(HOSTS, machine.HostConfig(virtual_time=True))
-        a, b = machine.boot(place, dict.fromkeys(HOSTS, SUITES[database.SUITE]), log, configs=configs)
+        configs = dict.fromkeys(PAIR, machine.HostConfig(virtual_time=True))
+        a, b = machine.boot(place, dict.fromkeys(PAIR, SUITES[database.SUITE]), log, configs=configs)
         provision.provision((a, b), log)
         daemons.exchange_keys(a, b)
         _make_drive(image, directory / "drive")

@@ -34,9 +34,6 @@ def test_xen(): ...
 @mark.xen
 @mark.short
 def test_short(): ...
-@mark.xen
-@mark.campaign
-def test_xen_campaign(): ...
 """
 SELECTED = {
     "tests": "default variant[a]",

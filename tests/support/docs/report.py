@@ -13,7 +13,7 @@ from tests.support.measurement.host_info import commit, host_info
 
 __all__ = ["commit", "machine", "merge_rows", "processor", "read_section", "write_section"]
 
-DOCUMENTS = [ROOT / "docs/reports" / name for name in ("campaigns.md", "lab.md", "performance.md")]
+DOCUMENTS = [ROOT / "docs/reports" / name for name in ("campaigns.md", "lab.md", "performance.md", "status.md")]
 
 
 def processor() -> str:

@@ -18,7 +18,6 @@ from tests.support.harness import timeouts
 
 # The markers of each tier. The first match applies.
 TIERS = {
-    "xen-campaign": {"xen", "campaign"},
     "xen": {"xen"},
     "uml": {"uml"},
     "package": {"package"},
@@ -30,7 +29,7 @@ WORKERS_MAX = 16  # each worker collects the whole suite, so more would gain lit
 # After this time in one test, pytest prints all stacks and exits.
 HANG = 900  # s; an overloaded machine needs 300
 LONG_HANG = 3600  # s; for boots and campaigns
-LAB_HANG = 14400  # s; the lab's cluster test takes over an hour on a slow machine
+LAB_HANG = 14400  # s; a file of tests in dom0 takes over an hour on a slow machine
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +39,6 @@ class Selection:
     help: str
     tiers: tuple[str, ...]
     path: str = "tests"  # unless one is given; pytest accepts the options in a conftest.py only with its directory
-    arguments: tuple[str, ...] = ()
     parallel: bool = False  # unless only files are given
     product_timeouts: bool = False  # see timeouts.py
     hang: int = HANG
@@ -62,17 +60,9 @@ SELECTIONS = {
         hang=LONG_HANG,
     ),
     "xen": Selection(
-        help="the tests on Xen hosts; installs packages, and builds the lab",
+        help="the tests on Xen hosts, without the tour; installs packages, and builds the lab",
         tiers=("xen",),
         path="tests/system/xen",
-        product_timeouts=True,
-        hang=LAB_HANG,
-    ),
-    "xen-campaign": Selection(
-        help="--xen and its campaigns; updates docs/reports/lab.md",
-        tiers=("xen", "xen-campaign"),
-        path="tests/system/xen",
-        arguments=("--record",),
         product_timeouts=True,
         hang=LAB_HANG,
     ),
@@ -90,7 +80,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("tiers", "tiers of checkpointd's tests")
     for name, selection in SELECTIONS.items():
         group.addoption(f"--{name}", action="append_const", dest="selections", const=name, help=selection.help)
-    group.addoption("--short", action="store_true", help="with --uml or --xen: only the tests that CI runs")
+    group.addoption("--short", action="store_true", help="with --uml: only the tests that CI runs")
 
 
 def pytest_load_initial_conftests(early_config: pytest.Config, parser: pytest.Parser, args: list[str]) -> None:
@@ -113,7 +103,6 @@ def pytest_load_initial_conftests(early_config: pytest.Config, parser: pytest.Pa
     os.environ.setdefault(timeouts.VARIABLE, "{}")
     parser.addini("faulthandler_timeout", "depends on the tier", default=selection.hang)
     # Before the user's arguments, which override these.
-    args[:0] = selection.arguments
     interactive = options.capture == "no" or options.trace
     if selection.parallel and not only_files and not interactive and hasattr(options, "numprocesses"):
         args[:0] = ["--numprocesses=auto", "--dist=worksteal"]

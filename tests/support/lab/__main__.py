@@ -9,9 +9,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.lab import fence, image, machine, provision
+from tests.support.lab import image, machine, provision
 from tests.support.lab.machine import Machine
-from tests.support.lab.paths import ENVIRONMENT, HOSTS, ROOT, SUITES, LabError, Place
+from tests.support.lab.paths import ENVIRONMENT, HOSTS, PAIR, ROOT, SUITES, LabError, Place
 
 EXAMPLE = """
   deploy/lab boot                       boot both hosts; builds and installs whatever is missing
@@ -33,7 +33,7 @@ def build(place: Place, arguments: argparse.Namespace) -> None:
 
 def boot(place: Place, arguments: argparse.Namespace) -> None:
     chosen = {}
-    for word in arguments.host or HOSTS:
+    for word in arguments.host or PAIR:
         name, _, suite = word.partition(":")
         record = Machine(place, name).record
         suite = suite or (record.facts["suite"] if record else next(iter(SUITES)))
@@ -80,47 +80,22 @@ def down(place: Place, _arguments: argparse.Namespace) -> None:
 
 def test(place: Place, arguments: argparse.Namespace) -> int:
     environment = {**os.environ, ENVIRONMENT: str(place.path)}
-    command = [str(ROOT / "deploy" / "test"), arguments.which, *arguments.rest]
+    command = [str(ROOT / "deploy" / "test"), "--xen", *arguments.rest]
     return subprocess.run(command, env=environment, check=False).returncode
 
 
-# The parts of a campaign. The hosts are recreated for each, because they differ in release or processor count.
-CAMPAIGN = (
-    ("-k", "not compare_xl_remus"),
-    ("-k", "compare_xl_remus", "--xen-cpus", "2"),
-    ("-k", "power_failures", "--xen-suites", "a:bookworm,b:trixie", "--rounds", "1"),
-    ("-k", "inside or conformance or lifecycle", "--xen-suites", "a:trixie,b:trixie"),
-)
-
-
-def campaign(place: Place, arguments: argparse.Namespace) -> int:
-    """Run the whole campaign, or the part that the pytest arguments select."""
-    if arguments.rest:
-        return test(place, arguments)
-    codes = []
-    for part in CAMPAIGN:
-        machine.down(place)
-        arguments.rest = part
-        codes.append(test(place, arguments))
-    return max(codes)
-
-
-def bench(place: Place, arguments: argparse.Namespace) -> int:
-    """Run the benchmark in the checkout's virtual environment, because it needs checkpointd and matplotlib."""
-    environment = {**os.environ, ENVIRONMENT: str(place.path)}
-    command = [str(ROOT / ".venv/bin/python"), "-P", "-m", "tests.bench.real_guest", *arguments.rest]
-    failed = subprocess.run([ROOT / "deploy/setup", "--bench"], check=False).returncode
-    return failed or subprocess.run(command, env=environment, check=False).returncode
-
-
-def serve_fence(place: Place, _arguments: argparse.Namespace) -> None:
-    fence.serve(place)
+def run_module(place: Place, arguments: argparse.Namespace) -> int:
+    """Run the tour or the benchmark in the checkout's virtual environment, which has their dependencies."""
+    if failed := subprocess.run([ROOT / "deploy/setup", *arguments.setup], check=False).returncode:
+        return failed
+    command = [str(ROOT / ".venv/bin/python"), "-P", "-m", arguments.module, *arguments.rest]
+    return os.execve(command[0], command, {**os.environ, ENVIRONMENT: str(place.path)})
 
 
 def parser() -> argparse.ArgumentParser:
     top = argparse.ArgumentParser(
         prog="deploy/lab",
-        description="Two real Xen hosts on this machine, in software emulation (docs/design/lab.md).",
+        description="Real Xen hosts on this machine, in software emulation (docs/design/lab.md).",
         epilog=EXAMPLE,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -153,25 +128,21 @@ def parser() -> argparse.ArgumentParser:
     add("pull-plug", pull_plug, "cut a host's power by killing its QEMU").add_argument("host", choices=HOSTS)
     add("status", status, "show which hosts are on")
     add("down", down, "kill all hosts and delete their disks; keeps the images")
-    tests = add("test", test, "run deploy/test --xen with this lab; arguments go to pytest, e.g. -k failover")
-    tests.set_defaults(which="--xen")
-    add(
-        "campaign",
-        campaign,
-        "run all tests with full repetitions on every pair of releases, and update the report (takes a day); "
-        "pytest arguments select a part, e.g. -k failover",
-    ).set_defaults(which="--xen-campaign")
+    add("test", test, "run deploy/test --xen with this lab; arguments go to pytest, e.g. -k rollback")
+    text = "follow the guides on three hosts, or run single steps of that tour; see tour --help"
+    tour = commands.add_parser("tour", help=text, add_help=False)
+    tour.set_defaults(body=run_module, module="tests.support.tour", setup=())
     text = "measure what protection costs a real guest, in virtual time (takes about 90 minutes); see bench --help"
-    commands.add_parser("bench", help=text, add_help=False).set_defaults(body=bench)
-    add("serve-fence", serve_fence, "run the fence server (started by `boot`)")
+    bench = commands.add_parser("bench", help=text, add_help=False)
+    bench.set_defaults(body=run_module, module="tests.bench.real_guest", setup=("--bench",))
     return top
 
 
 def parse(argv: Sequence[str] | None = None) -> argparse.Namespace:
-    """Parse the arguments. `test`, `campaign` and `bench` collect unknown ones in `rest`; others exit on them."""
+    """Parse the arguments. `test`, `tour` and `bench` collect unknown ones in `rest`; others exit on them."""
     # argparse.REMAINDER does not accept an option as the first argument.
     arguments, rest = parser().parse_known_args(argv)
-    if rest and arguments.body not in (test, campaign, bench):
+    if rest and arguments.body not in (test, run_module):
         parser().error(f"unrecognized arguments: {' '.join(rest)}")
     arguments.rest = rest
     return arguments

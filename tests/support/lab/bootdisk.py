@@ -6,16 +6,12 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from tests.support.lab.requirements import EFI_LOADER, run
+from tests.support.lab.requirements import run
 
 SIZE: Final = 16  # MiB; kernel and ramdisk take 11
 SECTOR: Final = 512  # bytes
 MBR: Final = Path("/usr/lib/SYSLINUX/mbr.bin")  # loads the active partition
-# Boot loader configurations without a prompt: syslinux for BIOS, systemd-boot for UEFI.
-MENUS: Final = {
-    "syslinux.cfg": "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n",
-    "loader/entries/guest.conf": "linux /vmlinuz\ninitrd /initrd.gz\noptions {line}\n",
-}
+MENU: Final = "DEFAULT guest\nPROMPT 0\nLABEL guest\n LINUX vmlinuz\n INITRD initrd.gz\n APPEND {line}\n"
 # A boot sector that chain-loads that of another disk. It enters the BIOS so that the call returns to 0:7c00.
 CHAIN: Final = (
     "31c0 8ed8 8ec0"  # ds = es = 0
@@ -32,15 +28,11 @@ def make_chain(path: Path, disk: int) -> None:
 
 
 def make(path: Path, kernel: Path, ramdisk: Path, line: str) -> None:
-    """Write a disk image from which BIOS and UEFI boot `kernel` and `ramdisk`. `line`: the kernel's command line."""
+    """Write a disk image from which a BIOS boots `kernel` and `ramdisk`. `line`: the kernel's command line."""
     run("mformat", "-C", "-i", path, "-T", str(SIZE << 11), "-h", "16", "-s", "63", "::")
-    run("mmd", "-i", path, "::loader", "::loader/entries", "::EFI", "::EFI/BOOT")
-    for source, name in ((kernel, "vmlinuz"), (ramdisk, "initrd.gz"), (EFI_LOADER, "EFI/BOOT/BOOTX64.EFI")):
+    (menu := path.with_suffix(".menu")).write_text(MENU.format(line=line))
+    for source, name in ((kernel, "vmlinuz"), (ramdisk, "initrd.gz"), (menu, "syslinux.cfg")):
         run("mcopy", "-i", path, source, f"::{name}")
-    menu = path.with_suffix(".menu")
-    for name, text in MENUS.items():
-        menu.write_text(text.format(line=line))
-        run("mcopy", "-i", path, menu, f"::{name}")
     menu.unlink()
     run("syslinux", "--install", path)
 

@@ -7,9 +7,9 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Self, TypeVar
+from typing import TYPE_CHECKING, Self
 
-from tests.support.lab.guests import StallReport, Tick, stall_reports, ticks
+from tests.support.lab.guests import Tick, ticks
 from tests.support.lab.paths import LabError
 
 if TYPE_CHECKING:
@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 
 TICK_LIMIT = 240.0  # s from the creation of a guest to its first tick; 20 s on an idle machine
 CONSOLES = "/var/log/xen/console"
-ReportT = TypeVar("ReportT", Tick, StallReport)
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,19 +103,11 @@ class Console(Follower):
 
     def wait_ticks(self, count: int, limit: float = TICK_LIMIT, *, after: float = 0.0) -> list[tuple[float, Tick]]:
         """Wait for at least `count` ticks after the time `after`. Raises LabError if the guest reports corruption."""
-        return self._wait_parsed(ticks, count, limit, after)
 
-    def wait_stall_reports(self, count: int, limit: float, *, after: float) -> list[tuple[float, StallReport]]:
-        """Wait for `count` stall reports of a spinning guest."""
-        return self._wait_parsed(stall_reports, count, limit, after)
+        def parsed(lines: list[Line]) -> list[tuple[float, Tick]]:
+            return [(line.at, item) for line in lines if line.at > after for item in ticks(line.text)]
 
-    def _wait_parsed(
-        self, parse: Callable[[str], list[ReportT]], count: int, limit: float, after: float
-    ) -> list[tuple[float, ReportT]]:
-        def parsed(lines: list[Line]) -> list[tuple[float, ReportT]]:
-            return [(line.at, item) for line in lines if line.at > after for item in parse(line.text)]
-
-        self.wait(lambda lines: len(parsed(lines)) >= count, limit, f"{count} lines from the guest ({parse.__name__})")
+        self.wait(lambda lines: len(parsed(lines)) >= count, limit, f"{count} ticks of the guest")
         seen = parsed(self.lines)
         wrong = [line.text for line in self.lines if "CORRUPT" in line.text]
         if wrong:

@@ -1,7 +1,7 @@
-"""A Debian guest with PostgreSQL on a replicated disk, nginx and sshd.
+"""The guest of the benchmarks: Debian with PostgreSQL on a replicated disk, nginx and sshd.
 
-Its file system is built on this machine and cached in the lab's directory. A test attaches a copy to host a as a second
-drive, and an empty drive of the same size to host b, so that no emulated processor has to copy it.
+Its file system is built on this machine and cached in the lab's directory. Each host gets a copy as a further
+drive, so that no emulated processor has to copy it.
 """
 
 from __future__ import annotations
@@ -14,14 +14,13 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support.harness.processes import until
 from tests.support.lab import bootdisk, image, ramdisk, requirements
 from tests.support.lab.console import CONSOLES
 from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, VIRTIO_MODULES, VIRTIO_NIC, VIRTIO_SETTINGS, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, LabError, Place, digest
 from tests.support.lab.requirements import run
-from tests.support.lab.rig import FAILOVER_LIMIT, Rig, RunningGuest
+from tests.support.lab.rig import Rig, RunningGuest
 
 FILES = ROOT / "tests/system/xen/database"
 SUITE = "bookworm"
@@ -41,6 +40,7 @@ MODULES = ("xen-blkfront", "xen-netfront", "ext4")
 KERNEL_LINE = f"quiet sysctl.kernel.dmesg_restrict=0 rdinit=/init address={ADDRESS}/24"
 UUID = "0d5b8a52-3c0e-4f6e-8a55-6a0f3f0f7c11"
 DRIVE = "/dev/nvme0n1"  # in dom0 of either host
+PSQL = ("psql", f"--host={ADDRESS}", "--username=postgres", "--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=1")
 MEMORY = 192  # MiB
 BOOTED = 900.0  # s from `xl create` until the database accepts connections
 UNPLUGGED = 60  # s; dom0 detaches a drive in milliseconds on real hosts
@@ -85,7 +85,7 @@ def ensure(
 
     One image is cached for each `name`. `packages`: separated by commas. `size`: bytes.
     """
-    image._identity(place)
+    image.ensure_identity(place)
     public_key = place.identity.with_suffix(".pub")
     key = digest([FILES / "root", public_key], packages, *LEFT_OUT, str(size))
     path = place.path / f"{name}-{key}.img"
@@ -102,7 +102,7 @@ def ensure(
 def _build(directory: Path, public_key: Path, packages: str, size: int) -> Path:
     root, made = directory / "root", directory / "made"
     without = [f"--dpkgopt=path-exclude={pattern}" for pattern in LEFT_OUT]
-    source = f"deb {image._mirror()} {SUITE} main"
+    source = f"deb {image.mirror()} {SUITE} main"
     run("mmdebstrap", "--mode=root", "--variant=minbase", f"--include={packages}", *without, SUITE, root, source)
     run("cp", "-r", "--no-target-directory", FILES / "root", root)
     run("install", "-D", "--mode=600", public_key, root / "root/.ssh/authorized_keys")
@@ -151,12 +151,6 @@ def add_program(drive: Path, program: Path, mode: int = 0o755) -> None:
         run("debugfs", "-w", "-R", command, drive)
 
 
-def built_in(drive: Path) -> list[str]:
-    """Return QEMU's arguments for a host that boots with the file `drive` as DRIVE."""
-    name = DATABASE.name
-    return ["-drive", f"if=none,id={name},file={drive},format=raw", "-device", f"nvme,drive={name},serial={name}"]
-
-
 @contextmanager
 def plugged_in(host: Machine, drive: Path) -> Iterator[None]:
     """Hot-plug the file `drive` into a running host as DRIVE, and install the guest's ramdisk."""
@@ -181,8 +175,3 @@ def boot(rig: Rig, host: Machine, guest: DatabaseGuest = DATABASE) -> RunningGue
     running.console.wait_for("database system is ready to accept connections", BOOTED)
     assert "database system was shut down at" in running.console.text, running.console.text
     return running
-
-
-def shut_down(rig: Rig, host: Machine) -> None:
-    host.ssh(f"xl shutdown -F -w {DATABASE.name}", timeout=FAILOVER_LIMIT)
-    until(lambda: not rig.state(host, DATABASE.name), "xl has not destroyed the domain", FAILOVER_LIMIT)

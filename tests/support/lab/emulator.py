@@ -1,7 +1,7 @@
-"""A private copy of QEMU without two faults that crash guests (docs/design/lab.md#faults-of-the-emulator).
+"""A private copy of QEMU without three faults (docs/design/lab.md#faults-of-the-emulator).
 
-Each fault is one store, which the copy omits. A build from source would take longer than most runs. The patterns match
-Debian 12's build, in which only relative addresses may differ.
+Each fault is one instruction, which the copy omits. A build from source would take longer than most runs. The patterns
+match Debian 12's build, in which only relative addresses may differ.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ INJECTION = re.compile(
     rb"""
     \x41\x0f\xb6\xf4                               # esi = vector
     \x44\x89\xab\x80\x33\0\0                       # env->error_code = event_inj_err
-    (?P<store> \x89\xb3\x54\xef\xff\xff )          # cs->exception_index = vector
+    (?P<omit>  \x89\xb3\x54\xef\xff\xff )          # cs->exception_index = vector
     \xc7\x83\x84\x33\0\0 \0\0\0\0                  # env->exception_is_int = 0
     \x48\xc7\x83\x88\x33\0\0 \xff\xff\xff\xff      # env->exception_next_eip = -1
     \xf6\x05....\x02 \x0f\x85....                  # qemu_log_mask()
@@ -30,8 +30,18 @@ INJECTION = re.compile(
 CLEAR_IGNNE = re.compile(
     rb"""
     \xe8....                                            # env = &X86_CPU(first_cpu)->env
-    (?P<store> \x81\xa0\x64\x14\0\0 \x7f\xff\xff\xff )  # env->hflags2 &= ~HF2_IGNNE_MASK
+    (?P<omit>  \x81\xa0\x64\x14\0\0 \x7f\xff\xff\xff )  # env->hflags2 &= ~HF2_IGNNE_MASK
     \x48\x83\xc4\x08 \xc3                               # return
+    """,
+    re.VERBOSE | re.DOTALL,
+)
+# At each PAUSE, QEMU leaves its execution loop. In virtual time, that makes a delay loop or a spinning vCPU a hundred
+# times slower than other code. Without this test of the prefix, the jump is always taken, and PAUSE is a NOP.
+PAUSE = re.compile(
+    rb"""
+    \x80\x78\x64\0 \x0f\x85....      # if (REX_B(s)) goto do_xchg_reg_eax
+    (?P<omit>  \x41\x83\xe5\x01 )  # prefixes & PREFIX_REPZ
+    \x0f\x84.... \x80\x78\x68\0      # break if that is zero; else gen_update_cc_op(s)
     """,
     re.VERBOSE | re.DOTALL,
 )
@@ -39,12 +49,12 @@ NOP = b"\x90"
 
 
 def patch(program: bytes) -> bytes | None:
-    """Return the program without the stores. None: it does not contain each pattern exactly once."""
-    for pattern in (INJECTION, CLEAR_IGNNE):
+    """Return the program without those instructions. None: it does not contain each pattern exactly once."""
+    for pattern in (INJECTION, CLEAR_IGNNE, PAUSE):
         found = list(pattern.finditer(program))
         if len(found) != 1:
             return None
-        start, end = found[0].span("store")
+        start, end = found[0].span("omit")
         program = program[:start] + NOP * (end - start) + program[end:]
     return program
 

@@ -11,7 +11,6 @@ DISK = "xvda"
 ADDRESS = f"{GUEST_NET}.2"  # of a guest with a NIC; it echoes UDP on ECHO_PORT
 ECHO_PORT = 7
 SERVICE_PORT = 7777  # TCP
-REBOOT_PORT = 7778  # TCP, of a guest without PV drivers
 MAC = "00:16:3e:00:00:02"
 STORAGE_PATHS = "/root /dev/nvme0n1"  # the guests' kernels and volumes, and database.DRIVE
 STORE = "/root/store.img"  # the volume of a guest with a replicated disk, on either host
@@ -31,11 +30,6 @@ VIRTIO_MODULES = ("virtio_pci", "virtio_scsi", "sd_mod", "virtio_net", "button",
 _TICK = re.compile(
     r"^tick (?P<number>\d+) uptime (?P<uptime>[\d.]+) checked (?P<checked>OK|CORRUPT) ops (?P<ops>\d+)"
     r" mem_kb (?P<mem_kb>\d+) churn (?P<churn>\d+) echo (?P<echo>\d+) disk (?P<disk>\d+)\s*$",
-    re.MULTILINE,
-)
-_STALL_REPORT = re.compile(
-    r"^stall_report seconds (?P<seconds>[\d.]+) ops (?P<ops>\d+) stalls (?P<stalls>\d+) stall_ms (?P<stall_ms>[\d.]+)"
-    r" longest_ms (?P<longest_ms>[\d.]+)\s*$",
     re.MULTILINE,
 )
 
@@ -65,24 +59,6 @@ def ticks(console: str) -> list[Tick]:
 
 
 @dataclass(frozen=True, slots=True)
-class StallReport:
-    """A spinning guest's report of its stalls since the previous report."""
-
-    seconds: float  # host time, including suspends
-    ops: int  # page writes
-    stalls: int  # longer than 2 ms; each suspend counts as one
-    stall_ms: float  # their total
-    longest_ms: float
-
-
-def stall_reports(console: str) -> list[StallReport]:
-    return [
-        StallReport(float(m["seconds"]), int(m["ops"]), int(m["stalls"]), float(m["stall_ms"]), float(m["longest_ms"]))
-        for m in _STALL_REPORT.finditer(console.replace("\r", ""))
-    ]
-
-
-@dataclass(frozen=True, slots=True)
 class Guest:
     """A guest's configuration. work.c documents the workload parameters."""
 
@@ -92,15 +68,10 @@ class Guest:
     pages: int = 1024
     rate: int = 500
     pressure: int = 0  # MiB
-    spin: bool = False
     native_tsc: bool = True  # see TSC; otherwise Xen's default
     network: bool = False
     service: bool = False  # with a network: serves a counter and sends beacons (serve.c)
-    beacons: bool = True  # of the service
-    dhcp: bool = False  # with a network: the address comes from a DHCP server on the bridge `guests`
-    ipv6: bool = True  # with a network; the guest then sends router solicitations
     disk: bool = False
-    writable: bool = False  # the disk is attached writable, though the guest does not write to it
     persistent_grants: bool = False  # of the disk; a guest with them cannot be protected
     store: bool = False  # a replicated disk, which the guest writes to and checks (store.c)
     requests: int = 200  # maximum per second on that disk; on a slow machine this saturates an emulated host
@@ -109,14 +80,13 @@ class Guest:
     pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks, NIC and serial port
     virtio: bool = False  # without PV drivers: its disks and NIC are virtio devices
     ide: bool = False  # with PV drivers: boot from IDE instead of AHCI, so that it can be protected from the start
-    uefi: bool = False  # of an HVM guest: use OVMF instead of SeaBIOS
 
     @property
     def chains(self) -> bool:
         """Whether the guest's IDE disk chain-loads a SCSI disk with the kernel. SeaBIOS reads SCSI by DMA, but IDE by
         PIO, which takes 15 minutes on a slow machine.
         """
-        return not (self.uefi or self.virtio) and (self.ide or not self.pv_drivers)
+        return not self.virtio and (self.ide or not self.pv_drivers)
 
     def config(self) -> str:
         """Return the guest's configuration file for xl."""
@@ -138,14 +108,10 @@ class Guest:
         line += f" quiet rdinit=/init pages={self.pages} rate={self.rate}"
         if self.pressure:
             line += f" pressure={self.pressure}"
-        if self.spin:
-            line += " spin=1"
         if self.network:
-            line += f" address={'dhcp' if self.dhcp else f'{ADDRESS}/24'} echo={ECHO_PORT}"
-        if not self.ipv6:
-            line += " ipv6.disable=1"
+            line += f" address={ADDRESS}/24 echo={ECHO_PORT}"
         if self.service:
-            line += f" serve={SERVICE_PORT}" + ("" if self.beacons else " beacons=0")
+            line += f" serve={SERVICE_PORT}"
         if self.disk:
             line += f" disk={DISK} persistent={int(self.persistent_grants)}"
         if self.store:
@@ -158,8 +124,7 @@ class Guest:
             # QEMU's processor is family 15, on which the shim sets a bit that Xen denies to guests.
             lines += ["pvshim=1", 'cpuid="host,family=6"']
         if self.disk:
-            access = "rw" if self.writable else "ro"
-            lines.append(f"disk=['format=raw,vdev={DISK},access={access},target=/root/disk.img']")
+            lines.append(f"disk=['format=raw,vdev={DISK},access=ro,target=/root/disk.img']")
         if self.store:
             lines.append(f"disk=['format=raw,vdev={DISK},access=rw,script=block-checkpointd,target={STORE}']")
         return lines
@@ -175,11 +140,9 @@ class Guest:
             drive = f"file={KERNEL_DISK},id=kernel,format=raw,if=none,readonly=on"
             argv = ["-device", "lsi53c895a", "-drive", drive, "-device", "scsi-hd,drive=kernel"]
             lines.append(f"device_model_args={argv}")
-        if self.uefi:
-            lines.append('bios="ovmf"')
         if self.virtio:
             lines.append(VIRTIO_SETTINGS)
-        elif not (self.uefi or self.chains):
+        elif not self.chains:
             lines.append('hdtype="ahci"')  # which SeaBIOS reads by DMA
         if not self.pv_drivers:
             lines.append(

@@ -26,7 +26,10 @@ SYSTEM = """
     xen-utils-{xen} xen-hypervisor-{xen}-amd64 xenstore-utils qemu-system-xen ovmf
     openssh-server iproute2 bridge-utils iputils-ping
 """
-FOR_CLUSTER = "python3-etcd3gw python3-cryptography etcd-server"
+FOR_TOUR = """
+    python3-etcd3gw python3-cryptography etcd-server etcd-client lvm2 thin-provisioning-tools postgresql-client
+    libvirt-daemon libvirt-daemon-driver-xen libvirt-clients
+"""
 FOR_TESTS = "python3-pytest python3-hypothesis"
 # checkpointd's own needs are read from the manual: a package that is missing there has to be missing in the lab.
 DOCUMENTED = re.compile(r"^apt-get install (.+)$", re.MULTILINE)
@@ -38,8 +41,7 @@ UNUSED = (
     "serial-getty@hvc0.service",
     "getty@tty1.service",
     "e2scrub_reap.service",
-    # What the hosts need of devices is in modules-load.d; the rest is not asked who it is.
-    "systemd-udev-trigger.service",
+    "lvm2-monitor.service",
     "modprobe@.service",
     "dev-hugepages.mount",
     "dev-mqueue.mount",
@@ -57,11 +59,17 @@ UNUSED = (
 GENERATOR = "systemd-sysv-generator"  # of units, at each boot and reload: Xen's need it, and no other
 ENABLED = ("lab-network.service",)
 DISK_MODULES = ("ahci", "sd_mod", "ext4")  # before there is a file system to load the others from
+# Options of mmdebstrap: no fsync, and an initramfs with only the modules that are listed.
+QUICK_INSTALLATION = (
+    "--dpkgopt=force-unsafe-io",
+    '--essential-hook=mkdir -p "$1/etc/initramfs-tools/conf.d"',
+    '--essential-hook=echo MODULES=list >"$1/etc/initramfs-tools/conf.d/lab"',
+)
 VENV = "/opt/checkpointd"  # dom0's Python side: Debian's packages, and checkpointd by pip
 _MIRROR = re.compile(r"(?:^URIs:|^deb(?:\s+\[[^]]*\])?)\s+(\S+?/debian)/?(?:\s|$)", re.MULTILINE)
 
 
-def ensure(place: Place, suite: Suite, say: Callable[[str], None]) -> Path:
+def ensure(place: Place, suite: Suite, log: Callable[[str], None]) -> Path:
     """The suite's image directory, built if it is not there (about two minutes, 3 GB)."""
     key = digest([HERE / "image.py", HERE / "ramdisk.py", DOM0_FILES], *_packages(suite))
     path = place.path / f"{suite.name}-{key}"
@@ -70,22 +78,22 @@ def ensure(place: Place, suite: Suite, say: Callable[[str], None]) -> Path:
             requirements.install()
             if os.geteuid():
                 raise LabError("building an image needs root, for mmdebstrap and chroot: sudo deploy/lab build")
-            _identity(place)
-            _forget_others(place, suite)
+            ensure_identity(place)
+            _delete_outdated(place, suite)
             unfinished = path.with_suffix(".unfinished")
             shutil.rmtree(unfinished, ignore_errors=True)
             unfinished.mkdir()
-            _build(place, suite, unfinished, say)
+            _build(place, suite, unfinished, log)
             unfinished.rename(path)
     return path
 
 
 def _packages(suite: Suite) -> list[str]:
     (documented,) = DOCUMENTED.findall(MANUAL.read_text(encoding="utf-8"))
-    return f"{SYSTEM.format(xen=suite.xen)} {documented} {FOR_CLUSTER} {FOR_TESTS}".split()
+    return f"{SYSTEM.format(xen=suite.xen)} {documented} {FOR_TOUR} {FOR_TESTS}".split()
 
 
-def _mirror() -> str:
+def mirror() -> str:
     """The Debian mirror that this machine uses."""
     for path in sorted(Path("/etc/apt").glob("sources.list*/*.sources")) + sorted(Path("/etc/apt").rglob("*.list")):
         if found := _MIRROR.search(path.read_text()):
@@ -93,13 +101,13 @@ def _mirror() -> str:
     raise LabError("no Debian mirror in /etc/apt/sources.list*: add one, such as deb http://.../debian SUITE main")
 
 
-def _identity(place: Place) -> None:
+def ensure_identity(place: Place) -> None:
     if not place.identity.exists():
         run("ssh-keygen", "-q", "-t", "ed25519", "-C", "checkpointd lab", "-N", "", "-f", place.identity)
 
 
-def _forget_others(place: Place, suite: Suite) -> None:
-    """Images of this suite that were made of something else; they are large. A host that is on needs its own."""
+def _delete_outdated(place: Place, suite: Suite) -> None:
+    """Delete the other images of this suite, except those of running hosts."""
     records = [Record.read(place.run, name) for name in HOSTS]
     in_use = {record.facts["image"] for record in records if record}
     for path in place.path.glob(f"{suite.name}-*"):
@@ -107,16 +115,17 @@ def _forget_others(place: Place, suite: Suite) -> None:
             shutil.rmtree(path)
 
 
-def _build(place: Place, suite: Suite, path: Path, say: Callable[[str], None]) -> None:
-    say(f"{suite.name}: installing Debian with Xen {suite.xen}")
+def _build(place: Place, suite: Suite, path: Path, log: Callable[[str], None]) -> None:
+    log(f"{suite.name}: installing Debian with Xen {suite.xen}")
     root = path / "root"
     packages = ",".join(_packages(suite))
-    (path / "sources.list").write_text(f"deb {_mirror()} {suite.name} main\n")
+    (path / "sources.list").write_text(f"deb {mirror()} {suite.name} main\n")
     run(
-        "mmdebstrap",
+        *("unshare", "--mount", "mmdebstrap"),  # if it is interrupted, it leaves its mounts behind
         "--mode=root",
         "--variant=minbase",
         f"--include={packages}",
+        *QUICK_INSTALLATION,
         suite.name,
         root,
         "sources.list",
@@ -132,7 +141,7 @@ def _build(place: Place, suite: Suite, path: Path, say: Callable[[str], None]) -
         subprocess.run(["zcat", root / "boot" / f"xen-{suite.xen}-amd64.gz"], stdout=subprocess.PIPE, check=True).stdout
     )
     shutil.copyfile(path / "vmlinuz", root / "root" / "vmlinuz")  # of the guests
-    say(f"{suite.name}: writing the image")
+    log(f"{suite.name}: writing the image")
     image = path / "dom0.img"
     run("truncate", "-s", IMAGE_SIZE, image)
     run("mke2fs", "-q", "-t", "ext4", "-d", root, image)

@@ -9,7 +9,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import IO
 
 from tests.support.lab import emulator, fence, image, requirements, switch
 from tests.support.lab.detached import WAIT_LIMIT, Process, Record
-from tests.support.lab.paths import HOSTS, LINK_NET, SECOND_LINK_NET, LabError, Place, Suite
+from tests.support.lab.paths import HOSTS, LINK_NET, ROOT, LabError, Place, Suite
 from tests.support.lab.requirements import run
 
 BOOT_LIMIT = 900.0  # s from power-on to a working `xl`; 40 s for one host when idle, 100 s for two on two cores
@@ -25,7 +25,7 @@ OFF_LIMIT = 300.0  # s for `poweroff`, including the shutdown of guests
 COMMAND_LIMIT = 600.0  # s; a generous limit for commands under emulation
 MONITOR_LIMIT = 30.0  # s for a response of QEMU's monitor
 SNAPSHOT_LIMIT = 300.0  # s to write a snapshot of several hundred MiB
-SNAPSHOT = "ready"  # the snapshot's name in QEMU
+DISKS = ("system", "storage")  # for dom0, and an empty one for the volumes of guests
 # Default processors per host. On a two-core machine, two hosts with two processors each mostly wait for spinlocks. With
 # one each they boot twice as fast.
 CPUS = 1
@@ -44,11 +44,12 @@ SLOWDOWN = float(os.environ.get("CHECKPOINTD_LAB_SLOWDOWN", "1"))
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 # For each `info` command of QEMU's monitor, the lines that are reported of a hung host.
 EMULATOR_STATE = {"status": "", "registers": "^(RIP|CR0)=", "lapic": "^(Timer|ISR|IRR)", "pic": "IRR"}
+XEN_IDT = re.compile(r"IDT= +ffff8[23]")  # in Xen's address range (xen/arch/x86/include/asm/config.h)
 
-XEN_LINE = "console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all"
+XEN_LINE = "console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all bootscrub=0"
 # Without cx16, the slab allocator's fast path relies on `cli`, which does not mask a PV kernel's interrupts. Any debug
 # option disables that path; red zones are the cheapest.
-KERNEL_LINE = "root=/dev/sda rw console=hvc0 mitigations=off quiet slub_debug=Z"
+KERNEL_LINE = "rw console=hvc0 mitigations=off cryptomgr.notests net.ifnames=0 quiet slub_debug=Z"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,12 +60,13 @@ class HostConfig:
     memory: int | None = None  # MiB; None: Suite.memory
     dom0_memory: int = 1024  # MiB
     pvh_dom0: bool = False
+    xen_options: str = ""
     virtual_time: bool = False  # each instruction takes 1 ns of the host's clock (docs/design/lab.md)
 
     @property
     def xen_line(self) -> str:
         """Xen's command line."""
-        line = f"dom0_mem={self.dom0_memory}M,max:{self.dom0_memory}M {XEN_LINE}"
+        line = f"dom0_mem={self.dom0_memory}M,max:{self.dom0_memory}M {XEN_LINE} {self.xen_options}"
         return f"dom0=pvh iommu=no-sharept {line}" if self.pvh_dom0 else line
 
     @property
@@ -90,7 +92,7 @@ class Machine:
 
     def __post_init__(self) -> None:
         if self.name not in HOSTS:
-            raise LabError(f"unknown host {self.name!r}: the hosts are {' and '.join(HOSTS)}")
+            raise LabError(f"unknown host {self.name!r}: the hosts are {', '.join(HOSTS)}")
 
     @property
     def address(self) -> str:
@@ -118,115 +120,61 @@ class Machine:
         assert record, self.name
         return Path(record.facts["image"])
 
-    def power_on(
-        self,
-        suite: Suite,
-        made: Path,
-        config: HostConfig = DEFAULT_HOST,
-        *,
-        from_snapshot: bool = False,
-        devices: Sequence[str] = (),
-    ) -> None:
-        """Start QEMU, without waiting for the boot. `made`: the suite's image directory. The host's disk persists
-        until delete_disk(). `from_snapshot`: restore the disk and memory of take_snapshot(). `devices`: further
-        arguments of QEMU.
+    def power_on(self, suite: Suite, made: Path, config: HostConfig = DEFAULT_HOST, *options: str) -> None:
+        """Start QEMU, without waiting for the boot. `made`: the suite's image directory. The host's disks persist
+        until delete_disks(). `options`: further arguments of QEMU.
         """
         if self.record:
             raise LabError(f"host {self.name} is already on")
         last = Record.last(self.place.run, self.name)
         if last and last.facts["image"] != str(made):
-            self.delete_disk()  # its backing image no longer exists
-            last = None
-        from_snapshot = from_snapshot and last is not None and asdict(config).items() <= last.facts.items()
-        fence_port = fence.ensure(self.place)
-        disk = self._file("qcow2")
-        if not disk.exists():
-            run("qemu-img", "create", "-q", "-f", "qcow2", "-F", "raw", "-b", made / "dom0.img", disk)
-        for suffix in ("serial", "monitor", "pid"):
+            self.delete_disks()  # their backing image no longer exists
+        if not self.disk("system").exists():
+            self.create_disk("system", made / "dom0.img")
+        if not self.disk("storage").exists():
+            self.create_disk("storage")
+        for suffix in ("serial", "monitor", "pid", "ssh"):
             self._file(suffix).unlink(missing_ok=True)
         run(
             *_emulator(self.place, virtual_time=config.virtual_time),
-            *self._qemu_arguments(suite, made, disk, fence_port, config),
-            *devices,
-            *(["-loadvm", SNAPSHOT] if from_snapshot else []),
+            *("-daemonize", "-pidfile", self._file("pid"), "-nodefaults", "-display", "none", "-no-reboot"),
+            *("-monitor", f"unix:{self._file('monitor')},server=on,wait=off", "-serial", f"file:{self.serial}"),
+            *("-D", self._file("log"), *config.chipset),
+            *("-cpu", ",".join(filter(None, (CPU, os.environ.get(EXTRA_CPU_VARIABLE))))),
+            *("-smp", str(config.cpus), "-m", str(config.memory or suite.memory)),
+            *("-kernel", made / "xen.elf", "-append", config.xen_line),
+            *("-initrd", f"{made / 'vmlinuz'} {KERNEL_LINE} systemd.hostname={self.name},{made / 'initrd.img'}"),
+            *self._devices(),
+            *options,
         )
         process = Process.of(int(self._file("pid").read_text()))
-        facts = {
-            "suite": suite.name,
-            "image": str(made),
-            "ssh_port": self._forwarded_port(),
-            "kept": from_snapshot,
-            **asdict(config),
-        }
+        facts = {"suite": suite.name, "image": str(made), "ssh_port": self._forwarded_port(), **asdict(config)}
         Record(self.name, process, facts).write(self.place.run)
 
-    def _qemu_arguments(self, suite: Suite, made: Path, disk: Path, fence_port: int, config: HostConfig) -> list[str]:
-        number = HOSTS[self.name]
-        (peer,) = (name for name in HOSTS if name != self.name)
-        line = f"{KERNEL_LINE} lab_name={self.name} lab_address={self.address} lab_fence={fence_port}"
-        # A datagram link: either end may disappear and return. It loses nothing while both are up.
-        ends = f"local.path={self._file('link')},remote.path={Machine(self.place, peer)._file('link')}"
-        wire_here, wire_there = switch.port(self.place.run, self.name)
-        return [
-            "-daemonize",
-            "-pidfile",
-            str(self._file("pid")),
-            *config.chipset,
-            "-cpu",
-            ",".join(filter(None, (CPU, os.environ.get(EXTRA_CPU_VARIABLE)))),
-            "-smp",
-            str(config.cpus),
-            "-m",
-            str(config.memory or suite.memory),
-            "-nodefaults",
-            "-display",
-            "none",
-            "-no-reboot",
-            "-kernel",
-            str(made / "xen.elf"),
-            "-append",
-            config.xen_line,
-            "-initrd",
-            f"{made / 'vmlinuz'} {line},{made / 'initrd.img'}",
-            # AHCI and e1000, because virtio does not work under a PV dom0. With writeback, synced data survives a power
-            # cut.
-            "-drive",
-            f"file={disk},format=qcow2,if=none,id=disk,cache=writeback",
-            "-device",
-            "ahci,id=ahci",
-            "-device",
-            "ide-hd,drive=disk,bus=ahci.0",
-            "-netdev",
-            "user,id=user,hostfwd=tcp:127.0.0.1:0-:22",
-            "-device",
-            f"e1000,netdev=user,mac=52:54:00:00:00:{number:02x}",
-            "-netdev",
-            f"dgram,id=link,local.type=unix,remote.type=unix,{ends}",
-            "-device",
-            f"e1000,netdev=link,mac=52:54:00:00:01:{number:02x}",
-            "-netdev",
-            f"dgram,id=wire,local.type=unix,remote.type=unix,local.path={wire_here},remote.path={wire_there}",
-            "-device",
-            f"e1000,netdev=wire,mac=52:54:00:00:02:{number:02x}",
-            "-monitor",
-            f"unix:{self._file('monitor')},server=on,wait=off",
-            "-serial",
-            f"file:{self.serial}",
-        ]
+    def _devices(self) -> Iterator[str]:
+        """Yield QEMU's arguments for AHCI disks and e1000 cards. virtio does not work under a PV dom0."""
+        yield from ("-device", "ahci,id=ahci")
+        for port, name in enumerate(DISKS):
+            # A flush reaches this machine's page cache, so the data survives the death of QEMU.
+            yield from ("-drive", f"file={self.disk(name)},format=qcow2,if=none,id={name},cache=unsafe")
+            yield from ("-device", f"ide-hd,drive={name},serial={name}-{self.name},bus=ahci.{port}")
 
-    def second_link_devices(self) -> list[str]:
-        """Return the `devices` of power_on() for a second replication link."""
-        (peer,) = (Machine(self.place, name) for name in HOSTS if name != self.name)
-        ends = f"local.path={self._file('link2')},remote.path={peer._file('link2')}"
-        card = f"e1000,netdev=link2,mac=52:54:00:00:03:{HOSTS[self.name]:02x}"
-        return ["-netdev", f"dgram,id=link2,local.type=unix,remote.type=unix,{ends}", "-device", card]
+        def card(name: str, backend: str, *, role: int, peer: int = 0) -> tuple[str, ...]:
+            mac = f"52:54:00:{peer:02}:{role:02}:{HOSTS[self.name]:02}"  # dom0's lab-network decodes it
+            return "-netdev", f"{backend},id={name}", "-device", f"e1000,netdev={name},mac={mac},romfile="
 
-    def configure_second_link(self) -> str:
-        """Give the host an address on that link until its next boot, and return the address."""
-        address = f"{SECOND_LINK_NET}.{HOSTS[self.name]}"
-        card = self.ssh("grep -l ^52:54:00:00:03: /sys/class/net/*/address").out.split("/")[-2]
-        self.ssh(f"ip link set {card} up && ip addr add {address}/24 dev {card}")
-        return address
+        def cable(here: Path, there: Path) -> str:
+            """Either end may disappear and return. No frame is lost while both are up."""
+            return f"dgram,local.type=unix,remote.type=unix,local.path={here},remote.path={there}"
+
+        python = ("env", "-u", "LD_PRELOAD", f"PYTHONPATH={ROOT}", sys.executable)
+        device = shlex.join([*python, "-m", fence.__name__, str(self.place.run)])
+        yield from card("user", f"user,hostfwd=tcp:127.0.0.1:0-:22,guestfwd=tcp:{fence.ENDPOINT}-cmd:{device}", role=0)
+        yield from card("wire", cable(*switch.port(self.place.run, self.name)), role=2)
+        for peer in (Machine(self.place, name) for name in HOSTS if name != self.name):
+            for link, role in (("link", 1), ("link2", 3)):
+                ends = self._file(f"{link}-{peer.name}"), peer._file(f"{link}-{self.name}")
+                yield from card(f"{link}-{peer.name}", cable(*ends), role=role, peer=HOSTS[peer.name])
 
     def _forwarded_port(self) -> int:
         """Return the local port that QEMU has chosen to forward to ssh."""
@@ -274,12 +222,10 @@ class Machine:
             self._require_on()
             with suppress(subprocess.TimeoutExpired):
                 result = self.ssh(
-                    f"xl sched-credit2 -d 0 -w {DOM0_WEIGHT} && systemctl is-active xen", timeout=30, check=False
+                    f"xl sched-credit2 -d 0 -w {DOM0_WEIGHT} && systemctl is-active xen", timeout=120, check=False
                 )
                 if result.code == 0:
-                    self._open_ssh()
-                    if self._require_on().facts.get("kept"):  # its clock has stopped since the snapshot
-                        self.ssh(f"date -s @{time.time():.0f}")
+                    self.open_ssh()
                     return
                 output = (result.err or result.out).strip()
             time.sleep(1)
@@ -298,33 +244,55 @@ class Machine:
             record.process.kill()
         self._close_ssh()
 
-    def delete_disk(self) -> None:
-        """Delete the host's disk and snapshot. The next power_on() starts from the image."""
+    # -- disks and snapshots -----------------------------------------------------------------------------------------
+
+    def disk(self, name: str) -> Path:
+        """Return the file of one of DISKS."""
+        return self._file(f"{name}.qcow2")
+
+    def create_disk(self, name: str, backing: Path | None = None) -> None:
+        """Create one of DISKS. It starts with the content of `backing`, which is never modified."""
+        base = ("-F", "qcow2" if backing.suffix == ".qcow2" else "raw", "-b", str(backing)) if backing else ()
+        run("qemu-img", "create", "-q", "-f", "qcow2", *base, self.disk(name), image.IMAGE_SIZE)
+
+    def delete_disks(self) -> None:
+        """Make the next power_on() start from the image."""
         if self.record:
-            raise LabError(f"host {self.name} is on: its disk is in use")
-        for suffix in ("qcow2", "json", "serial", "monitor", "pid", "link", "kept"):
-            self._file(suffix).unlink(missing_ok=True)
+            raise LabError(f"host {self.name} is on: its disks are in use")
+        for path in (*map(self.disk, DISKS), self._file("json")):
+            path.unlink(missing_ok=True)
 
-    # -- snapshots ----------------------------------------------------------------------------------------------------
+    def pause(self) -> None:
+        """Stop the host's processor and clocks, in Xen or dom0. QEMU cannot restore a processor that is in a guest."""
+        self._close_ssh()
+        self.monitor("stop")
+        deadline = time.monotonic() + MONITOR_LIMIT
+        while not XEN_IDT.search(self.monitor("info registers")) and time.monotonic() < deadline:
+            self.monitor("cont")
+            self.monitor("stop")
 
-    @property
-    def has_snapshot(self) -> bool:
-        """Whether a snapshot exists."""
-        return self._file("kept").exists()
+    def save(self, directory: Path) -> None:
+        """Move the disks of a host that is paused or off to `directory`, with its memory. It is then off."""
+        if self.record:
+            self.monitor("migrate_set_parameter max-bandwidth 1T")
+            self.monitor(f'migrate "exec:zstd -q --fast -o {directory / self.name}.memory"', SNAPSHOT_LIMIT)
+            if "status: completed" not in (status := self.monitor("info migrate")):
+                raise LabError(f"host {self.name} was not saved: {status}")
+            self.pull_plug()
+        for disk in map(self.disk, DISKS):
+            if disk.exists():
+                disk.rename(directory / disk.name)
 
-    def take_snapshot(self) -> None:
-        """Save disk and memory, so that power_on() can skip a boot of several minutes."""
-        if self.has_snapshot:
-            return
-        self._close_ssh()  # the snapshot must not contain an open ssh connection
-        if output := self.monitor(f"savevm {SNAPSHOT}", SNAPSHOT_LIMIT):
-            raise LabError(f"host {self.name}: savevm: {output}")
-        self._file("kept").touch()
-        self._open_ssh()
-
-    def discard_snapshot(self) -> None:
-        """Mark the snapshot as outdated."""
-        self._file("kept").unlink(missing_ok=True)
+    def restore(self, directory: Path, suite: Suite, made: Path, config: HostConfig) -> None:
+        """Return to the state of save(), paused or off. `directory` is not modified, but must continue to exist."""
+        self.delete_disks()
+        for name in DISKS:
+            if (saved := directory / self.disk(name).name).exists():
+                self.create_disk(name, saved)
+        if (memory := directory / f"{self.name}.memory").exists():
+            self.power_on(suite, made, config, "-S", "-incoming", f"exec:zstd -qdc {memory}")
+            while "inmigrate" in self.monitor("info status", SNAPSHOT_LIMIT):
+                time.sleep(0.2)
 
     # -- ssh ---------------------------------------------------------------------------------------------------------
 
@@ -345,11 +313,11 @@ class Machine:
             "-o",
             "BatchMode=yes",
             "-o",
-            "ConnectTimeout=20",
+            "ConnectTimeout=60",
             "-o",
             "ServerAliveInterval=15",
             "-o",
-            "ServerAliveCountMax=8",
+            "ServerAliveCountMax=40",
             "-o",
             f"ControlPath={self._file('ssh')}",
             *options,
@@ -383,7 +351,7 @@ class Machine:
         if tar.returncode:
             raise LabError(f"tar of {paths} failed")
 
-    def _open_ssh(self) -> None:
+    def open_ssh(self) -> None:
         """Open the shared ssh connection. Its process exits when the host does."""
         if not self._file("ssh").exists():
             self._quietly(*self.ssh_command("-o", "ControlMaster=yes", "-N", "-f"))
@@ -433,11 +401,9 @@ def boot(
     limit: float = BOOT_LIMIT,
     *,
     configs: Mapping[str, HostConfig] | None = None,
-    from_snapshot: bool = False,
 ) -> list[Machine]:
     """Boot all hosts that are off in parallel, and wait until all are up. A running host keeps its image, even if it is
-    outdated. `configs`: by host. The default one also accepts any running host. `from_snapshot`: restore the hosts that
-    have a snapshot.
+    outdated. `configs`: by host. The default one also accepts any running host.
     """
     requirements.install()
     machines = [Machine(place, name) for name in suites]
@@ -446,8 +412,7 @@ def boot(
         if not (record := machine.record):
             path = image.ensure(place, suite, log)
             log(f"host {machine.name}: {suite.name}, Xen {suite.xen}")
-            restore = from_snapshot and machine.has_snapshot
-            machine.power_on(suite, path, config, from_snapshot=restore)
+            machine.power_on(suite, path, config)
         elif record.facts["suite"] != suite.name:
             raise LabError(f"host {machine.name} runs {record.facts['suite']}. Run `deploy/lab down`.")
         elif config != DEFAULT_HOST and not asdict(config).items() <= record.facts.items():
@@ -466,13 +431,9 @@ def suite_of(machine: Machine) -> str:
 
 
 def down(place: Place) -> None:
-    """Kill all hosts and the fence server, and delete everything except the images."""
+    """Kill all hosts, and delete everything except the images and the snapshots."""
     for name in HOSTS:
-        machine = Machine(place, name)
-        machine.pull_plug()
-        machine.delete_disk()
-    if record := Record.read(place.run, fence.NAME):
-        record.process.kill()
+        Machine(place, name).pull_plug()
     for path in place.run.iterdir():
         with suppress(OSError):
             os.unlink(path)

@@ -18,13 +18,14 @@ GUEST_FILES = ROOT / "tests/system/xen/guest"
 MANUAL = ROOT / "docs/guide/install.md"  # the lab installs the packages that this document lists
 ENVIRONMENT = "CHECKPOINTD_LAB_DIR"
 
-HOSTS = {"a": 1, "b": 2}  # name: last byte of its address on the replication link
+HOSTS = {"a": 1, "b": 2, "c": 3}  # name: last byte of its address on the replication links
+PAIR = ("a", "b")  # the hosts that boot by default
 LINK_NET = "198.18.0"  # from the unrouted benchmark range (RFC 2544)
 SECOND_LINK_NET = "198.18.1"
-GUEST_NET = "10.77.0"  # dom0 is .1 on both hosts, so that a guest still reaches it after a failover
+GUEST_NET = "10.77.0"  # dom0 is .1 on all hosts, so that a guest still reaches it after a failover
 
 _SOCKET_PATH = 107  # maximum path length of a Unix socket (unix(7))
-_LONGEST_SOCKET = len("/run/a.ssh.0123456789abcdef")  # ssh appends 17 characters while it creates its socket
+_LONGEST_SOCKET = len("/a.ssh.0123456789abcdef")  # ssh appends 17 characters while it creates its socket
 
 
 class LabError(Exception):
@@ -52,21 +53,19 @@ def default_place() -> Path:
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """A lab's directory. It caches the images between runs; run/ holds the state of the running hosts."""
+    """A lab's directory, which caches the images, and the directory with the state of one set of running hosts."""
 
     path: Path
+    run: Path
 
     @classmethod
-    def open(cls, path: Path | None = None) -> Place:
-        place = cls((path or default_place()).absolute())
-        if len(os.fsencode(place.path)) + _LONGEST_SOCKET > _SOCKET_PATH:
+    def open(cls, path: Path | None = None, run: str = "run") -> Place:
+        path = (path or default_place()).absolute()
+        place = cls(path, path / run)
+        if len(os.fsencode(place.run)) + _LONGEST_SOCKET > _SOCKET_PATH:
             raise LabError(f"{place.path} is too long for Unix socket paths. Choose another with --dir.")
         place.run.mkdir(parents=True, exist_ok=True)
         return place
-
-    @property
-    def run(self) -> Path:
-        return self.path / "run"
 
     @property
     def identity(self) -> Path:
@@ -74,9 +73,9 @@ class Place:
         return self.path / "id"
 
     @contextmanager
-    def locked(self) -> Iterator[None]:
-        """Hold the build lock during the block."""
-        with (self.path / "lock").open("w") as file:
+    def locked(self, name: str = "build") -> Iterator[None]:
+        """Hold the lock with this name during the block."""
+        with (self.path / f"{name}.lock").open("w") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 

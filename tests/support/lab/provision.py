@@ -33,11 +33,6 @@ def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
             done.result()
 
 
-def put_ramdisk(machine: Machine) -> None:
-    """Copy the ramdisk of a PVH guest to a host that was not provisioned."""
-    machine.put(GUEST_DIR, payload.guest(machine.image_directory) / "initrd.gz")
-
-
 def put_boot_disk(machine: Machine, guest: Guest) -> None:
     """Copy the boot disk of an HVM guest to a host."""
     image = machine.image_directory
@@ -55,7 +50,6 @@ def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], 
     if machine.ssh(f"cat {STAMP}", check=False).out == content:
         return
     log(f"host {machine.name}: installing checkpointd and the guest")
-    machine.discard_snapshot()
     with tempfile.TemporaryDirectory() as temporary:
         samples = []
         for name, text in SAMPLES.items():

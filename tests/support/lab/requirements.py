@@ -22,11 +22,11 @@ PROGRAMS = {
     "ssh": "openssh-client",
     "gcc": "gcc",
     "xz": "xz-utils",
+    "zstd": "zstd",
 }
-EFI_LOADER = Path("/usr/lib/systemd/boot/efi/systemd-bootx64.efi")  # the boot loader of UEFI guests
 FAKETIME = Path("/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT.so.1")  # slows QEMU's clock
 # Required files, and their Debian packages. The guest's programs are linked statically against libc.
-FILES = {Path("/usr/include/stdio.h"): "libc6-dev", EFI_LOADER: "systemd-boot-efi", FAKETIME: "libfaketime"}
+FILES = {Path("/usr/include/stdio.h"): "libc6-dev", FAKETIME: "libfaketime"}
 APT = ("apt-get", "-q", "-o", "DPkg::Lock::Timeout=600")  # s; deploy/setup may be installing packages too
 MEMORY_MIB = 5120  # two hosts, including QEMU's overhead and some margin
 # The sbin directories are not on every user's path.

@@ -11,13 +11,13 @@ from dataclasses import dataclass
 from typing import Any
 
 from checkpointd.util.closing import Closing
-from tests.support.lab import daemons, machine
+from tests.support.lab import daemons
 from tests.support.lab.console import CONSOLES, TICK_LIMIT, Console, Follower
 from tests.support.lab.daemons import Daemon
-from tests.support.lab.guests import ADDRESS, BOOT, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
+from tests.support.lab.guests import ADDRESS, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import SLOWDOWN, Machine
-from tests.support.lab.paths import SUITES, LabError
+from tests.support.lab.paths import LabError
 from tests.support.lab.provision import put_boot_disk
 
 # s; a guest of 160 MiB is protected within 20 s on two idle cores. CI has two busy ones.
@@ -38,16 +38,9 @@ RELAXED_TIMEOUTS = {
     "stall-timeout": "10m",
     "heartbeat": "500ms",  # twenty per second would use a tenth of an emulated processor on each host
 }
-COLO_INTERVAL = 10  # s that a frame may wait; the maximum, because a rollback takes seconds under emulation
-# Options of a primary in COLO mode with as few periodic checkpoints as the host's speed allows.
-COLO = (
-    *("--mode", "colo", "--max-interval", "10m", "--ack-timeout", "10m", "--stall-timeout", "20m"),
-    *("--heartbeat", "1s"),  # less work for dom0, whose processor also runs the guest
-)
 CONSOLE_FILE = f"--allow-guest-settings=serial=file:{CONSOLES}/*"  # for the log of a guest without PV drivers
 CHECK_LIMIT = 300.0  # s; `check` takes a second on real hosts
 STORE_SIZE = 16  # MiB; large enough to distinguish a full sync from a resync of the guest's writes
-REBOOT_LIMIT = 900.0  # s from a reboot until the guest is up and protected again
 EPOCH_MEMORY = "256MiB"  # dom0 has 1 GiB, which includes COLO's checkpoint
 # s after which a failover would have happened: several heartbeat timeouts, plus fencing.
 NO_FAILOVER_WAIT = 45.0 * SLOWDOWN
@@ -81,36 +74,25 @@ class Rig(Closing):
     def follow(self, daemon: Daemon) -> Follower:
         return self._open.enter_context(daemon.follow())
 
-    def make_volumes(self, guest: Guest | None = None) -> None:
-        """Create the guest's replicated volumes on both hosts. On host a, random data follows the area that the guest
-        writes to.
-        """
-        self.make_replica_volumes(guest)
+    def make_volumes(self) -> None:
+        """Create the replicated volume of a PVH guest on both hosts."""
+        self.make_owner_volumes()
+        self.b.ssh(_EMPTY_STORE)
+        self.assign(STORE_UUID, STORE)
+
+    def make_owner_volumes(self, guest: Guest | None = None) -> None:
+        """Create the guest's volumes on host a. Random data follows the area that it writes to."""
         self.a.ssh(_EMPTY_STORE)
         rest = f"bs=1M seek={STORED_TO} count={STORE_SIZE - STORED_TO}"
         self.a.ssh(f"dd if=/dev/urandom of={STORE} {rest} conv=notrunc,fsync status=none")
         if guest and guest.hvm:
             put_boot_disk(self.a, guest)
 
-    def make_replica_volumes(self, guest: Guest | None = None) -> None:
-        """Create the volumes on host b only, including an HVM guest's boot disk, to shorten the initial sync."""
-        self.b.ssh(_EMPTY_STORE)
-        if guest and guest.hvm:
-            put_boot_disk(self.b, guest)
-            self.assign(STORE_UUID, STORE, BOOT, discard=True)
-        else:
-            self.assign(STORE_UUID, STORE)
-
     def assign(self, uuid: str, *volumes: str, discard: bool = False) -> None:
         """Let the secondary on host b write to these volumes. `discard`: also if they are not blank."""
         self.b.ssh(f"checkpointd disk assign {uuid} {shlex.join(volumes)}", timeout=CHECK_LIMIT)
         if discard:
             self.b.ssh(f"checkpointd discard {uuid}", timeout=CHECK_LIMIT)
-
-    def restore_b(self) -> None:
-        """Restore host b from its snapshot after its loss, and exchange keys with host a."""
-        machine.boot(self.b.place, {self.b.name: SUITES[machine.suite_of(self.b)]}, print, from_snapshot=True)
-        daemons.exchange_keys(self.a, self.b)
 
     def configure(self, guest: Guest, host: Machine) -> str:
         """Write the guest's xl configuration on `host`, and return its path."""
@@ -130,14 +112,6 @@ class Rig(Closing):
         """Look up the guest on that host. A reboot changes its domid."""
         domid = int(host.ssh(f"xl domid {guest.name}").out)
         return RunningGuest(guest, host, domid, self.uuid(host, guest.name), console)
-
-    def reboot(self, running: RunningGuest) -> RunningGuest:
-        """Run `xl reboot`, and return the guest with its new domid."""
-        running.host.ssh(f"xl reboot {running.domid}")
-        name = shlex.quote(running.guest.name)
-        come = f"until id=$(xl domid {name} 2>/dev/null) && [ $id != {running.domid} ]; do sleep 5; done"
-        running.host.ssh(f"timeout {REBOOT_LIMIT} sh -c {shlex.quote(come)}", timeout=REBOOT_LIMIT + 60)
-        return self.running(running.host, running.guest, running.console)
 
     def uuid(self, host: Machine, name: str) -> str:
         return host.ssh(f"xl list -v {shlex.quote(name)}").out.splitlines()[1].split()[6]
@@ -222,25 +196,6 @@ class Rig(Closing):
             assert time.monotonic() < deadline, "the replica has no domain"
             time.sleep(STATUS_EVERY)
 
-    def kill_during_pause(self, running: RunningGuest, engine: Daemon) -> float:
-        """Kill the primary during or just before a suspend. Return the seconds that the guest then stayed suspended."""
-        script = _KILL_DURING_PAUSE.format(domid=running.domid, pid=engine.pid)
-        return float(self.a.ssh(f"{VENV}/bin/python -c {shlex.quote(script)}", timeout=CHECK_LIMIT).out)
-
-    def supervisor(self, running: RunningGuest) -> int:
-        """Return the PID of the guest's supervisor."""
-        return int(self.a.ssh(_SUPERVISOR_PID.format(domid=running.domid)).out)
-
-    def announce_guest_start(self, host: Machine) -> bytes:
-        """Make the host send a frame to the bridge `guests` once its only guest runs. Return the frame's payload."""
-        script = _ANNOUNCE_GUEST_START.format(word=_RUNS)
-        host.ssh(
-            f"rm -f /run/announcer; setsid {VENV}/bin/python -c {shlex.quote(script)} >/dev/null 2>&1 </dev/null &"
-            " until [ -e /run/announcer ]; do sleep 0.2; done",
-            timeout=CHECK_LIMIT,
-        )
-        return _RUNS
-
     def echoes(self, host: Machine) -> bool:
         """Return whether the guest on this host echoes a datagram from its dom0."""
         return host.ssh(f'python3 -c "{_ASK}"', timeout=120).out.startswith("tick ")
@@ -293,45 +248,6 @@ _ASK = (
     "import socket; s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM); s.settimeout(60);"
     f"s.connect(('{ADDRESS}', {ECHO_PORT})); s.send(b'hello'); print(s.recv(2000).decode())"
 )
-_SUPERVISOR_PID = (
-    'python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{domid}.json"))["supervisor_pid"])\''
-)
-# The first watch event is the registration itself. The second is the suspend request, or the guest clearing it. The
-# supervisor removes the engine's state file once the guest runs and no late suspend can follow.
-_KILL_DURING_PAUSE = """
-import os, pathlib, select, signal, time
-from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
-from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
-node, state = "/local/domain/{domid}/control/shutdown", pathlib.Path("/run/checkpointd/xen/{domid}.json")
-ops, store = XenDomainOps(), Xenstore(open_libs())
-store.watch(node, "asked")
-poller = select.poll()
-poller.register(store.fileno(), select.POLLIN)
-events = 0
-while events < 2:
-    poller.poll()
-    events += len(store.fired())
-os.kill({pid}, signal.SIGKILL)
-last, still = time.monotonic(), 0.0
-while (suspended := ops.query({domid}).suspended) or state.exists():
-    time.sleep(0.01)
-    now = time.monotonic()
-    still += suspended * (now - last)
-    last = now
-print(still)
-"""
-_RUNS = b"the guest runs"
-_ANNOUNCE_GUEST_START = """
-import pathlib, socket, time
-from checkpointd.hypervisor.xen.core.lib import ffi, lib, open_libs
-libs, info = open_libs(), ffi.new("struct xen_dominfo *")
-pathlib.Path("/run/announcer").touch()
-while lib.xen_domain_next(libs, 1, info) or info.flags & lib.XEN_STATE_PAUSED:
-    time.sleep(0.05)
-with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as card:
-    card.bind(("guests", 0))
-    card.send(bytes([255] * 6 + [2, 0, 0, 0, 0, 1, 0x88, 0xb5]) + {word})
-"""
 _WAIT_PROTECTED = """
 import json, os, pathlib, sys, time
 from checkpointd.daemon import registry

@@ -31,9 +31,11 @@ from tests.support.lab.paths import GUEST_NET, HOSTS, LabError, Place
 from tests.support.lab.requirements import run
 
 CLIENT = f"{GUEST_NET}.3"
+CLIENT_MAC = "02:00:00:00:00:03"  # fixed, because a guest in a snapshot has it in its ARP cache
 REMOTE_NET = "10.77.1"  # behind the router, which is .1; the client is .2
 CARD = "client"
 LONGEST = 65536  # bytes; more than any frame
+SEND_TIMEOUT = struct.pack("ll", 0, 200_000)  # struct timeval; a host that reads nothing must not stop the switch
 CLONE_NEWNET = 0x40000000  # linux/sched.h
 TUNSETIFF = 0x400454CA  # linux/if_tun.h, as the next two
 IFF_TAP, IFF_NO_PI = 0x0002, 0x1000
@@ -87,6 +89,7 @@ class Wire:
             ours.unlink(missing_ok=True)
             self._ports[name] = self._open.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
             self._ports[name].bind(str(ours))
+            self._ports[name].setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, SEND_TIMEOUT)
             self._open.callback(ours.unlink, missing_ok=True)
         self._end = os.eventfd(0)
         self._open.callback(os.close, self._end)
@@ -114,7 +117,7 @@ class Wire:
     def _to_hosts(self, data: bytes) -> None:
         known = self._behind.get(data[:6])
         for name in [known] if known else self._hosts:
-            with suppress(OSError):  # the host is off
+            with suppress(OSError):  # the host is off, or paused
                 self._ports[name].sendto(data, str(self._hosts[name]))
 
     def add_router(self) -> None:
@@ -131,7 +134,12 @@ class Wire:
 
     def connect(self, address: str, port: int, limit: float) -> socket.socket:
         """Open a TCP connection from the client. `limit`: the timeout in s, also for each read."""
-        return self._inside.submit(socket.create_connection, (address, port), limit).result()
+        with ExitStack() as on_error:
+            connection = on_error.enter_context(self._inside.submit(socket.socket).result())
+            connection.settimeout(limit)
+            connection.connect((address, port))
+            on_error.pop_all()
+        return connection
 
     def run(self, *command: str) -> str:
         """Run a command in the client's namespace, and return its output."""
@@ -201,5 +209,6 @@ def _enter() -> int:
     _unshare()
     tap = os.open("/dev/net/tun", os.O_RDWR)
     fcntl.ioctl(tap, TUNSETIFF, struct.pack("16sH22x", CARD.encode(), IFF_TAP | IFF_NO_PI))
+    run("ip", "link", "set", CARD, "address", CLIENT_MAC)
     _configure(CARD, CLIENT)
     return tap

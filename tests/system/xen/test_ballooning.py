@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 
 import pytest
 
@@ -11,7 +10,6 @@ from tests.support.lab.daemons import Daemon
 from tests.support.lab.failover import lose_host
 from tests.support.lab.guests import Guest
 from tests.support.lab.machine import SLOWDOWN
-from tests.support.lab.metrics import check_hot_pages
 from tests.support.lab.paths import LabError
 from tests.support.lab.rig import Rig, RunningGuest
 
@@ -25,7 +23,6 @@ BALLOON_IN_LIMIT = 120.0  # s; several times what ballooning in normally takes
 SLACK = 2048  # KiB of tolerance: Xen rounds, and keeps some of a guest's pages for itself
 BALLOON_WAKES = 2.0 * SLOWDOWN  # s for the balloon thread to see each target
 AFTER = 3  # epochs; at most two can already be in flight
-FULL_ROUNDS = 3  # balloon cycles in a campaign
 
 
 def mem_set(rig: Rig, running: RunningGuest, size: int) -> None:
@@ -51,7 +48,7 @@ def wait_memory(running: RunningGuest, least: int, most: int, limit: float = RES
 
 
 @pytest.mark.loses_host
-def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rounds: Callable[[int], int]) -> None:
+def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, pytestconfig: pytest.Config) -> None:
     """The guest regains its memory, so no mapping of the engine keeps frames charged. After a power failure its
     self-check passes on host b, so no stale frame was replicated.
     """
@@ -62,30 +59,13 @@ def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, rou
     rig.protected(running, primary)
     full = running.console.ticks[-1][1].mem_kb
     small = full - (FULL - SMALL) * 1024
-    for _ in range(rounds(FULL_ROUNDS)):
+    for _ in range(pytestconfig.getoption("--rounds")):
         mem_set(rig, running, SMALL)
         wait_memory(running, 0, small + SLACK)
         mem_set(rig, running, FULL)
         wait_memory(running, full - SLACK, full + SLACK)
     assert all(tick.ok for _, tick in running.console.ticks)
     lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
-
-
-@pytest.mark.loses_host
-def test_shrunk_guest_keeps_its_size_after_failover(rig: Rig) -> None:
-    """xl builds a full-size domain on host b, so the ballooned-out pages must be removed from it."""
-    secondary = rig.secondary()
-    running = rig.create(Guest("shrunk", pages=1024, rate=100))
-    rig.check(running)
-    primary = rig.primary(running)
-    rig.protected(running, primary)
-    small = running.console.ticks[-1][1].mem_kb - (FULL - SMALL) * 1024
-    mem_set(rig, running, SMALL)
-    wait_memory(running, 0, small + SLACK)
-    acked = wait_current_epoch(rig, running, primary)
-    check_hot_pages(rig, running)
-    lose_host(rig, running, secondary, acked, 0)
-    assert rig.memory(rig.b, running.guest.name) <= SMALL + 1
 
 
 def test_ballooning_without_invalidation_does_not_return_memory(rig: Rig) -> None:
@@ -112,37 +92,3 @@ def test_ballooning_without_invalidation_does_not_return_memory(rig: Rig) -> Non
     time.sleep(BALLOON_WAKES)
     mem_set(rig, running, FULL)
     wait_memory(running, full - SLACK, full + SLACK)
-
-
-def test_ballooning_after_the_engine_is_killed_does_not_block_the_guest(rig: Rig) -> None:
-    """An orphaned ioreq server would block the guest forever."""
-    running = rig.create(UNDER_PRESSURE)
-    rig.secondary()
-    primary = rig.primary(running, *ARENA)
-    rig.protected(running, primary)
-    full = running.console.ticks[-1][1].mem_kb
-    primary.kill()
-    mem_set(rig, running, SMALL)
-    wait_memory(running, 0, full - (FULL - SMALL) * 1024 + SLACK)
-    mem_set(rig, running, FULL)
-    wait_memory(running, full - SLACK, full + SLACK)
-    rig.check_runs_on_a(running)
-
-
-def test_recover_after_engine_and_supervisor_are_killed_is_idempotent(rig: Rig) -> None:
-    """The command must also unblock ballooning."""
-    running = rig.create(UNDER_PRESSURE)
-    secondary = rig.secondary()
-    primary = rig.primary(running, *ARENA)
-    rig.protected(running, primary)
-    secondary.kill()  # it would otherwise time out and fence this host
-    rig.a.ssh(
-        f'pid=$(python3 -c \'import json; print(json.load(open("/run/checkpointd/xen/{running.domid}.json"))'
-        f'["supervisor_pid"])\'); kill -KILL $pid {primary.pid}'
-    )
-    rig.a.ssh(f"checkpointd recover --domid {running.domid}")
-    rig.a.ssh(f"checkpointd recover --domid {running.domid}")
-    began = time.monotonic()
-    mem_set(rig, running, SMALL)
-    running.console.wait_ticks(5, after=began)
-    assert all(tick.ok for _, tick in running.console.ticks)

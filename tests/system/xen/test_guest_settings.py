@@ -11,7 +11,7 @@ from pathlib import Path
 
 from tests.support.lab import requirements
 from tests.support.lab.database import BOOTED
-from tests.support.lab.guest_settings import SETTINGS
+from tests.support.lab.paths import ROOT
 from tests.support.rigs import uml
 
 INIT = """#!/bin/sh -e
@@ -39,7 +39,7 @@ def test_guest_settings_apply_at_boot_and_log_other_kernel_messages_once(file_sy
     requirements.install(["user-mode-linux", "kmod"] if uml.missing() else [])
     disk, init = tmp_path / "disk", tmp_path / "init"
     shutil.copyfile(file_system, disk)
-    shutil.copytree(SETTINGS, tmp_path / "guest")
+    shutil.copytree(ROOT / "deploy/guest", tmp_path / "guest")
     (tmp_path / "report").write_text(REPORT)
     init.write_text(INIT.format(shared=tmp_path))
     init.chmod(0o755)

@@ -14,6 +14,8 @@ from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT
 from tests.support.lab.provision import put_boot_disk
 
+pytestmark = pytest.mark.one_host
+
 INSIDE = Path(__file__).parent / "inside"
 ROLLBACK = INSIDE / "test_rollback.py"  # run by test_rollback.py, with its settings
 # The conformance tests, except those of output buffering. Cases that do not apply to Xen are marked there.

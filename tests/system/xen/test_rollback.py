@@ -11,17 +11,19 @@ from tests.support.lab.inside import run_inside
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import SUITES
 
+pytestmark = pytest.mark.one_host
+
 Record = Callable[[str, object], None]
 
 TESTS = "tests/system/xen/inside/test_rollback.py"
 MAIN = "test_rollbacks_restore_memory_and_devices"
-FEW, FULL = 7, 100  # rollbacks; the first seven include every situation
+SITUATIONS = 7  # the first rollbacks include each
 LOG = ("--log-level=INFO", "--log-file=/root/rollback.log", "--log-file-format=%(asctime)s %(message)s")  # progress
 
 
 @pytest.fixture
 def host_with_c_xenstored(hosts: dict[str, Machine]) -> Iterator[Machine]:
-    """Debian's default is oxenstored, and only a reboot replaces it. The next test restores the host."""
+    """Debian's default is oxenstored, and only a reboot replaces it. The next test gets a new host."""
     host = hosts["a"]
     suite = SUITES[machine.suite_of(host)]
     try:
@@ -35,8 +37,8 @@ def host_with_c_xenstored(hosts: dict[str, Machine]) -> Iterator[Machine]:
 
 
 @pytest.fixture
-def setting(pytestconfig: pytest.Config, rounds: Callable[[int], int]) -> str:
-    return f"ROLLBACKS={max(FEW, rounds(FULL))} SEED={pytestconfig.getoption('--xen-seed')}"
+def setting(pytestconfig: pytest.Config) -> str:
+    return f"ROLLBACKS={SITUATIONS * pytestconfig.getoption('--rounds')} SEED={pytestconfig.getoption('--xen-seed')}"
 
 
 def test_rollbacks_with_oxenstored(hosts: dict[str, Machine], record_property: Record, setting: str) -> None:

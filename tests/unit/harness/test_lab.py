@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
-import signal
-import socket
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,12 +12,11 @@ import pytest
 
 from tests.support.lab import emulator, fence
 from tests.support.lab.detached import Process, Record
-from tests.support.lab.guests import StallReport, stall_reports, ticks
+from tests.support.lab.guests import ticks
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import GUEST_FILES, LabError, Place, digest
 
 WAIT_LIMIT = 30.0  # s
-STOPPED = 0.3  # s
 
 
 @pytest.fixture
@@ -35,23 +29,6 @@ def victim() -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as process:
         yield process
         process.kill()
-
-
-@pytest.fixture
-def fence_port(place: Place) -> Iterator[int]:
-    with fence.Server(place) as server:
-        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-        thread.start()
-        yield server.server_address[1]
-        server.shutdown()
-        thread.join()
-
-
-def ask(port: int, request: bytes) -> bytes:
-    with socket.create_connection(("127.0.0.1", port), timeout=WAIT_LIMIT) as connection:
-        connection.sendall(request)
-        with connection.makefile("rb") as answer:
-            return answer.read()
 
 
 def test_process_with_reused_pid_is_not_killed(victim: subprocess.Popen[bytes]) -> None:
@@ -77,23 +54,19 @@ def test_record_of_a_dead_process_reads_as_none(place: Place, victim: subprocess
         Machine(place, "a").ssh("true")
 
 
-@pytest.mark.parametrize("name", [b"a", b"198.18.0.1"])
-def test_fence_responds_after_the_host_is_off(
-    place: Place, victim: subprocess.Popen[bytes], fence_port: int, name: bytes
-) -> None:
+@pytest.mark.parametrize("name", ["a", "198.18.0.1"])
+def test_fence_responds_after_the_host_is_off(place: Place, victim: subprocess.Popen[bytes], name: str) -> None:
     process = Process.of(victim.pid)
     Record("a", process, {}).write(place.run)
-    assert ask(fence_port, b"pull-plug " + name + b"\n") == b"off " + name + b"\n"
+    assert fence.handle(place.run, f"pull-plug {name}\n") == f"off {name}\n"
     assert not process.alive()
-    assert ask(fence_port, b"pull-plug b\n") == b"off b\n", "a host that is already off counts as fenced"
+    assert fence.handle(place.run, "pull-plug b\n") == "off b\n", "a host that is already off counts as fenced"
 
 
-@pytest.mark.parametrize("request_", [b"\n", b"pull-plug c\n", b"pull-plug\n", b"x" * 100, b"push a\n"])
-def test_fence_rejects_malformed_requests(
-    place: Place, victim: subprocess.Popen[bytes], fence_port: int, request_: bytes
-) -> None:
+@pytest.mark.parametrize("line", ["\n", "pull-plug d\n", "pull-plug\n", "push a\n"])
+def test_fence_rejects_malformed_requests(place: Place, victim: subprocess.Popen[bytes], line: str) -> None:
     Record("a", Process.of(victim.pid), {}).write(place.run)
-    assert ask(fence_port, request_).startswith(b"usage")
+    assert fence.handle(place.run, line).startswith("usage")
     assert victim.poll() is None
 
 
@@ -134,35 +107,6 @@ def test_workload_prints_parsable_ticks(work: Path) -> None:
     assert second.uptime > first.uptime
     assert second.ops > 0
     assert second.mem_kb > 0
-
-
-@pytest.mark.slow
-def test_spinning_workload_reports_a_stall(work: Path) -> None:
-    """SIGSTOP simulates a suspend."""
-    with subprocess.Popen(
-        [work, "spin=1 pages=64 rate=1000"], stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True
-    ) as process:
-        assert process.stdout is not None
-        try:
-            reports: list[StallReport] = []
-            while not reports:
-                reports += stall_reports(process.stdout.readline())
-            process.send_signal(signal.SIGSTOP)
-            os.waitpid(process.pid, os.WUNTRACED)  # until it has stopped
-            time.sleep(STOPPED)
-            process.send_signal(signal.SIGCONT)
-            # The pipe may still hold older reports. There is one per second.
-            while max(report.longest_ms for report in reports) < 1000 * STOPPED and len(reports) < WAIT_LIMIT:
-                reports += stall_reports(process.stdout.readline())
-            before = len(reports)
-            while len(reports) == before:
-                reports += stall_reports(process.stdout.readline())
-        finally:
-            process.kill()
-    assert max(report.longest_ms for report in reports) >= 1000 * STOPPED
-    # Summed over all reports, because a stall may start in one period and be reported in the next.
-    assert sum(report.stall_ms for report in reports) < 1000 * sum(report.seconds for report in reports)
-    assert sum(report.ops for report in reports)
 
 
 def test_workload_detects_a_corrupted_page(work: Path) -> None:
@@ -220,6 +164,8 @@ def test_emulator_is_patched_only_if_it_has_the_known_code_once() -> None:
     call, clear, leave = map(bytes.fromhex, ("e876e11a00", "81a0641400007fffffff", "4883c408c3"))
     injection, ignne = before + store + after, call + clear + leave
     expected = before + emulator.NOP * len(store) + after + call + emulator.NOP * len(clear) + leave
-    assert emulator.patch(store + clear + injection + ignne) == store + clear + expected
+    rex, prefix, jump = map(bytes.fromhex, ("80786400 0f85fbe5ffff", "4183e501", "0f84a5dfffff 80786800"))
+    pause, no_pause = rex + prefix + jump, rex + emulator.NOP * len(prefix) + jump
+    assert emulator.patch(store + clear + injection + ignne + pause) == store + clear + expected + no_pause
     for unknown in (injection, ignne, injection[1:] + ignne, injection * 2 + ignne, injection + ignne * 2):
-        assert emulator.patch(unknown) is None
+        assert emulator.patch(unknown + pause) is None

@@ -19,6 +19,7 @@ from checkpointd.cluster.membership import Membership, directory_of
 from checkpointd.cluster.quorum import HostMembers, spare_quorum_problem
 from checkpointd.cluster.store import read_snapshot
 from deploy.demos.etcd import EtcdCluster, Member
+from tests.support.harness.prerequisites import skip_if
 from tests.support.harness.processes import TIMEOUT, until
 from tests.support.rigs import etcd as rig
 from tests.support.rigs import network
@@ -87,8 +88,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path) -> Iterator[Site]:
-    if reason := network.skip_reason():
-        pytest.skip(reason)
+    skip_if(network.skip_reason())
     with ExitStack() as stack:
         yield Site(tmp_path, stack)
     shutil.rmtree(tmp_path / "etcd")  # each member preallocates 128 MB
@@ -115,8 +115,7 @@ def test_spare_quorum_follows_the_faults_of_the_witness(site: Site) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("family", [socket.AF_INET, socket.AF_INET6])
 def test_peer_whose_own_connection_stalls_is_not_reachable(tmp_path: Path, family: socket.AddressFamily) -> None:
-    if reason := network.skip_reason():
-        pytest.skip(reason)
+    skip_if(network.skip_reason())
     with (
         network.Host() as host,
         host.entered(),

@@ -5,14 +5,11 @@
  *   tick 17 uptime 23.41 checked OK ops 5003 mem_kb 131072 churn 0 echo 0 disk 0
  *
  * The uptime excludes suspends. Linux derives their length from the wall clocks of both hosts (CLOCK_BOOTTIME), which
- * may be seconds apart. Everything else uses that clock, so a suspend counts as a stall, and missed writes are made up.
+ * may be seconds apart. Everything else uses that clock, so the writes that a suspend has prevented are made up.
  *
  * Parameters, from the kernel command line or from the only argument:
  *   pages=N       working set, split among one worker per vcpu (default 1024)
  *   rate=N        page writes per second, over all workers (default 1000); 0 only checks
- *   spin=1        workers use 100% of each vcpu, and detect every stall above 2 ms. They report once per second, even
- *                 if they have not completed the sweep that a tick requires:
- *                 stall_report seconds 1.002 ops 2000 stalls 3 stall_ms 12.5 longest_ms 8.1
  *   tick=N        minimum s between two ticks (default 1)
  *   pressure=MIB  memory that is continuously allocated, filled, checked and freed, if available
  *   echo=PORT     echoes UDP datagrams, prefixed with "tick N "
@@ -47,7 +44,6 @@ enum {
     CHURN_MARGIN_KB = 8 << 10, /* left free under pressure, to avoid the OOM killer */
 };
 #define SECOND 1000000000ull  /* ns */
-#define STALL 2000000ull      /* ns; shorter stalls are caused by the emulation */
 /* ns between two wakeups of a busy worker. Under emulation each wakeup flushes the host's TLB: with one per ms, dom0
  * ran at half speed. */
 #define STEP 20000000ull
@@ -61,14 +57,11 @@ struct worker {
     double rate; /* writes per second */
     uint64_t *memory, *counts;
     uint64_t random;
-    uint64_t last; /* time of the last clock read */
     _Atomic uint64_t changes, sweeps; /* since the start */
-    _Atomic uint64_t stalls, stalled, longest; /* since the last report: count; ns; ns */
 };
 
 static struct worker workers[MAX_WORKERS];
 static unsigned nr_workers;
-static bool spin;
 static atomic_bool corrupt;
 static _Atomic uint64_t ticks, churned, echoed, blocks_read;
 
@@ -149,66 +142,41 @@ static void change_page(struct worker *w, size_t p, uint64_t value) {
     page[1] = ++w->counts[p];
 }
 
-static void record_stall(struct worker *w, uint64_t length) {
-    atomic_fetch_add(&w->stalls, 1);
-    atomic_fetch_add(&w->stalled, length);
-    if (length > atomic_load(&w->longest))
-        atomic_store(&w->longest, length);
-}
-
-/* Read the clock, and return the time since the previous read. */
-static uint64_t elapsed(struct worker *w, uint64_t *t) {
-    uint64_t gap = (*t = now()) - w->last;
-    if (spin && gap > STALL)
-        record_stall(w, gap);
-    w->last = *t;
-    return gap;
-}
-
 static void *work(void *argument) {
     struct worker *w = argument;
     uint64_t step = w->rate * IDLE_STEP > SECOND ? STEP : IDLE_STEP;
     size_t swept = 0;
-    uint64_t t = now(), sweep_at = t, wake = t, busy = 0;
+    uint64_t t = now(), sweep_at = t, wake = t;
     double due = 0; /* writes that are due */
-    w->last = t;
     prctl(PR_SET_TIMERSLACK, 1);
     for (;;) {
-        uint64_t gap = elapsed(w, &t) + busy;
+        uint64_t gap = now() - t;
+        t += gap;
         due += w->rate * (double)gap / SECOND;
         if (due > w->rate / 2)
             due = w->rate / 2; /* catch up at most half a second */
-        busy = 0;
         for (; due >= 1; due--) {
             uint64_t value = next_random(&w->random);
             change_page(w, value % w->pages, value);
             atomic_fetch_add_explicit(&w->changes, 1, memory_order_relaxed);
-            /* With dirty logging each write may fault. Read the clock each time, so that their sum is not a stall. */
-            if (spin)
-                busy += elapsed(w, &t);
         }
         if (t >= sweep_at) {
-            /* Sleeping workers spread a sweep over half a second, even if woken late; at most a quarter per wakeup. */
-            size_t at_once = SWEEP_AT_ONCE + (spin ? 0 : 2 * w->pages * gap / SECOND);
+            /* Spread a sweep over half a second, even if woken late; at most a quarter per wakeup. */
+            size_t at_once = SWEEP_AT_ONCE + 2 * w->pages * gap / SECOND;
             if (at_once > w->pages / 4 + SWEEP_AT_ONCE)
                 at_once = w->pages / 4 + SWEEP_AT_ONCE;
-            for (size_t n = 0; n < at_once && swept < w->pages; n++) {
+            for (size_t n = 0; n < at_once && swept < w->pages; n++)
                 check_page(w, swept++, true);
-                if (spin)
-                    busy += elapsed(w, &t);
-            }
             if (swept == w->pages) {
                 swept = 0;
                 sweep_at = t + SECOND;
                 atomic_fetch_add(&w->sweeps, 1);
             }
         }
-        if (!spin) {
-            wake += step;
-            if (wake <= t)
-                wake = t + step; /* late: skip the missed wakeups */
-            sleep_until(wake);
-        }
+        wake += step;
+        if (wake <= t)
+            wake = t + step; /* late: skip the missed wakeups */
+        sleep_until(wake);
     }
     return NULL;
 }
@@ -369,25 +337,6 @@ static uint64_t changes_so_far(void) {
     return changes;
 }
 
-/* Report once per second, independently of the ticks. */
-static void *report_stalls(void *argument) {
-    struct worker *first = argument; /* one vcpu is enough, because all are suspended together */
-    for (uint64_t last = now(), done = 0;;) {
-        sleep_until(last + SECOND);
-        uint64_t t = now(), changes = changes_so_far();
-        flockfile(stdout);
-        printf("stall_report seconds %.3f ops %llu stalls %llu stall_ms %.1f longest_ms %.1f\n",
-               (double)(t - last) / SECOND,
-               (unsigned long long)(changes - done), (unsigned long long)atomic_exchange(&first->stalls, 0),
-               (double)atomic_exchange(&first->stalled, 0) / 1e6, (double)atomic_exchange(&first->longest, 0) / 1e6);
-        fflush(stdout);
-        funlockfile(stdout);
-        last = t;
-        done = changes;
-    }
-    return NULL;
-}
-
 static void tick(uint64_t seconds) {
     static uint64_t swept[MAX_WORKERS];
     sleep_until(now() + seconds * SECOND);
@@ -428,8 +377,6 @@ int main(int argc, char **argv) {
             pages = (size_t)number;
         else if (!strcmp(name, "rate"))
             rate = (double)number;
-        else if (!strcmp(name, "spin"))
-            spin = number;
         else if (!strcmp(name, "tick"))
             seconds = (size_t)number;
         else if (!strcmp(name, "pressure"))
@@ -449,8 +396,6 @@ int main(int argc, char **argv) {
     printf("work: %zu pages, %.0f changes a second, pressure %zu MiB; %zu pages above 4 GiB\n", pages, rate, pressure,
            high);
     fflush(stdout);
-    if (spin)
-        start(report_stalls, &workers[0]);
     if (pressure)
         start(churn, (void *)(pressure * 256 / CHURN_BLOCK));
     if (port)

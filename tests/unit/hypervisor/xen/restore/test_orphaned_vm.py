@@ -1,4 +1,4 @@
-"""What a secondary does with the secondary VM of a dead one. tests/system/xen/test_colo.py has the real devices."""
+"""What a secondary does with the secondary VM of a dead one. The tour's colo-vm-lost has the real devices."""
 
 from __future__ import annotations
 

@@ -1,0 +1,46 @@
+"""The last result of each step, and the table that is generated from them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from tests.support import ROOT
+from tests.support.tour.plan import Step
+
+FILE = ROOT / "docs/reports/tour.json"
+SECTION = "tour"  # of docs/reports/status.md
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Result:
+    passed: bool
+    commit: str
+    package: str  # identifies the product's sources
+    seconds: int  # of the wall clock
+    notes: list[str]
+
+
+def load(file: Path = FILE) -> dict[str, Result]:
+    return {name: Result(**fields) for name, fields in json.loads(file.read_text()).items()}
+
+
+def store(results: Mapping[str, Result], steps: Sequence[Step], file: Path = FILE) -> None:
+    """Replace the file atomically, with one line for each result of these steps."""
+    lines = [f'"{each.name}": {json.dumps(asdict(results[each.name]))}' for each in steps if each.name in results]
+    (new := file.with_suffix(".new")).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+    new.rename(file)
+
+
+def table(results: Mapping[str, Result], steps: Sequence[Step]) -> str:
+    rows = ["| step | claim | result | minutes | commit |", "|---|---|---|---:|---|"]
+    for each in steps:
+        if result := results.get(each.name):
+            words = ["passed", *result.notes] if result.passed else ["**failed**", each.defect]
+            cells = f"{'; '.join(filter(None, words))} | {result.seconds / 60:.0f} | {result.commit}"
+        else:
+            cells = "**not run** | |"
+        rows.append(f"| `{each.name}` | {each.claim} | {cells} |")
+    return "\n".join(rows) + "\n"

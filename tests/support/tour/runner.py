@@ -1,0 +1,153 @@
+"""The command line of `deploy/lab tour`. Each step runs in a process of its own, with its own hosts."""
+
+from __future__ import annotations
+
+import argparse
+import multiprocessing
+import os
+import shutil
+import signal
+import sys
+import time
+import traceback
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from multiprocessing.connection import wait
+from multiprocessing.process import BaseProcess
+
+from tests.support.docs import report
+from tests.support.lab import image, machine, requirements
+from tests.support.lab.paths import ROOT, LabError, Place
+from tests.support.tour import debian, execution, package, plan, results
+from tests.support.tour.plan import Step
+from tests.support.tour.site import SUITE, Build, log
+from tests.support.tour.snapshots import Snapshots
+
+LOGS = ROOT / ".state/tour"
+TAIL = 25  # lines of each log that are printed after a failure; CI keeps no files
+LINE = 300  # characters of each
+
+
+def parser() -> argparse.ArgumentParser:
+    top = argparse.ArgumentParser(
+        prog="deploy/lab tour", description="Follow the guides on Xen hosts (docs/design/lab.md#the-tour)."
+    )
+    text = "names or shell patterns (default: each step without a result for the present sources)"
+    top.add_argument("steps", nargs="*", metavar="STEP", help=text)
+    top.add_argument("--jobs", type=int, default=2, help="steps at a time, of 5 GiB each (default: %(default)s)")
+    top.add_argument("--fresh", action="store_true", help="first delete the snapshots")
+    only = top.add_mutually_exclusive_group()
+    only.add_argument("--list", action="store_true", help="print the steps and their results, and update the report")
+    only.add_argument("--build", action="store_true", help="only build the images and the package")
+    only.add_argument(
+        "--inspect", metavar="SNAPSHOT", help="run the hosts of STEP or STEP.failed, for `deploy/lab ssh`"
+    )
+    return top
+
+
+def place_of(step: str) -> Place:
+    return Place.open(run=f"tour/{step}")
+
+
+def record(place: Place, new: dict[str, results.Result]) -> str:
+    """Store these results, and return the updated table."""
+    with place.locked("results"):
+        known, steps = results.load() | new, plan.all_steps()
+        results.store(known, steps)
+        report.write_section(results.SECTION, table := results.table(known, steps))
+    return table
+
+
+def run_step(name: str, build: Build, commit: str) -> None:
+    """The body of a step's process. An interrupted step has no result."""
+    os.setsid()  # Ctrl-C would fail its commands
+    steps, logs, began = plan.all_steps(), LOGS / name, time.monotonic()
+    (step,) = plan.select(steps, [name])
+    shutil.rmtree(logs, ignore_errors=True)
+    logs.mkdir(parents=True)
+    with (logs / "transcript.log").open("w") as file:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(file.fileno(), stream.fileno())
+    place = place_of(name)
+    with place.locked(f"step-{name}"):
+        try:
+            notes = execution.execute(step, place, build, logs, keep=any(each.after == step for each in steps))
+            passed = True
+        except Exception:  # noqa: BLE001 (any failure is the result of the step)
+            traceback.print_exc()
+            notes, passed = [], False
+    seconds = round(time.monotonic() - began)
+    result = results.Result(passed=passed, commit=commit, package=build.package.name, seconds=seconds, notes=notes)
+    record(place, {name: result})
+    sys.exit(not passed)
+
+
+def run_steps(chosen: Sequence[Step], build: Build, snapshots: Snapshots, jobs: int) -> Counter[str]:
+    """Return the number of steps with each outcome."""
+    waiting, commit = plan.with_prerequisites(chosen, snapshots), package.commit()
+    running: dict[Step, BaseProcess] = {}
+    outcomes: Counter[str] = Counter()
+    try:
+        while True:
+            while len(running) < jobs and (step := plan.next_step(waiting, running, snapshots)):
+                log(f"{step.name}: started; logs in {os.path.relpath(LOGS / step.name)}")
+                waiting.remove(step)
+                process = multiprocessing.get_context("spawn").Process(target=run_step, args=(step.name, build, commit))
+                process.start()
+                running[step] = process
+            if not running:
+                break
+            ended = wait([each.sentinel for each in running.values()])
+            for step in [step for step, each in running.items() if each.sentinel in ended]:
+                running[step].join()
+                outcomes[print_outcome(step, passed=running.pop(step).exitcode == 0)] += 1
+    finally:
+        for step, each in running.items():
+            each.kill()
+            each.join()
+            machine.down(place_of(step.name))
+    for step in waiting:
+        log(f"{step.name}: not run, because an earlier step has left no snapshot")
+        outcomes["not run"] += 1
+    return outcomes
+
+
+def print_outcome(step: Step, *, passed: bool) -> str:
+    outcome = "passed" if passed else "failed with a known defect" if step.defect else "failed"
+    if outcome == "failed":
+        for file in [*(LOGS / step.name).glob("*-journal.log"), *(LOGS / step.name).glob("transcript.log")]:
+            lines = file.read_text(errors="replace").splitlines()[-TAIL:]
+            sys.stdout.writelines(f"    {file.stem}: {line[:LINE]}\n" for line in lines)
+    log(f"{step.name}: {outcome}")
+    return outcome
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    arguments, place, steps, began = parser().parse_args(argv), Place.open(), plan.all_steps(), time.monotonic()
+    chosen = plan.select(steps, arguments.steps)
+    if arguments.list:
+        sys.stdout.write(record(place, {}))
+        return 0
+    if reason := requirements.unsupported_reason():
+        raise LabError(reason)
+    requirements.install()
+    images = image.ensure(place, SUITE, log), debian.ensure(place, log)
+    build = Build(images[0].resolve(), images[1].resolve(), package.ensure(place, log))
+    snapshots = Snapshots(place, build)
+    if arguments.fresh:
+        snapshots.delete_all()
+    if arguments.build:
+        return 0
+    if arguments.inspect:
+        if arguments.inspect not in snapshots:
+            raise LabError(f"there is no snapshot {arguments.inspect}. Run that step first.")
+        with execution.restored(place, build, arguments.inspect, place.run), suppress(KeyboardInterrupt):
+            log("Use `deploy/lab ssh a`. Ctrl-C deletes these hosts.")
+            signal.pause()
+        return 0
+    done = {name for name, result in results.load().items() if result.package == build.package.name}
+    outcomes = run_steps(chosen or [each for each in steps if each.name not in done], build, snapshots, arguments.jobs)
+    summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items()) or "no step left to run"
+    sys.stdout.write(f"===== {summary} in {time.monotonic() - began:.0f}s =====\n")
+    return int(bool(outcomes["failed"] or outcomes["not run"]))

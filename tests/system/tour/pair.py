@@ -1,0 +1,221 @@
+"""The leg of a pair: docs/guide/pair.md, with the PVH guest."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+from tests.support.lab.guests import MAC
+from tests.support.tour import debian
+from tests.support.tour.plan import step
+from tests.support.tour.site import Host, Site, in_parallel, until
+from tests.system.tour.installation import FILE, PVH, UUID, VOLUME, boot
+from tests.system.tour.procedures import fail_over
+
+PRIMARY = f"checkpointd-primary@{UUID}"
+SECONDARY = "checkpointd-secondary"
+CONFIGURATION = """
+[secondary]
+hypervisor = "xen"
+listen = "{host.address}"
+fence-command = "lab-fence"
+
+[primary]
+hypervisor = "xen"
+secondary = "{peer.address}"
+"""
+BREAK_FENCE = "ip route add unreachable 10.0.2.100"
+
+
+def trust(host: Host, peer: Host) -> None:
+    key = peer.checkpointd("keys show --quiet").split()[-1]
+    host.checkpointd(f"keys trust {peer.address} -- '{key}'")
+
+
+def check_output_blocked(site: Site) -> None:
+    """No frame of the guest may leave for 2 s of its host's clock, although the client and dom0 send it requests."""
+    site.a.run("sleep 0.2")
+    frames = site.wire.seen(lambda frame: frame.source == MAC)
+    site.a.run("ping -q -i 0.2 -w 2 10.77.0.2", " 0 received", code=1)
+    assert site.wire.seen(lambda frame: frame.source == MAC) == frames
+
+
+@step(after=boot)
+def pair_prepare(site: Site) -> None:
+    """Two hosts exchange keys, and `check` accepts the guest once its volume is assigned."""
+    a, b = site.a, site.b
+    site.c.machine.pull_plug()
+    in_parallel(lambda host: trust(host, b if host is a else a), a, b)
+    for host, peer in ((a, b), (b, a)):
+        host.write("/etc/checkpointd.toml", CONFIGURATION.format(host=host, peer=peer))
+    b.write(FILE, PVH)
+    b.run(f"systemctl enable --now {SECONDARY}; lvcreate --name web --size {debian.SIZE}b vg")
+    a.checkpointd("check web", r"disk\s+assign", code=None)
+    b.checkpointd(f"disk assign {UUID} {VOLUME}")
+    a.checkpointd("check web")
+
+
+@step(after=pair_prepare)
+def pair_protect(site: Site) -> None:
+    """The primary's unit protects the guest."""
+    site.a.run(f"systemctl enable --now {PRIMARY}; sync")
+    site.protected_on(site.a)
+
+
+@step(after=pair_protect)
+def pair_failover(site: Site) -> None:
+    """When the link fails, the secondary fences the owner, and resumes the guest."""
+    site.a.machine.monitor("set_link link-b off")
+    site.served_by(site.b)
+    assert not site.a.is_on
+
+
+@step(after=pair_failover)
+def pair_failback(site: Site) -> None:
+    """The start gate refuses the old owner. The guest is protected in reverse, and `switchover` returns it."""
+    a, b = site.a, site.b
+    a.power_on()
+    a.run(f"xl create {FILE}", "checkpointd", code=None)
+    a.run(f"systemctl disable --now {PRIMARY}; systemctl reset-failed; systemctl enable --now {SECONDARY}")
+    b.run(f"systemctl enable --now {PRIMARY}")
+    site.protected_on(b)
+    b.checkpointd("switchover web", "now runs on")
+    site.served_by(a)
+
+
+@step(after=pair_protect)
+def pair_fence_fails(site: Site) -> None:
+    """Without a working fence, the guest resumes only after `failover --force`."""
+    site.b.run(BREAK_FENCE)
+    with site.b.logs("not fenced"):
+        site.cut_power(site.a)
+    assert site.b.status()["state"] == "blocked"
+    site.b.run("xl list web", code=None)
+    site.b.checkpointd("failover web --force", "memory and disks")
+    site.served_by(site.b)
+
+
+@step(after=pair_protect)
+def pair_standalone(site: Site) -> None:
+    """Without the secondary, output is blocked until `standalone --force`, and flows after the primary has stopped."""
+    with site.a.logs("-> disconnected"):
+        site.cut_power(site.b)
+    check_output_blocked(site)
+    site.a.checkpointd(f"standalone web --force; systemctl stop {PRIMARY}")
+
+
+@step(after=pair_protect)
+def pair_fence_secondary(site: Site) -> None:
+    """With `on-peer-loss = "fence"`, the primary fences a hung secondary, and releases the output."""
+    options = 'on-peer-loss = "fence"\nfence-command = "lab-fence"\nfence-delay = "3s"\n'
+    site.a.write("/etc/checkpointd.toml", CONFIGURATION.format(host=site.a, peer=site.b) + options)
+    site.a.run(f"systemctl reload {PRIMARY}")
+    site.b.run(f"systemctl kill --signal STOP {SECONDARY}")
+    until(lambda: not site.b.is_on, "the fence")
+
+
+@step(after=pair_protect)
+def pair_daemons_killed(site: Site) -> None:
+    """systemd replaces each killed daemon, and the guest can then fail over."""
+    for host, command in ((site.a, f"--kill-whom main {PRIMARY}"), (site.b, f"--kill-whom all {SECONDARY}")):
+        with site.a.logs("-> protected"):
+            host.run(f"systemctl kill --signal KILL {command}")
+        site.protected_on(site.a)
+    fail_over(site, site.a, site.b)
+
+
+@step(after=pair_protect)
+def pair_helpers_killed(site: Site) -> None:
+    """The NBD server and the supervisor are killed and stopped. Protection returns without an operator."""
+    for signal, process in itertools.product(("KILL", "STOP"), ("server", "supervisor")):
+        pid = json.loads(site.a.run(f"cat /run/checkpointd/write-log/{UUID}/{process}.json"))["pid"]
+        site.a.run(f"kill -{signal} {pid}")
+        site.protected_on(site.a)
+    fail_over(site, site.a, site.b)
+
+
+@step(after=pair_protect)
+def pair_recover(site: Site) -> None:
+    """With a new key, the README's command protects the guest. `recover` repairs it after all processes are killed."""
+    a, b = site.a, site.b
+    a.run(f"systemctl stop {PRIMARY}")
+    a.checkpointd("keys renew --force")
+    b.checkpointd(f"keys remove {a.address}")
+    trust(b, a)
+    b.checkpointd("keys list", a.address)
+    with a.logs("-> protected"):
+        a.run("systemd-run -u manual -p KillMode=process checkpointd primary --domid $(xl domid web) --interval 100ms")
+    site.served_by(a)
+    site.cut_power(b)
+    a.run("systemctl kill --signal KILL --kill-whom all manual")
+    a.checkpointd("recover web", "standalone web --force")
+    check_output_blocked(site)
+    a.checkpointd("standalone web --force")
+
+
+@step(after=pair_protect)
+def pair_reboot_guest(site: Site) -> None:
+    """The primary follows a reboot. After a shutdown, `failover --force` moves the stopped guest."""
+    a, b = site.a, site.b
+    a.run("xl reboot web")
+    site.protected_on(a, booted=True)
+    with a.logs(f"{PRIMARY}.service: Deactivated successfully"):
+        a.run("xl shutdown --wait web")
+    b.checkpointd("failover web --force", r"every\s+write\s+up\s+to\s+that\s+shutdown")
+    b.run(f"xl create {FILE}")
+    site.served_by(b, booted=True)
+
+
+@step(after=pair_protect)
+def pair_toolstack(site: Site) -> None:
+    """A second domain of the guest is refused. `xl save` ends the protection without a failover."""
+    a = site.a
+    with a.stays_protected():
+        a.run(f"""xl create {FILE} 'name="clone"'""", code=None)
+        site.served_by(a)
+    with a.logs("The guest has ended: moved"):
+        a.run("xl save web web.save")
+    a.run("xl restore web.save")
+    assert "web" not in site.b.run("xl list")
+
+
+@step(after=pair_protect)
+def pair_hotplug(site: Site) -> None:
+    """`xl block-attach` ends the protection, and the next primary includes the disk. `xl pause` is not undone."""
+    a, b, volume = site.a, site.b, "/srv/xen/web/second.img"
+    in_parallel(lambda host: host.run(f"truncate --size 2M {volume}"), a, b)
+    b.checkpointd(f"disk assign web {volume}")
+    with a.logs(f"{PRIMARY}.service: Failed with result"):
+        a.run(f"xl block-attach web format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={volume}")
+    a.run(f"systemctl start {PRIMARY}")
+    assert site.protected_on(a)["primary"]["disks"]["bytes"] == debian.SIZE + (2 << 20)
+    a.run("xl pause web; sleep 6; xl list web; xl unpause web", " --p")
+
+
+@step(after=pair_prepare)
+def save(site: Site) -> None:
+    """Xen's verifier accepts what `save` writes, and xl restores it after a conversion to version 2."""
+    a = site.a
+    a.checkpointd("save web web.save --destroy")
+    a.run("cd /usr/lib/xen-4.*; PYTHONPATH=lib/python bin/verify-stream-v2 -f xl -i ~/web.save")
+    a.checkpointd("stream verify web.save")
+    a.checkpointd("stream show web.save | tail", "HVM_CONTEXT")
+    a.checkpointd("stream copy web.save web.v2 --to-version 2")
+    a.run("xl restore web.v2")
+
+
+@step(after=pair_prepare)
+def libvirt(site: Site) -> None:
+    """The installation guide converts a libvirt guest, and `check` accepts the result."""
+    a = site.a
+    a.run("xl shutdown --wait web")
+    a.write("plain.cfg", PVH.replace("script=block-checkpointd,", ""))
+    a.run("libvirtd --daemon; virsh domxml-from-native xen-xl plain.cfg >plain.xml; virsh define plain.xml")
+    a.run("virsh start web")
+    site.served_by(a, booted=True)
+    a.run(f"virsh dumpxml --inactive web >web.xml; virsh domxml-to-native xen-xl web.xml >{FILE}; cat {FILE}", UUID)
+    a.run("virsh shutdown web; until virsh domstate web | grep 'shut off'; do sleep 1; done; virsh undefine web")
+    a.checkpointd("disk accept web --yes")  # only because the step `boot` has used the hotplug script
+    a.run(f"sed -i s/target=/script=block-checkpointd,target=/ {FILE}; xl create {FILE}")
+    site.served_by(a, booted=True)
+    a.checkpointd("check web")

@@ -1,0 +1,133 @@
+"""Procedures that several legs repeat with their own guest."""
+
+from __future__ import annotations
+
+import operator
+import re
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+
+from checkpointd.util.errors import DrillAbortedError
+from tests.support.lab.guests import ADDRESS
+from tests.support.lab.switch import REMOTE_NET
+from tests.support.tour.site import LIMIT, Host, Site, until
+from tests.system.tour.installation import FILE
+
+# Rewrites 64 MiB with new random data, so that neither compression nor deltas reduce it, and verifies the last pass.
+BUSY = """
+perl -e '
+    open my $random, "<", "/dev/urandom";
+    my ($old, @memory) = ("") x 65;
+    until (-e "/run/stop") {
+        read $random, my $new, 1 << 20;
+        for (@memory) { $_ eq $old or die "corrupt"; substr $_, 0, 1 << 20, $new }
+        $old = $new;
+    }
+    print "intact"' </dev/null >/run/busy 2>&1 &
+"""
+SOAK = 200  # commits, each with a checkpoint. It is for Xen's libraries; tests/campaign/test_soak.py is far longer
+# Prints the KiB of heap, the descriptors and the threads of each process that takes part in a checkpoint.
+USAGE = """
+for pid in $(pgrep 'checkpointd|python|xenstored|qemu'); do
+    cd /proc/$pid
+    echo $HOSTNAME:$pid:$(<comm) $(awk '/^VmData/ {print $2}' status) $(ls fd | wc -l) $(ls task | wc -l)
+done
+"""
+GROWTH_MAX = (2048, 4, 4)  # a periodic check may be in progress
+
+
+def metric(host: Host, series: str) -> float:
+    """Return the sum of the agent's samples that match `series`, a pattern without the prefix. There must be one."""
+    request = r"exec 3<>/dev/tcp/127.0.0.1/10948; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3"
+    lines = host.run(f"{request}; grep {shlex.quote(f'^checkpointd_{series}')} <&3").splitlines()
+    return sum(float(line.split()[-1]) for line in lines)
+
+
+def estimate(site: Site, kind: str, options: str = "") -> None:
+    output = site.a.checkpointd(f"check web --estimate {options}", kind)
+    assert re.search("xvda .* is replicated", output)
+    assert re.search(r"latency.*\d+ ?ms", output)
+    site.served_by(site.a)
+
+
+def reconfigure(site: Site, config: str, options: str = "") -> None:
+    """Restart the guest on host a with another configuration."""
+    site.a.write(FILE, config)
+    site.a.checkpointd(f"configure web {FILE} --restart {options}", "is protected by b")
+    site.protected_on(site.a, booted=True)
+
+
+def fail_over(site: Site, owner: Host, standby: Host) -> None:
+    """The guest must also still write to its disk and read from it, without an error."""
+    site.cut_power(owner)
+    site.served_by(standby)
+    checksums = "grep ' bin/' /var/lib/dpkg/info/coreutils.md5sums"
+    site.guest(f"echo 3 >/proc/sys/vm/drop_caches; cd /; {checksums} | md5sum --quiet --check")
+
+
+def drill(site: Site) -> None:
+    """The copy must have every commit. If its deletion reached the guest or its client, the client would report it."""
+    confirmed = site.client.confirmed
+    probe = f"/usr/lib/postgresql/15/bin/psql -h {ADDRESS} -U postgres -c 'DELETE FROM commits' -c CHECKPOINT"
+    output = site.b.checkpointd(f"drill web --probe {shlex.quote(probe)} --probe-source {REMOTE_NET}.2", r"DELETE \d+")
+    assert int(re.findall(r"DELETE (\d+)", output)[0]) >= confirmed
+    assert "drill" not in site.b.run("xl list; dmsetup ls")
+    site.served_by(site.a)
+
+
+def fail_over_during_drill(site: Site) -> None:
+    with ThreadPoolExecutor() as pool:
+        with site.b.logs("probe: running"):
+            command = "drill web --probe 'logger -t probe running; sleep 600'"
+            aborted = pool.submit(site.b.checkpointd, command, code=DrillAbortedError.exit_code)
+        fail_over(site, site.a, site.b)
+        aborted.result()
+    assert "drill" not in site.b.run("xl list")
+
+
+def fail_over_while_throttled(site: Site) -> None:
+    """The guest must stay protected, and afterwards find its memory intact."""
+
+    def throttle() -> float:
+        return float(((site.a.status()["primary"] or {}).get("throttle") or {"share": 0})["share"])
+
+    with site.a.stays_protected():
+        site.guest(BUSY)
+        until(throttle, "the throttle")
+        site.served_by(site.a)
+    site.cut_power(site.a)
+    site.served_by(site.b)
+    site.guest("touch /run/stop; until [ -s /run/busy ]; do sleep 0.2; done; cat /run/busy", "^intact")
+
+
+def switch_over_with_retained_memory(site: Site) -> None:
+    with site.a.logs(r"The replica starts with 2\d\d MiB of retained memory", limit=60):
+        site.b.checkpointd("switchover web", "(?s)now runs on b.*is protected by a")
+    site.served_by(site.b)
+
+
+def grow_disk(site: Site, device: str) -> None:
+    for host in (site.b, site.a):
+        host.run("lvextend --size 512M vg/web")
+    site.a.checkpointd("disk resize web")
+    site.guest(f"until [ $(blockdev --getsize64 /dev/{device}) = {512 << 20} ]; do sleep 1; done")
+    assert site.protected_on(site.a)["primary"]["disks"]["bytes"] == 512 << 20
+
+
+def soak(site: Site) -> None:
+    """Compare the usage of each process on both hosts after a warm-up, and after SOAK further checkpoints."""
+
+    def usage() -> dict[str, list[int]]:
+        rows = [line.split() for host in (site.a, site.b) for line in host.run(USAGE).splitlines()]
+        return {name: [*map(int, values)] for name, *values in rows}
+
+    site.client.pause = 0
+    with site.a.stays_protected():
+        assert site.client.wait(SOAK // 2, LIMIT)
+        before = usage()
+        assert site.client.wait(SOAK, LIMIT)
+        after = usage()
+    for name in before.keys() & after.keys():
+        growth = [new - old for old, new in zip(before[name], after[name], strict=True)]
+        assert all(map(operator.le, growth, GROWTH_MAX)), f"{name} has grown by {growth}"
+    site.notes.append(f"{SOAK} checkpoints")

@@ -1,0 +1,397 @@
+"""The leg of a PVH guest in a cluster."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.lab.guests import ADDRESS
+from tests.support.tour import debian
+from tests.support.tour.plan import step
+from tests.support.tour.site import Site, in_parallel, until
+from tests.system.tour import procedures
+from tests.system.tour.installation import (
+    FILE,
+    MEMBERS,
+    PVH,
+    UUID,
+    VOLUME,
+    boot_new_host,
+    cluster,
+    install_package,
+    join,
+)
+from tests.system.tour.procedures import fail_over, metric, reconfigure
+
+THIN, LARGE = "/dev/vg/web-data", "/srv/xen/web/large.img"
+LAST_MIB = (2 << 20) - 1  # of LARGE, which has 2 TiB
+# A kernel that waits for its root device for ever.
+IDLE_GUEST = 'name="idle"; type="pvh"; tsc_mode="native"; kernel="/srv/xen/web/vmlinuz"'
+IDLE_GUEST += '; extra="rootdelay=9999 quiet cryptomgr.notests"'
+
+
+def with_disks(**volumes: str) -> str:
+    disks = "".join(
+        f', "format=raw,vdev={name},access=rw,script=block-checkpointd,target={path}"' for name, path in volumes.items()
+    )
+    return PVH.replace(f'{VOLUME}"', f'{VOLUME}"{disks}')
+
+
+# -- docs/guide/cluster.md -------------------------------------------------------------------------------------------
+
+
+@step(after=cluster)
+def estimate(site: Site) -> None:
+    """`check --estimate` samples the unprotected guest."""
+    procedures.estimate(site, "PVH")
+
+
+@step(after=cluster)
+def protect(site: Site) -> None:
+    """`protect` creates the standby's volume, and copies the running guest."""
+    site.a.checkpointd("protect web", "web is protected by b")
+
+
+@step(after=protect)
+def failover(site: Site) -> None:
+    """The guest survives a power failure of its host, and of the etcd member there."""
+    fail_over(site, site.a, site.b)
+    site.b.checkpointd("status", r"(?s)DEGRADED.*2 of 3 members.*web +unprotected +b", code=1)
+    history = site.b.checkpointd("history web", "Failover from a to b")
+    site.notes += re.findall(r"again after [\d.]+ s", history)
+
+
+@step(after=failover)
+def self_healing(site: Site) -> None:
+    """The lost host returns, becomes the standby, and takes over in a second failover."""
+    site.a.power_on()
+    site.protected_on(site.b)
+    fail_over(site, site.b, site.a)
+
+
+@step(after=failover)
+def replace_host(site: Site) -> None:
+    """A new host replaces the lost one and its etcd member."""
+    new, b = site.a, site.b
+    new.machine.delete_disks()
+    new.package = None
+    boot_new_host(site, new)
+    install_package(site, new)
+    b.checkpointd("cluster remove a --yes")
+    b.run("mkdir bundles; mv ca bundles")
+    b.checkpointd(f"cluster certificates {MEMBERS.replace('a=', 'delta=')} --out bundles")
+    b.run(f"scp -r bundles/delta {new.address}:")
+    new.run("sh delta/setup-etcd --in-place-of a")
+    join(new, "delta", "--name delta")
+    assert site.protected_on(b)["standby"] == "delta"
+
+
+@step(after=protect)
+def switchover(site: Site) -> None:
+    """A switchover retains the memory, on a host without room for two copies. That replica then takes over."""
+    free = int(site.a.run("xl info free_memory"))
+    site.a.run(f"""xl create -pe /dev/null '{IDLE_GUEST}; memory={free - 64}'""")
+    procedures.switch_over_with_retained_memory(site)
+    fail_over(site, site.b, site.a)
+
+
+@step(after=protect)
+def reboot_host(site: Site) -> None:
+    """A reboot of the owner moves the guest, and `undrain --return-guests` moves it back."""
+    site.a.run("systemctl --no-block reboot")
+    site.served_by(site.b)
+    until(lambda: not site.a.is_on, "the shutdown")  # QEMU exits at a reboot
+    site.a.power_on()
+    site.a.run("journalctl --boot -1 --unit checkpointd --lines 40", "(?s)web -> b.*a is empty")
+    site.a.checkpointd("undrain a --return-guests --wait", "web now runs on a")
+    site.served_by(site.a)
+
+
+@step(after=protect)
+def third_host(site: Site) -> None:
+    """A third Xen host joins."""
+    install_package(site, site.c)
+    join(site.c, "c")
+
+
+@step(after=third_host)
+def drain(site: Site) -> None:
+    """`drain` copies the disk to a learner while the guest is protected. The empty host leaves the cluster."""
+    with site.b.logs("(?i)learner", limit=60):
+        site.c.checkpointd("drain a", "(?s)web -> b.*web is protected by c.*a is empty")
+    site.served_by(site.b)
+    site.a.checkpointd("cluster leave --yes")
+    fail_over(site, site.b, site.c)
+
+
+@step(after=third_host)
+def standby_lost(site: Site) -> None:
+    """The third host replaces a lost standby."""
+    with site.a.logs("-> protected"):
+        site.cut_power(site.b)
+        site.served_by(site.a)
+    assert site.a.status()["standby"] == "c"
+
+
+@step(after=protect)
+def both_hosts_lost(site: Site) -> None:
+    """Both hosts lose power. The owner returns, and boots the guest."""
+    site.cut_power(site.a, site.b)
+    site.a.power_on()
+    site.served_by(site.a, booted=True)
+
+
+@step(after=protect)
+def purge(site: Site) -> None:
+    """`unprotect --purge` deletes the replica. `protect` overwrites other data only with `--overwrite`."""
+    a, b = site.a, site.b
+    a.checkpointd("unprotect web --purge")
+    assert "web" not in b.run("lvs; xl list")
+    b.run(f"lvcreate --yes --name web --size {debian.SIZE}b vg; echo precious | dd of={VOLUME} conv=fsync")
+    a.checkpointd("protect web", "--overwrite", code=None)
+    b.run(f"head -c 8 {VOLUME}", "precious")
+    a.checkpointd("protect web --standby b --overwrite", "is protected by b")
+
+
+@step(after=protect)
+def restore_etcd(site: Site) -> None:
+    """A restore of etcd freezes the cluster until `cluster rebuild`."""
+    a, b, c = site.hosts
+    c.run(f". /etc/etcd/checkpointd/etcdctl.env; etcdctl snapshot save db; scp db {a.address}:; scp db {b.address}:")
+    in_parallel(lambda host: host.run("systemctl stop etcd"), a, b, c)
+    site.served_by(a)
+    with b.logs("ERROR +checkpointd.cluster.agent.events.*cluster rebuild"):
+        in_parallel(lambda host: host.run(f"sh {host.name}/setup-etcd --restore db"), a, b, c)
+    b.checkpointd("cluster rebuild", "(?s)web: owner a, standby b.*stay frozen: 0")
+    site.protected_on(a)
+
+
+# -- docs/guide/operations.md, drill.md and guest.md -----------------------------------------------------------------
+
+
+@step(after=protect)
+def monitoring(site: Site) -> None:
+    """The commands that only read, the metrics, `reload` and a backup work, and the guest stays protected."""
+    a, b = site.a, site.b
+    with a.stays_protected():
+        b.checkpointd("status", r"(?s)HEALTHY.*web +protected +a +b")
+        a.checkpointd("check web --estimate", "latency")
+        b.checkpointd("runbook split-brain", "discard")
+        b.checkpointd("disk list", VOLUME)
+        a.checkpointd("diagnose --output report.tar.gz")
+        a.run("tar xzOf report.tar.gz | grep -m 1 xen_version")
+        for phase in ("pause", "send", "ack", "commit"):
+            assert metric(a, f"epoch_{phase}_seconds_sum") > 0
+        assert metric(b, "audit_pages_total") > 0
+        a.write("/etc/checkpointd.toml", '[primary]\ninterval = "300ms"\n')
+        a.checkpointd("reload")
+        assert metric(a, "interval_seconds") == 0.3
+        b.checkpointd("disk quiesce web -- lvcreate --snapshot --size 100M --name web-backup vg/web")
+        b.run(f"e2fsck -p '/dev/vg/web-backup?offset={debian.PARTITION}' || [ $? = 1 ]", "clean")
+
+
+@step(after=protect)
+def drill(site: Site) -> None:
+    """A drill runs an isolated copy with every commit. A failover aborts the next drill."""
+    with site.a.stays_protected():
+        procedures.drill(site)
+    procedures.fail_over_during_drill(site)
+
+
+@step(after=protect)
+def cables(site: Site) -> None:
+    """One of two replication links fails without a resync. The loss of the uplink then moves the guest."""
+    with site.a.stays_protected():
+        site.a.machine.monitor("set_link link-b off")
+        site.served_by(site.a)
+        assert [link["active"] for link in site.protected_on(site.a)["primary"]["links"]] == [False, True]
+    site.a.machine.monitor("set_link wire off")
+    site.served_by(site.b)
+
+
+@step(after=protect)
+def failed_volume(site: Site) -> None:
+    """The guest moves off a volume that fails, and gets no I/O error."""
+    site.a.run("dmsetup wipe_table --force vg-web")
+    site.served_by(site.b)
+    assert not re.search("I/O error|EXT4-fs error", site.guest("dmesg --level err,crit"))
+
+
+@step(after=protect)
+def guest_crash(site: Site) -> None:
+    """A guest that hangs with Xen's watchdog is booted and protected again."""
+    site.guest("modprobe xen_wdt timeout=3; echo >/dev/watchdog")
+    assert site.protected_on(site.a, booted=True)["recent_crashes"] == 1
+
+
+@step(after=protect)
+def frozen_file_system(site: Site) -> None:
+    """With the guest settings, `fsfreeze` keeps the guest protected, and its journal omits the checkpoints."""
+    site.a.run(f"scp -r /usr/share/doc/checkpointd/examples/guest/etc root@{ADDRESS}:/")
+    site.guest("systemd-tmpfiles --create checkpointd-guest.conf; systemctl daemon-reload")
+    site.guest("systemctl restart systemd-sysctl systemd-journald")
+    with site.a.stays_protected():
+        site.guest("journalctl -n 1 --cursor-file /run/cursor; fsfreeze -f /; (echo >/x) & sleep 3; fsfreeze -u /")
+        site.served_by(site.a)
+    assert "OOM killer" not in site.guest("journalctl -t kernel --cursor-file /run/cursor", "Freezing .* failed after")
+
+
+@step(after=protect)
+def throttle(site: Site) -> None:
+    """A busy guest is throttled, stays protected, and fails over."""
+    procedures.fail_over_while_throttled(site)
+
+
+@step(after=protect)
+def soak(site: Site) -> None:
+    """The daemons and xenstored do not grow in a short soak."""
+    procedures.soak(site)
+
+
+@step(after=protect)
+def large_fsync(site: Site) -> None:
+    """An `fsync` that exceeds the write log keeps the guest protected, and survives a failover."""
+    site.guest(f"cd /proc/sys/vm; echo {200 << 20} | tee dirty_bytes dirty_background_bytes")
+    with site.a.stays_protected():
+        checksum = site.guest("head -c 80M /dev/urandom >/large; sync /large; cksum /large")
+    fail_over(site, site.a, site.b)
+    assert site.guest("cksum /large") == checksum
+
+
+# -- docs/guide/changes.md and docs/reference/storage.md -------------------------------------------------------------
+
+
+@step(after=protect)
+def resize(site: Site) -> None:
+    """The disk grows, and the memory shrinks by ballooning. Both sizes survive a failover."""
+    procedures.grow_disk(site, "xvda")
+    site.a.run("xl mem-set web 224; until xl list web | grep ' 224 '; do sleep 1; done")
+    site.protected_on(site.a)
+    fail_over(site, site.a, site.b)
+    site.b.run("xl list web", " 224 ")
+    site.guest("blockdev --getsize64 /dev/xvda", str(512 << 20))
+
+
+@step(after=protect)
+def stopped_guest(site: Site) -> None:
+    """`cluster shutdown` leaves two equal copies. The stopped guest moves, and `cluster start` boots it there."""
+    a, b = site.a, site.b
+    a.checkpointd("cluster shutdown", "b has all its disk writes")
+    assert a.run(f"cksum <{VOLUME}") == b.run(f"cksum <{VOLUME}")
+    a.run(f"xl create {FILE}", "checkpointd start", code=None)
+    a.checkpointd("switchover web")
+    a.checkpointd("cluster start", "(?s)web runs on b.*is protected by a")
+    site.served_by(b, booted=True)
+
+
+@step(after=protect)
+def modified_volume(site: Site) -> None:
+    """A volume that dom0 has modified boots only after `disk accept`, and replaces the replica only after `discard`."""
+    a, b = site.a, site.b
+    b.checkpointd("stop web", "is stopped on a")
+    a.run(f"tune2fs -L repaired '{VOLUME}?offset={debian.PARTITION}'")
+    a.checkpointd("start web", "disk accept", code=None)
+    a.checkpointd("disk accept web --yes")
+    with a.logs("(?i)split.brain"):
+        a.checkpointd("start web --timeout 5s", code=None)
+    b.checkpointd("discard web --yes")
+    site.protected_on(a, booted=True)
+    a.checkpointd("start web", "runs on a")
+
+
+@step(after=protect)
+def add_disks(site: Site) -> None:
+    """`configure` adds a thin volume, and a sparse file of 2 TiB. Both stay thin on the standby."""
+    a, b = site.a, site.b
+    in_parallel(lambda host: host.run("lvcreate --thinpool pool --size 64M --monitor n vg"), a, b)
+    a.run(f"lvcreate --thin --name web-data --virtualsize 128M --monitor n vg/pool; truncate --size 2T {LARGE}")
+    a.run(f"echo first | dd of={THIN} conv=fsync; echo last | dd of={LARGE} bs=1M seek={LAST_MIB} conv=notrunc,fsync")
+    reconfigure(site, with_disks(xvdb=THIN, xvdc=LARGE))
+    site.guest("printf ': second' | dd of=/dev/xvdb bs=1 seek=5 conv=fsync; tail -c 1M /dev/xvdc | head -c 4", "last")
+    b.checkpointd(f"disk quiesce web -- dd if={THIN} iflag=direct count=1", "first: second")
+    b.run(
+        f"tail -c 1M {LARGE} | head -c 4; du -m {LARGE}; lvs -o pool_lv,data_percent {THIN}",
+        r"(?s)last\d\s.*pool +\d\.",
+    )
+
+
+@step(after=add_disks)
+def removed_disk(site: Site) -> None:
+    """A removed disk that was modified is added again only with `--overwrite`."""
+    a = site.a
+    reconfigure(site, PVH)
+    a.checkpointd(f"disk unassign web {LARGE}")
+    a.run(f"echo modified | dd of={THIN} conv=fsync")
+    a.write(FILE, with_disks(xvdb=THIN))
+    a.checkpointd(f"configure web {FILE} --restart", "--overwrite", code=None)
+    site.served_by(a)
+    reconfigure(site, with_disks(xvdb=THIN), "--overwrite")
+    site.b.checkpointd(f"disk quiesce web -- dd if={THIN} iflag=direct count=1", "modified")
+
+
+# -- docs/guide/colo.md ----------------------------------------------------------------------------------------------
+
+
+def wait_output_acked(site: Site) -> None:
+    """Wait until the client has a confirmation that is in no checkpoint."""
+    until(lambda: site.client.wait(1, 60) and metric(site.b, "secondary_vm_output_acked"), "an output ack")
+
+
+@step(after=protect)
+def colo(site: Site) -> None:
+    """In COLO mode, commits are confirmed without a checkpoint."""
+    with site.a.stays_protected():
+        site.b.checkpointd("protect web --mode colo")
+        wait_output_acked(site)
+        assert site.protected_on(site.a)["primary"]["colo"]["released_by_comparison"] > 0
+
+
+@step(after=colo)
+def colo_failover(site: Site) -> None:
+    """The secondary VM is promoted, and can then reboot."""
+    wait_output_acked(site)
+    fail_over(site, site.a, site.b)
+    assert site.b.status()["replica"]["promoted_copy"] == "secondary-vm"
+    site.b.run("xl reboot web")
+    site.served_by(site.b, booted=True)
+
+
+@step(after=colo)
+def colo_both_vms_lost(site: Site) -> None:
+    """After the loss of both VMs, the guest boots on the standby with every commit."""
+    wait_output_acked(site)
+    site.cut_power(site.a)
+    site.b.run("xl destroy web--secondary-vm || true")  # the secondary may complete that first
+    site.served_by(site.b, booted=True)
+
+
+@step(after=colo)
+def colo_vm_lost(site: Site) -> None:
+    """The loss of the secondary VM causes a fallback to Remus. COLO returns, also after a crash of the secondary."""
+    wait_output_acked(site)
+    site.b.run("xl destroy web--secondary-vm || true")
+    assert site.protected_on(site.a)["primary"]["colo"]["fallbacks"] > 0
+    wait_output_acked(site)
+    with site.a.logs("syncing -> protected"):
+        site.b.run("systemctl kill --signal KILL --kill-whom main checkpointd-secondary")
+    wait_output_acked(site)
+    assert site.b.run("xl list").count("web") == 1
+
+
+@step(after=colo)
+def colo_neighbour(site: Site) -> None:
+    """A second guest stays protected while COLO compares a flood of packets. Both guests then fail over."""
+    a, b = site.a, site.b
+    a.run(f"xl create /dev/null '{IDLE_GUEST}; memory=160; uuid=\"{UUID[:-1]}2\"'")
+    a.checkpointd("protect idle", "is protected by b")
+    wait_output_acked(site)
+    with a.stays_protected():
+        a.run(f"ping -q -f -l 32 -s 1400 -w 4 {ADDRESS}")
+        site.protected_on(a)
+    fail_over(site, a, b)
+    b.run("until xl list idle | grep -e ' -b---- '; do sleep 1; done")
+
+
+@step(after=colo)
+def colo_throttle(site: Site) -> None:
+    """The throttle and a failover also work in COLO mode."""
+    procedures.fail_over_while_throttled(site)

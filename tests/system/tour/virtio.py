@@ -1,0 +1,169 @@
+"""The leg of the same guest after docs/guide/guest-types.md has converted it, and of the other types of that guide."""
+
+from __future__ import annotations
+
+import re
+import tempfile
+import textwrap
+from pathlib import Path
+
+from tests.support import ROOT
+from tests.support.lab.guests import ADDRESS
+from tests.support.lab.requirements import run
+from tests.support.tour.plan import step
+from tests.support.tour.site import Host, Site, in_parallel
+from tests.system.tour import procedures
+from tests.system.tour.installation import PVH
+from tests.system.tour.procedures import fail_over, reconfigure
+from tests.system.tour.pvh import protect
+
+OBSERVER = Path(__file__).with_name("observer.c")
+CLOCK_ERROR = 0.2  # s; a reading may wait for a checkpoint and for the processor
+
+
+def from_guide(text: str) -> str:
+    """Return the guide's only code block that contains `text`."""
+    (block,) = (each for each in (ROOT / "docs/guide/guest-types.md").read_text().split("```")[1::2] if text in each)
+    return textwrap.dedent(block).lstrip()
+
+
+def without(config: str, *settings: str) -> str:
+    return re.sub(rf"(?m)^({'|'.join(settings)}) = .*\n", "", config)
+
+
+# The guest's kernel starts only one vCPU. Two share the host's processor, and waste it when one spins for the other.
+VIRTIO = without(PVH, "type", "kernel", "ramdisk", "extra", "vif", "disk").replace("vcpus = 1", "vcpus = 2")
+VIRTIO += from_guide('type = "hvm"').replace("xenbr0", "guests")
+EMULATED = without(VIRTIO, "device_model_override").replace("virtio-net", "rtl8139")
+
+
+@step(after=protect)
+def virtio_prepare(site: Site) -> None:
+    """The guide's commands, as printed, install GRUB and the drivers in the protected guest."""
+    with site.a.stays_protected():
+        site.guest(f"cat >/etc/systemd/network/10-enX0.link <<END\n{from_guide('PermanentMACAddress')}END")
+        site.guest("echo ata_piix >>/etc/initramfs-tools/modules")  # for ide_guest
+        for commands in from_guide("grub-install").split("\n\n"):
+            site.guest(commands)
+
+
+@step(after=virtio_prepare)
+def virtio_convert(site: Site) -> None:
+    """`configure` restarts it as a virtio guest, which boots with GRUB."""
+    reconfigure(site, VIRTIO)
+    site.a.checkpointd("check web", r"HVM with virtio devices\.\s+Xen\s+stops\s+it")
+    site.guest("cat /proc/cmdline; findmnt /", "(?s)BOOT_IMAGE.*xen_nopv.*/dev/sda1")
+
+
+def observe(host: Host) -> list[float]:
+    """Return dom0's clock, and the reply of observer.c."""
+    request = "sent=$EPOCHREALTIME; echo >&3; reply=$(head -n 1 <&3)"  # the first may wait for ARP
+    return [*map(float, host.run(f"exec 3<>/dev/udp/{ADDRESS}/7001; {request}; {request}; echo $sent $reply").split())]
+
+
+@step(after=virtio_convert)
+def virtio_failover(site: Site) -> None:
+    """Checkpoints and `fsfreeze` disturb neither 1,000 threads nor the clocks. The guest then fails over."""
+    with tempfile.TemporaryDirectory() as directory:
+        run(
+            "gcc",
+            "-O2",
+            "-Wall",
+            "-Werror",
+            "-static",
+            "-pthread",
+            "-o",
+            program := Path(directory, "observer"),
+            OBSERVER,
+        )
+        site.a.machine.put("/root", program)
+    site.a.run(f"scp observer {ADDRESS}:")
+    site.guest("systemd-run --property TasksMax=infinity /root/observer 7001; sleep 1")
+    with site.a.stays_protected():
+        before = observe(site.a)
+        site.guest("dmesg --clear; fsfreeze -f /; sleep 6; fsfreeze -u /; dmesg", r"\A\Z")
+        dom0, monotonic, realtime, *effects = (new - old for old, new in zip(before, observe(site.a), strict=True))
+    assert max(abs(monotonic - dom0), abs(realtime - dom0)) < CLOCK_ERROR
+    assert not any(effects)
+    fail_over(site, site.a, site.b)
+    *_, interruptions, _clock_steps, reversals = observe(site.b)
+    assert interruptions == reversals == 0
+    site.notes += re.findall(r"again after [\d.]+ s", site.b.checkpointd("history web"))
+
+
+@step(after=virtio_convert)
+def virtio_switchover(site: Site) -> None:
+    """The disk grows, and a switchover retains the memory. That replica then takes over."""
+    procedures.grow_disk(site, "sda")
+    procedures.switch_over_with_retained_memory(site)
+    fail_over(site, site.b, site.a)
+
+
+@step(after=virtio_convert)
+def virtio_drill(site: Site) -> None:
+    """A drill passes, and a failover aborts the next."""
+    procedures.drill(site)
+    procedures.fail_over_during_drill(site)
+
+
+@step(after=virtio_convert)
+def virtio_throttle(site: Site) -> None:
+    """A busy guest with two vCPUs is throttled, stays protected, and fails over."""
+    in_parallel(lambda host: host.run("xl sched-credit2 --schedparam --ratelimit_us 0"), site.a, site.b)
+    site.guest("echo 1 >/sys/devices/system/cpu/cpu1/online; cat /sys/devices/system/cpu/online", "0-1")
+    procedures.fail_over_while_throttled(site)
+
+
+@step(after=virtio_convert)
+def virtio_unprotected(site: Site) -> None:
+    """After `unprotect`, `check --estimate` samples the guest, and xl restores what `save` has written."""
+    site.a.checkpointd("unprotect web")
+    procedures.estimate(site, "virtio")
+    site.a.checkpointd("save web web.save --destroy")
+    site.a.run("xl restore web.save")
+
+
+@step(after=virtio_convert, defect="the replica is discarded, and the guest hangs")
+def device_model_killed(site: Site) -> None:
+    """The guest fails over when its QEMU is killed."""
+    site.a.run("kill -KILL $(xenstore-read /local/domain/$(xl domid web)/image/device-model-pid)")
+    site.served_by(site.b, limit=180)
+
+
+@step(after=virtio_convert)
+def dm_restrict(site: Site) -> None:
+    """A virtio guest with `dm_restrict` is protected, and fails over."""
+    in_parallel(lambda host: host.run("useradd --system --uid 131072 xen-qemuuser-range-base"), site.a, site.b)
+    reconfigure(site, f"{VIRTIO}dm_restrict = 1\n")
+    fail_over(site, site.a, site.b)
+
+
+def from_dom0(site: Site, config: str, parameters: str) -> str:
+    """Let an HVM guest boot its kernel from dom0. Its firmware would take hours to read an IDE disk in the lab."""
+    site.a.run(f"mkdir /srv/xen/hvm; scp '{ADDRESS}:/vmlinuz' '{ADDRESS}:/initrd.img' /srv/xen/hvm")
+    site.a.run(f"scp -r /srv/xen/hvm {site.b.address}:/srv/xen")
+    boot = 'kernel = "/srv/xen/hvm/vmlinuz"\nramdisk = "/srv/xen/hvm/initrd.img"\n'
+    return f'{config}{boot}extra = "ro quiet mitigations=off cryptomgr.notests maxcpus=1 {parameters}"\n'
+
+
+@step(after=virtio_prepare)
+def ide_guest(site: Site) -> None:
+    """An HVM guest with IDE and rtl8139 passes a drill, and fails over."""
+    reconfigure(site, from_dom0(site, EMULATED, "root=/dev/sda1 xen_nopv tsc=reliable"))
+    procedures.drill(site)
+    fail_over(site, site.a, site.b)
+
+
+@step(after=virtio_prepare)
+def pv_drivers(site: Site) -> None:
+    """An HVM guest with PV drivers passes a drill, and fails over."""
+    reconfigure(site, from_dom0(site, without(EMULATED, "xen_platform_pci"), "root=/dev/xvda1"))
+    procedures.drill(site)
+    fail_over(site, site.a, site.b)
+
+
+@step(after=virtio_convert)
+def undo_conversion(site: Site) -> None:
+    """The converted guest still boots as PVH, with pygrub."""
+    reconfigure(site, without(PVH, "kernel", "ramdisk", "extra") + 'bootloader = "pygrub"\n')
+    assert "xen_nopv" not in site.guest("cat /proc/cmdline")
