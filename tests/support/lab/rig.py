@@ -14,7 +14,7 @@ from checkpointd.util.closing import Closing
 from tests.support.lab import daemons
 from tests.support.lab.console import CONSOLES, TICK_LIMIT, Console, Follower
 from tests.support.lab.daemons import Daemon
-from tests.support.lab.guests import ADDRESS, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
+from tests.support.lab.guests import ADDRESS, BOOT, ECHO_PORT, STORE, STORE_UUID, STORED_TO, Guest
 from tests.support.lab.image import VENV
 from tests.support.lab.machine import SLOWDOWN, Machine
 from tests.support.lab.paths import LabError
@@ -74,11 +74,15 @@ class Rig(Closing):
     def follow(self, daemon: Daemon) -> Follower:
         return self._open.enter_context(daemon.follow())
 
-    def make_volumes(self) -> None:
-        """Create the replicated volume of a PVH guest on both hosts."""
-        self.make_owner_volumes()
+    def make_volumes(self, guest: Guest) -> None:
+        """Create the guest's replicated volumes on both hosts. A boot disk is equal on both, to shorten the sync."""
+        self.make_owner_volumes(guest)
         self.b.ssh(_EMPTY_STORE)
-        self.assign(STORE_UUID, STORE)
+        if guest.hvm:
+            put_boot_disk(self.b, guest)
+            self.assign(STORE_UUID, STORE, BOOT, discard=True)
+        else:
+            self.assign(STORE_UUID, STORE)
 
     def make_owner_volumes(self, guest: Guest | None = None) -> None:
         """Create the guest's volumes on host a. Random data follows the area that it writes to."""

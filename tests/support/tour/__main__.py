@@ -6,7 +6,8 @@ import sys
 from tests.support.lab.paths import LabError
 from tests.support.tour.runner import main
 
-signal.signal(signal.SIGTERM, signal.default_int_handler)
+for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+    signal.signal(number, signal.default_int_handler)
 try:
     sys.exit(main())
 except LabError as error:

@@ -20,6 +20,8 @@ CORRECTED = 1  # exit code of e2fsck
 
 def check_journals(site: Site) -> None:
     for host in site.hosts:
+        if host.is_on:
+            host.flush_journal()
         if fault := FAULTS.search(host.journal.read_text(errors="replace")):
             raise LabError(f"{host.name} has logged: {fault[0]}")
 

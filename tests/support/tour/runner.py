@@ -64,13 +64,13 @@ def run_step(name: str, build: Build, commit: str) -> None:
     os.setsid()  # Ctrl-C would fail its commands
     steps, logs, began = plan.all_steps(), LOGS / name, time.monotonic()
     (step,) = plan.select(steps, [name])
-    shutil.rmtree(logs, ignore_errors=True)
-    logs.mkdir(parents=True)
-    with (logs / "transcript.log").open("w") as file:
-        for stream in (sys.stdout, sys.stderr):
-            os.dup2(file.fileno(), stream.fileno())
     place = place_of(name)
     with place.locked(f"step-{name}"):
+        shutil.rmtree(logs, ignore_errors=True)
+        logs.mkdir(parents=True)
+        with (logs / "transcript.log").open("w") as file:
+            for stream in (sys.stdout, sys.stderr):
+                os.dup2(file.fileno(), stream.fileno())
         try:
             notes = execution.execute(step, place, build, logs, keep=any(each.after == step for each in steps))
             passed = True
@@ -114,8 +114,8 @@ def run_steps(chosen: Sequence[Step], build: Build, snapshots: Snapshots, jobs: 
 
 
 def print_outcome(step: Step, *, passed: bool) -> str:
-    outcome = "passed" if passed else "failed with a known defect" if step.defect else "failed"
-    if outcome == "failed":
+    outcome = "passed" if passed else "failed"
+    if not passed:
         for file in [*(LOGS / step.name).glob("*-journal.log"), *(LOGS / step.name).glob("transcript.log")]:
             lines = file.read_text(errors="replace").splitlines()[-TAIL:]
             sys.stdout.writelines(f"    {file.stem}: {line[:LINE]}\n" for line in lines)
@@ -146,8 +146,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             log("Use `deploy/lab ssh a`. Ctrl-C deletes these hosts.")
             signal.pause()
         return 0
-    done = {name for name, result in results.load().items() if result.package == build.package.name}
+    known = {} if chosen or arguments.fresh else results.load()
+    done = {name: result for name, result in known.items() if result.package == build.package.name}
     outcomes = run_steps(chosen or [each for each in steps if each.name not in done], build, snapshots, arguments.jobs)
-    summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items()) or "no step left to run"
+    outcomes.update("passed" if result.passed else "failed" for result in done.values())
+    summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items())
     sys.stdout.write(f"===== {summary} in {time.monotonic() - began:.0f}s =====\n")
     return int(bool(outcomes["failed"] or outcomes["not run"]))

@@ -26,7 +26,7 @@ from tests.support.tour import client, package
 SUITE = SUITES["bookworm"]
 # There is room for two copies of the guest, and for COLO. The emulator does not speculate.
 HOST = HostConfig(virtual_time=True, memory=2304, dom0_memory=1536, xen_options="spec-ctrl=no")
-LIMIT = 1200.0  # s of the wall clock for each command or wait; a second of a busy host takes up to a minute
+LIMIT = 1800.0  # s of the wall clock for each command or wait; a second of a busy host takes up to a minute
 POLL = 1.0  # s
 # The client's TCP runs in real time, so an outage seems ten times as long to it.
 CLIENT_TCP = {"retries2": 50, "thin_linear_timeouts": 1, "keepalive_time": 20, "keepalive_intvl": 20}
@@ -134,8 +134,14 @@ class Host(Closing):
         """Fail if this host's primary leaves the state `protected` during the block."""
         start = self.journal.stat().st_size
         yield
-        if change := re.search(rb"\bprotected ->.*", self.journal.read_bytes()[start:]):
+        self.flush_journal()
+        if change := re.search(rb"\bprotected ->.*|primary.*Main process exited.*", self.journal.read_bytes()[start:]):
             raise LabError(f"{self.name} has logged: {change[0].decode()}")
+
+    def flush_journal(self) -> None:
+        """Wait until `journal` has all that was logged so far."""
+        with self.logs("journal is complete"):
+            self.run("logger the journal is complete")
 
     def power_on(self) -> None:
         """Boot the host, and wait for that."""

@@ -31,8 +31,6 @@ class Snapshots:
 
     def __init__(self, place: Place, build: Build) -> None:
         self._path = place.path / "snapshots" / digest([], build.host.name, build.guest.name, repr(HOST))
-        for outdated in set(self._path.parent.glob("*")) - {self._path}:
-            shutil.rmtree(outdated)
 
     def __contains__(self, name: object) -> bool:
         return (self._path / str(name)).exists()
@@ -68,4 +66,5 @@ class Snapshots:
                 host.machine.monitor("cont")
 
     def delete_all(self) -> None:
-        shutil.rmtree(self._path, ignore_errors=True)
+        """Also delete the snapshots of other images."""
+        shutil.rmtree(self._path.parent, ignore_errors=True)

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 
+from tests.support.lab import bootdisk
 from tests.support.lab.guests import MAC
 from tests.support.tour import debian
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
 from tests.system.tour.installation import FILE, PVH, UUID, VOLUME, boot
 from tests.system.tour.procedures import fail_over
+from tests.system.tour.virtio import without
 
 PRIMARY = f"checkpointd-primary@{UUID}"
 SECONDARY = "checkpointd-secondary"
@@ -23,6 +24,17 @@ fence-command = "lab-fence"
 [primary]
 hypervisor = "xen"
 secondary = "{peer.address}"
+"""
+# The firmware reads IDE disks without DMA, which would take an hour. So the kernel is on a read-only SCSI disk.
+IDE = f"""{without(PVH, "type", "kernel", "ramdisk", "extra")}
+type = "hvm"
+xen_platform_pci = 0
+vga = "none"
+vnc = 0
+device_model_args = [
+    "-device", "lsi53c895a", "-drive", "file=/srv/xen/kernel.img,id=kernel,format=raw,if=none,readonly=on",
+    "-device", "scsi-hd,drive=kernel,bootindex=0"
+]
 """
 BREAK_FENCE = "ip route add unreachable 10.0.2.100"
 
@@ -75,7 +87,7 @@ def pair_failback(site: Site) -> None:
     """The start gate refuses the old owner. The guest is protected in reverse, and `switchover` returns it."""
     a, b = site.a, site.b
     a.power_on()
-    a.run(f"xl create {FILE}", "checkpointd", code=None)
+    a.run(f"xl create {FILE}", "is not started", code=None)
     a.run(f"systemctl disable --now {PRIMARY}; systemctl reset-failed; systemctl enable --now {SECONDARY}")
     b.run(f"systemctl enable --now {PRIMARY}")
     site.protected_on(b)
@@ -127,10 +139,21 @@ def pair_daemons_killed(site: Site) -> None:
 @step(after=pair_protect)
 def pair_helpers_killed(site: Site) -> None:
     """The NBD server and the supervisor are killed and stopped. Protection returns without an operator."""
-    for signal, process in itertools.product(("KILL", "STOP"), ("server", "supervisor")):
-        pid = json.loads(site.a.run(f"cat /run/checkpointd/write-log/{UUID}/{process}.json"))["pid"]
-        site.a.run(f"kill -{signal} {pid}")
+
+    def pid(name: str) -> int:
+        file = f"/run/checkpointd/write-log/{UUID}/{name}.json"
+        record = json.loads(site.a.run(f"until sleep 0.3; cat {file} 2>/dev/null; do :; done"))
+        return int(record.get("process", record)["pid"])
+
+    def replace(name: str, signal: str) -> None:
+        site.a.run(f"kill -{signal} {(old := pid(name))}")
+        until(lambda: pid(name) != old, f"a new {name}")
         site.protected_on(site.a)
+
+    replace("server", "STOP")
+    replace("supervisor", "KILL")
+    site.a.run(f"kill -STOP {pid('supervisor')}")  # so the primary has to replace both
+    replace("server", "KILL")
     fail_over(site, site.a, site.b)
 
 
@@ -171,7 +194,7 @@ def pair_toolstack(site: Site) -> None:
     """A second domain of the guest is refused. `xl save` ends the protection without a failover."""
     a = site.a
     with a.stays_protected():
-        a.run(f"""xl create {FILE} 'name="clone"'""", code=None)
+        a.run(f"""xl create {FILE} 'name="clone"'""", "still has domain", code=None)
         site.served_by(a)
     with a.logs("The guest has ended: moved"):
         a.run("xl save web web.save")
@@ -193,6 +216,25 @@ def pair_hotplug(site: Site) -> None:
 
 
 @step(after=pair_prepare)
+def ide_guest(site: Site) -> None:
+    """As an HVM guest with IDE and rtl8139, it passes a drill, and fails over."""
+    a, b, files = site.a, site.b, site.build.guest
+    line = "root=/dev/sda1 ro quiet xen_nopv tsc=reliable net.ifnames=0 mitigations=off cryptomgr.notests"
+    bootdisk.make(disk := site.place.run / "kernel.img", files / "root/vmlinuz", files / "initrd.img", line)
+    in_parallel(lambda host: host.machine.put("/srv/xen", disk), a, b)
+    b.run("""sed -i '/^listen/a allow-guest-settings = "device_model_args=*"' /etc/checkpointd.toml""")
+    b.run(f"systemctl --no-block restart {SECONDARY}")
+    site.guest("sed -i s/enX0/eth0/ /etc/network/interfaces")
+    a.write(FILE, IDE)
+    a.run(f"xl shutdown --wait web; while xl domid web; do sleep 1; done; xl create {FILE}")
+    site.served_by(a, booted=True)
+    a.run(f"systemctl start {PRIMARY}")
+    site.protected_on(a)
+    procedures.drill(site)
+    fail_over(site, a, b)
+
+
+@step(after=pair_prepare)
 def save(site: Site) -> None:
     """Xen's verifier accepts what `save` writes, and xl restores it after a conversion to version 2."""
     a = site.a
@@ -210,6 +252,7 @@ def libvirt(site: Site) -> None:
     a = site.a
     a.run("xl shutdown --wait web")
     a.write("plain.cfg", PVH.replace("script=block-checkpointd,", ""))
+    a.run("rm /usr/lib/*/libvirt/connection-driver/libvirt_driver_qemu.so")  # its user does not exist
     a.run("libvirtd --daemon; virsh domxml-from-native xen-xl plain.cfg >plain.xml; virsh define plain.xml")
     a.run("virsh start web")
     site.served_by(a, booted=True)

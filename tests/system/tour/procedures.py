@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import operator
 import re
+import secrets
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 
 from checkpointd.util.errors import DrillAbortedError
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.switch import REMOTE_NET
+from tests.support.tour import debian
 from tests.support.tour.site import LIMIT, Host, Site, until
-from tests.system.tour.installation import FILE
+from tests.system.tour.installation import FILE, VOLUME
 
 # Rewrites 64 MiB with new random data, so that neither compression nor deltas reduce it, and verifies the last pass.
 BUSY = """
@@ -29,6 +31,7 @@ SOAK = 200  # commits, each with a checkpoint. It is for Xen's libraries; tests/
 # Prints the KiB of heap, the descriptors and the threads of each process that takes part in a checkpoint.
 USAGE = """
 for pid in $(pgrep 'checkpointd|python|xenstored|qemu'); do
+    [ "$(ps -o etimes= $pid)" -ge 5 ] 2>/dev/null || continue
     cd /proc/$pid
     echo $HOSTNAME:$pid:$(<comm) $(awk '/^VmData/ {print $2}' status) $(ls fd | wc -l) $(ls task | wc -l)
 done
@@ -43,6 +46,14 @@ def metric(host: Host, series: str) -> float:
     return sum(float(line.split()[-1]) for line in lines)
 
 
+def check_replica(site: Site, standby: Host) -> None:
+    """Without a failover: the standby's volume must have one of the guest's programs, and a new write."""
+    token, sector = secrets.token_hex(), debian.PARTITION // debian.SECTOR - 1  # unused
+    checksum = site.guest(f"echo {token} | dd of=/dev/xvda seek={sector} conv=fsync status=none; cksum </bin/bash")
+    standby.checkpointd(f"disk quiesce web -- dd if={VOLUME} skip={sector} count=1", token)
+    standby.run(f"debugfs -cR 'cat /usr/bin/bash' '{VOLUME}?offset={debian.PARTITION}' | cksum", checksum)
+
+
 def estimate(site: Site, kind: str, options: str = "") -> None:
     output = site.a.checkpointd(f"check web --estimate {options}", kind)
     assert re.search("xvda .* is replicated", output)
@@ -54,7 +65,7 @@ def reconfigure(site: Site, config: str, options: str = "") -> None:
     """Restart the guest on host a with another configuration."""
     site.a.write(FILE, config)
     site.a.checkpointd(f"configure web {FILE} --restart {options}", "is protected by b")
-    site.protected_on(site.a, booted=True)
+    site.served_by(site.a, booted=True)
 
 
 def fail_over(site: Site, owner: Host, standby: Host) -> None:
@@ -67,19 +78,21 @@ def fail_over(site: Site, owner: Host, standby: Host) -> None:
 
 def drill(site: Site) -> None:
     """The copy must have every commit. If its deletion reached the guest or its client, the client would report it."""
-    confirmed = site.client.confirmed
+    inventory = "xenstore-list /vm; dmsetup ls; ls /sys/class/net"
+    before, confirmed = site.b.run(inventory), site.client.confirmed
     probe = f"/usr/lib/postgresql/15/bin/psql -h {ADDRESS} -U postgres -c 'DELETE FROM commits' -c CHECKPOINT"
     output = site.b.checkpointd(f"drill web --probe {shlex.quote(probe)} --probe-source {REMOTE_NET}.2", r"DELETE \d+")
     assert int(re.findall(r"DELETE (\d+)", output)[0]) >= confirmed
-    assert "drill" not in site.b.run("xl list; dmsetup ls")
+    assert site.b.run(inventory) == before
     site.served_by(site.a)
 
 
 def fail_over_during_drill(site: Site) -> None:
     with ThreadPoolExecutor() as pool:
-        with site.b.logs("probe: running"):
-            command = "drill web --probe 'logger -t probe running; sleep 600'"
-            aborted = pool.submit(site.b.checkpointd, command, code=DrillAbortedError.exit_code)
+        command = "drill web --probe 'logger the probe runs; sleep 600'"
+        aborted = pool.submit(site.b.checkpointd, command, code=DrillAbortedError.exit_code)
+        until(lambda: aborted.done() or b": the probe runs" in site.b.journal.read_bytes(), "the probe")
+        assert not aborted.done()
         fail_over(site, site.a, site.b)
         aborted.result()
     assert "drill" not in site.b.run("xl list")
@@ -87,13 +100,9 @@ def fail_over_during_drill(site: Site) -> None:
 
 def fail_over_while_throttled(site: Site) -> None:
     """The guest must stay protected, and afterwards find its memory intact."""
-
-    def throttle() -> float:
-        return float(((site.a.status()["primary"] or {}).get("throttle") or {"share": 0})["share"])
-
     with site.a.stays_protected():
         site.guest(BUSY)
-        until(throttle, "the throttle")
+        until(lambda: site.client.wait(1, LIMIT) and metric(site.a, "throttle_ratio"), "the throttle")
         site.served_by(site.a)
     site.cut_power(site.a)
     site.served_by(site.b)
@@ -104,6 +113,7 @@ def switch_over_with_retained_memory(site: Site) -> None:
     with site.a.logs(r"The replica starts with 2\d\d MiB of retained memory", limit=60):
         site.b.checkpointd("switchover web", "(?s)now runs on b.*is protected by a")
     site.served_by(site.b)
+    site.notes.append(f"{metric(site.b, 'uncompressed_bytes_total') / 2**20:.0f} MiB of memory and disk resent")
 
 
 def grow_disk(site: Site, device: str) -> None:
@@ -127,7 +137,7 @@ def soak(site: Site) -> None:
         before = usage()
         assert site.client.wait(SOAK, LIMIT)
         after = usage()
-    for name in before.keys() & after.keys():
+    for name in before:
         growth = [new - old for old, new in zip(before[name], after[name], strict=True)]
         assert all(map(operator.le, growth, GROWTH_MAX)), f"{name} has grown by {growth}"
     site.notes.append(f"{SOAK} checkpoints")

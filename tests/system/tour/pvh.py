@@ -26,7 +26,7 @@ THIN, LARGE = "/dev/vg/web-data", "/srv/xen/web/large.img"
 LAST_MIB = (2 << 20) - 1  # of LARGE, which has 2 TiB
 # A kernel that waits for its root device for ever.
 IDLE_GUEST = 'name="idle"; type="pvh"; tsc_mode="native"; kernel="/srv/xen/web/vmlinuz"'
-IDLE_GUEST += '; extra="rootdelay=9999 quiet cryptomgr.notests"'
+IDLE_GUEST += '; ramdisk="/srv/xen/web/initrd.img"; extra="rootdelay=9999 quiet cryptomgr.notests"'
 
 
 def with_disks(**volumes: str) -> str:
@@ -83,6 +83,7 @@ def replace_host(site: Site) -> None:
     new.run("sh delta/setup-etcd --in-place-of a")
     join(new, "delta", "--name delta")
     assert site.protected_on(b)["standby"] == "delta"
+    procedures.check_replica(site, new)
 
 
 @step(after=protect)
@@ -116,7 +117,7 @@ def third_host(site: Site) -> None:
 @step(after=third_host)
 def drain(site: Site) -> None:
     """`drain` copies the disk to a learner while the guest is protected. The empty host leaves the cluster."""
-    with site.b.logs("(?i)learner", limit=60):
+    with site.b.logs(r"(?s)\A((?!protected ->).)*The learner c has caught up", limit=60):
         site.c.checkpointd("drain a", "(?s)web -> b.*web is protected by c.*a is empty")
     site.served_by(site.b)
     site.a.checkpointd("cluster leave --yes")
@@ -130,6 +131,7 @@ def standby_lost(site: Site) -> None:
         site.cut_power(site.b)
         site.served_by(site.a)
     assert site.a.status()["standby"] == "c"
+    procedures.check_replica(site, site.c)
 
 
 @step(after=protect)
@@ -150,6 +152,7 @@ def purge(site: Site) -> None:
     a.checkpointd("protect web", "--overwrite", code=None)
     b.run(f"head -c 8 {VOLUME}", "precious")
     a.checkpointd("protect web --standby b --overwrite", "is protected by b")
+    procedures.check_replica(site, b)
 
 
 @step(after=protect)
@@ -186,7 +189,7 @@ def monitoring(site: Site) -> None:
         a.checkpointd("reload")
         assert metric(a, "interval_seconds") == 0.3
         b.checkpointd("disk quiesce web -- lvcreate --snapshot --size 100M --name web-backup vg/web")
-        b.run(f"e2fsck -p '/dev/vg/web-backup?offset={debian.PARTITION}' || [ $? = 1 ]", "clean")
+        b.run(f"e2fsck -fp $(losetup -f --show -o {debian.PARTITION} /dev/vg/web-backup) || [ $? = 1 ]", "files")
 
 
 @step(after=protect)
@@ -219,7 +222,8 @@ def failed_volume(site: Site) -> None:
 @step(after=protect)
 def guest_crash(site: Site) -> None:
     """A guest that hangs with Xen's watchdog is booted and protected again."""
-    site.guest("modprobe xen_wdt timeout=3; echo >/dev/watchdog")
+    hang = "sleep 1; fsfreeze -f /; echo >/x"  # each checkpoint restarts the watchdog, until the guest cannot suspend
+    site.guest(f"modprobe xen_wdt timeout=3; echo >/dev/watchdog; ({hang}) </dev/null >/dev/null 2>&1 &")
     assert site.protected_on(site.a, booted=True)["recent_crashes"] == 1
 
 
@@ -293,9 +297,12 @@ def modified_volume(site: Site) -> None:
     a.checkpointd("disk accept web --yes")
     with a.logs("(?i)split.brain"):
         a.checkpointd("start web --timeout 5s", code=None)
+    label = f"dumpe2fs -h '{VOLUME}?offset={debian.PARTITION}' | grep name"
+    b.run(label, "<none>")
     b.checkpointd("discard web --yes")
     site.protected_on(a, booted=True)
     a.checkpointd("start web", "runs on a")
+    b.run(label, "repaired")
 
 
 @step(after=protect)
@@ -336,6 +343,20 @@ def wait_output_acked(site: Site) -> None:
     until(lambda: site.client.wait(1, 60) and metric(site.b, "secondary_vm_output_acked"), "an output ack")
 
 
+def cut_power_after_output_ack(site: Site) -> None:
+    """The owner is stopped during the check, so that no checkpoint follows. That takes less than a peer timeout."""
+
+    def stop_owner() -> bool:
+        wait_output_acked(site)
+        site.a.machine.monitor("stop")
+        if not (is_acked := bool(metric(site.b, "secondary_vm_output_acked"))):
+            site.a.machine.monitor("cont")
+        return is_acked
+
+    until(stop_owner, "an output ack without a later checkpoint")
+    site.a.machine.pull_plug()
+
+
 @step(after=protect)
 def colo(site: Site) -> None:
     """In COLO mode, commits are confirmed without a checkpoint."""
@@ -348,8 +369,8 @@ def colo(site: Site) -> None:
 @step(after=colo)
 def colo_failover(site: Site) -> None:
     """The secondary VM is promoted, and can then reboot."""
-    wait_output_acked(site)
-    fail_over(site, site.a, site.b)
+    cut_power_after_output_ack(site)
+    site.served_by(site.b)
     assert site.b.status()["replica"]["promoted_copy"] == "secondary-vm"
     site.b.run("xl reboot web")
     site.served_by(site.b, booted=True)
@@ -358,8 +379,7 @@ def colo_failover(site: Site) -> None:
 @step(after=colo)
 def colo_both_vms_lost(site: Site) -> None:
     """After the loss of both VMs, the guest boots on the standby with every commit."""
-    wait_output_acked(site)
-    site.cut_power(site.a)
+    cut_power_after_output_ack(site)
     site.b.run("xl destroy web--secondary-vm || true")  # the secondary may complete that first
     site.served_by(site.b, booted=True)
 
@@ -384,14 +404,18 @@ def colo_neighbour(site: Site) -> None:
     a.run(f"xl create /dev/null '{IDLE_GUEST}; memory=160; uuid=\"{UUID[:-1]}2\"'")
     a.checkpointd("protect idle", "is protected by b")
     wait_output_acked(site)
+    compared = 'colo_released_packets_total.*"comparison"'
+    before = metric(a, compared)
     with a.stays_protected():
         a.run(f"ping -q -f -l 32 -s 1400 -w 4 {ADDRESS}")
         site.protected_on(a)
+    assert metric(a, compared) > before + 32
     fail_over(site, a, b)
     b.run("until xl list idle | grep -e ' -b---- '; do sleep 1; done")
 
 
 @step(after=colo)
 def colo_throttle(site: Site) -> None:
-    """The throttle and a failover also work in COLO mode."""
+    """A guest in COLO mode that becomes busy is throttled, if necessary under Remus, and fails over."""
+    wait_output_acked(site)
     procedures.fail_over_while_throttled(site)

@@ -1,4 +1,4 @@
-"""The leg of the same guest after docs/guide/guest-types.md has converted it, and of the other types of that guide."""
+"""The leg of the same guest after docs/guide/guest-types.md has converted it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,6 @@ def without(config: str, *settings: str) -> str:
 # The guest's kernel starts only one vCPU. Two share the host's processor, and waste it when one spins for the other.
 VIRTIO = without(PVH, "type", "kernel", "ramdisk", "extra", "vif", "disk").replace("vcpus = 1", "vcpus = 2")
 VIRTIO += from_guide('type = "hvm"').replace("xenbr0", "guests")
-EMULATED = without(VIRTIO, "device_model_override").replace("virtio-net", "rtl8139")
 
 
 @step(after=protect)
@@ -42,7 +41,6 @@ def virtio_prepare(site: Site) -> None:
     """The guide's commands, as printed, install GRUB and the drivers in the protected guest."""
     with site.a.stays_protected():
         site.guest(f"cat >/etc/systemd/network/10-enX0.link <<END\n{from_guide('PermanentMACAddress')}END")
-        site.guest("echo ata_piix >>/etc/initramfs-tools/modules")  # for ide_guest
         for commands in from_guide("grub-install").split("\n\n"):
             site.guest(commands)
 
@@ -135,30 +133,6 @@ def dm_restrict(site: Site) -> None:
     """A virtio guest with `dm_restrict` is protected, and fails over."""
     in_parallel(lambda host: host.run("useradd --system --uid 131072 xen-qemuuser-range-base"), site.a, site.b)
     reconfigure(site, f"{VIRTIO}dm_restrict = 1\n")
-    fail_over(site, site.a, site.b)
-
-
-def from_dom0(site: Site, config: str, parameters: str) -> str:
-    """Let an HVM guest boot its kernel from dom0. Its firmware would take hours to read an IDE disk in the lab."""
-    site.a.run(f"mkdir /srv/xen/hvm; scp '{ADDRESS}:/vmlinuz' '{ADDRESS}:/initrd.img' /srv/xen/hvm")
-    site.a.run(f"scp -r /srv/xen/hvm {site.b.address}:/srv/xen")
-    boot = 'kernel = "/srv/xen/hvm/vmlinuz"\nramdisk = "/srv/xen/hvm/initrd.img"\n'
-    return f'{config}{boot}extra = "ro quiet mitigations=off cryptomgr.notests maxcpus=1 {parameters}"\n'
-
-
-@step(after=virtio_prepare)
-def ide_guest(site: Site) -> None:
-    """An HVM guest with IDE and rtl8139 passes a drill, and fails over."""
-    reconfigure(site, from_dom0(site, EMULATED, "root=/dev/sda1 xen_nopv tsc=reliable"))
-    procedures.drill(site)
-    fail_over(site, site.a, site.b)
-
-
-@step(after=virtio_prepare)
-def pv_drivers(site: Site) -> None:
-    """An HVM guest with PV drivers passes a drill, and fails over."""
-    reconfigure(site, from_dom0(site, without(EMULATED, "xen_platform_pci"), "root=/dev/xvda1"))
-    procedures.drill(site)
     fail_over(site, site.a, site.b)
 
 

@@ -40,7 +40,7 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
     """With two processors, dom0's backends write to guest pages while the engine copies and digests them. Before the
     digests were deferred to the next harvest, the packets alone caused a full resync within 15 s.
     """
-    rig.make_volumes()
+    rig.make_volumes(BUSY)
     running = rig.create(BUSY)
     rig.secondary()
     rig.protected(running, rig.primary(running, "--audit-pages", str(AUDITED)))
