@@ -226,6 +226,12 @@ if [ -n "$backup" ]; then
     chown -R etcd:etcd "$data"
 fi
 
+# etcd logs a warning for each request to its JSON gateway, which would be several a second.
+case $(etcd --version) in
+*'etcd Version: 3.4.'*) log_filter=Environment=ETCD_LOG_PACKAGE_LEVELS=auth=ERROR ;;
+*) log_filter='LogFilterPatterns=~ignoring common name in gRPC-gateway' ;; # needs systemd 253, as in Debian 13
+esac
+
 umask 022
 mkdir -p "$config" "$units"
 install_certificates
@@ -246,6 +252,9 @@ Type=exec
 Restart=always
 RestartSec=2
 MemorySwapMax=0
+# The priority of checkpointd's daemons. Otherwise a full sync in a busy dom0 delays the heartbeats of etcd's leader.
+Nice=-10
+$log_filter
 # etcd keeps any number of unauthenticated connections, and logs each. To allow a further machine, run:
 #   $allow=ADDRESS
 IPAddressDeny=any

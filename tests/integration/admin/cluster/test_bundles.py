@@ -41,6 +41,7 @@ case $1 in
 start)
     set -a
     . "$(sed -n 's/^EnvironmentFile=\\(..*\\)/\\1/p' "$DESTDIR/etc/systemd/system/etcd.service.d/checkpointd.conf")"
+    eval "$(sed -n 's/^Environment=//p' "$DESTDIR/etc/systemd/system/etcd.service.d/checkpointd.conf")"
     flock --no-fork "$DESTDIR/lock" etcd >>"$DESTDIR/log" 2>&1 &
     echo $! >"$DESTDIR/pid"
     ;;
@@ -127,6 +128,10 @@ def test_three_members_start_from_bundles_and_accept_later_host(machines: Machin
     assert machines.shell("c", "systemctl stop etcd; systemctl start etcd").returncode == 0
     reply = machines.request("c", "later", etcd.get("/key"))
     assert (reply.cluster_id, reply.ranges[0].values) == (cluster_id, {"/key": b"old"})
+    unit = (machines.directory / "c/etc/systemd/system/etcd.service.d/checkpointd.conf").read_text()
+    dropped = re.findall(r"(?m)^LogFilterPatterns=~(.*)", unit)
+    warnings = re.findall(".*gRPC-gateway.*", (machines.directory / "c/log").read_text())
+    assert [line for line in warnings if not any(each in line for each in dropped)] == [], "each request is logged"
     assert "already set up" in machines.setup("a").stderr
     anonymous = f"--endpoints=https://{machines.address('a')}:2379 --cacert=out/a/ca.crt --command-timeout=1s"
     assert machines.shell("a", f"etcdctl {anonymous} get /key").returncode
@@ -142,6 +147,8 @@ def test_member_accepts_only_the_members_addresses(machines: Machines, capsys: p
     assert allow in machines.setup("a").stdout
     unit = (machines.directory / "a/etc/systemd/system/etcd.service.d/checkpointd.conf").read_text()
     assert f"\nIPAddressDeny=any\nIPAddressAllow=localhost {machines.address('a')} 2001:db8::2 192.0.2.3\n" in unit
+    for daemon in (ROOT / "deploy/systemd").glob("*.service"):
+        assert set(re.findall(r"(?m)^Nice=.*", daemon.read_text())) <= set(unit.splitlines()), "it could starve etcd"
 
 
 def test_refused_connection_is_not_followed_by_a_tls_probe(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
