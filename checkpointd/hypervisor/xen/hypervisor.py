@@ -218,7 +218,9 @@ class XenHypervisor:
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         if reason is not None:
             self._last.ended(info.uuid, reason)
-        lifecycle.handle_shutdown(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
+        applied = lifecycle.handle_shutdown(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
+        if reason is not None and applied is lifecycle.ShutdownAction.DESTROY:
+            self._last.ended(info.uuid, reason, is_final=True)
 
     def destroy(self, info: DomainInfo) -> None:
         self._xl_domains().destroy(info.domid, DESTROY_TIMEOUT)

@@ -33,6 +33,7 @@ RECREATE_TIMEOUT: Final = 10.0
 class _LastDomain:
     end: EndReason | None = None
     missing_since: float | None = None  # monotonic s, which all processes share; None: it was not missed yet
+    is_final: bool = False  # checkpointd has destroyed it, so xl creates no next one
     name: str = ""  # of the domain, if it was observed
     # The modification times of xl's logs at that moment. The logs outlast a reboot, so only equality is meaningful.
     logs: tuple[float, ...] = field(default=(), compare=False)
@@ -53,9 +54,9 @@ class LastDomains:
         """Return the lock to hold from the start of a listing until complete(), so that none undoes a later clear()."""
         return self._lock
 
-    def ended(self, uuid: str, reason: EndReason) -> None:
-        """Record why the guest's domain has ended."""
-        self._write(uuid, _LastDomain(reason))
+    def ended(self, uuid: str, reason: EndReason, *, is_final: bool = False) -> None:
+        """Record why the guest's domain has ended. `is_final`: no toolstack is about to create the next one."""
+        self._write(uuid, _LastDomain(reason, is_final=is_final))
 
     def clear(self, uuid: str) -> None:
         with self._lock:
@@ -81,7 +82,7 @@ class LastDomains:
                 if end is None and xl_log.is_truncated(last.name):  # nothing shows that an operator has requested it
                     end = EndReason.CRASH
                 self._write(uuid, replace(last, end=end, missing_since=now))
-            if last.missing_since is None or now - last.missing_since < RECREATE_TIMEOUT:
+            if not last.is_final and (last.missing_since is None or now - last.missing_since < RECREATE_TIMEOUT):
                 guests[uuid] = LocalGuest(DomainState.UNKNOWN)
             else:
                 guests[uuid] = LocalGuest(end=last.end or EndReason.DESTROYED)

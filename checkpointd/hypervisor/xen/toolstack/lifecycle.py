@@ -133,8 +133,10 @@ def handle_shutdown(
     limit: float = MONITOR_TIMEOUT,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
-) -> None:
-    """See Hypervisor.handle_shutdown(). `limit`: seconds to wait for another toolstack to act first."""
+) -> ShutdownAction | None:
+    """See Hypervisor.handle_shutdown(). `limit`: seconds to wait for another toolstack to act first. Returns the action
+    if this call has applied it.
+    """
     who = f"Domain {info.domid} ({info.name})"
     if reason is None:
         log.warning(
@@ -145,17 +147,17 @@ def handle_shutdown(
             info.domid,
         )
     if reason not in (EndReason.POWEROFF, EndReason.REBOOT, EndReason.CRASH):
-        return
+        return None
     began = clock()
     while (stopped := toolstack.stopped(info.domid, info.uuid)) is not None:
         if clock() - began >= (TOOLSTACK_TIMEOUT if stopped.paused else limit):
             break
         sleep(POLL)
     if stopped is None:
-        return
+        return None
     config = _configuration(info, toolstack)
     if toolstack.stopped(info.domid, info.uuid) is None:  # check again, because xl may have been slow
-        return
+        return None
     decision = decide(config, stopped.code)
     if decision.dump_core:
         toolstack.dump_core(info.domid, info.uuid)
@@ -181,6 +183,7 @@ def handle_shutdown(
             )
         case _:
             assert_never(decision.action)
+    return decision.action
 
 
 def _configuration(info: DomainInfo, toolstack: Toolstack) -> str:

@@ -211,6 +211,30 @@ def test_end_that_only_the_engine_has_seen_is_reported(
     assert settled(hypervisor, clock) == LocalGuest(end=EndReason.CRASH)
 
 
+@pytest.mark.parametrize(("action", "expected"), [("destroy", DomainState.ABSENT), ("restart", DomainState.UNKNOWN)])
+def test_next_domain_is_not_awaited_if_the_shutdown_action_creates_none(
+    dom0: Dom0,
+    hypervisor: XenHypervisor,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    action: str,
+    expected: DomainState,
+) -> None:
+    config = {"c_info": {"type": "pvh"}, "on_reboot": action}
+    script(tmp_path / "xl", f"echo '{json.dumps([{'domid': DOMID, 'config': config}])}'")
+    monkeypatch.setitem(lifecycle.handle_shutdown.__kwdefaults__ or {}, "limit", 0)
+    dom0.stop(REBOOT)
+    hypervisor.handle_shutdown(info_of(), EndReason.REBOOT)
+    dom0.guest.gone = True
+    assert state(hypervisor) is expected
+
+    dom0.reset()
+    dom0.put(NAME, "web")
+    assert state(hypervisor) is DomainState.RUNNING
+    dom0.guest.gone = True
+    assert state(hypervisor) is DomainState.UNKNOWN, "xl may be restarting this later domain"
+
+
 XL_WAITS = "Waiting for domain web (domid 4) to die [pid 9174]\n"
 XL_CRASH = f"{XL_WAITS}Domain 4 has shut down, reason code 3 0x3\nAction for shutdown reason code 3 is destroy\n"
 
