@@ -24,8 +24,8 @@ from checkpointd.util.errors import CheckpointdError, ClusterError, RefusedError
 from checkpointd.util.problem import Problem
 
 POLL: Final = 0.2  # s between two surveys of a waiting command; each costs every daemon a `status`
-LONG_WAIT: Final = 60.0  # s after which a command is probably waiting for a copy, which can take hours
-LONG_POLL: Final = 2.0  # s between two surveys from then on
+LONG_POLL: Final = 2.0  # s; the longest interval, for a copy that can take hours
+POLL_SHARE: Final = 0.1  # between those limits, the interval is this share of the time that the command has run
 # s for which a guest must have a problem before a command stops waiting. The agents retry every few seconds, and a
 # problem from before the command takes as long to disappear.
 PATIENCE: Final = 10.0
@@ -227,7 +227,7 @@ class Procedure:
     @property
     def interval(self) -> float:
         """The s between two polls."""
-        return (POLL if time.monotonic() - self._started < LONG_WAIT else LONG_POLL) * self._client.factor
+        return min(max(POLL, POLL_SHARE * (time.monotonic() - self._started)), LONG_POLL) * self._client.factor
 
     def _surveys(self, incomplete: str) -> Iterator[Survey]:
         """Yield the current state at every poll. Raises at the timeout, or if etcd is lost or frozen meanwhile."""
