@@ -769,7 +769,7 @@ class GuestDriver:
                     self._raise_alarm(problem)
                 else:
                     self._guests.publish(self.uuid)
-                    log.info("%s: This host is ready for failover.", self.label)
+                    log.info("%s: This host has what the guest needs to run here.", self.label)
 
     # ------------------------------------------------------------ commands
 
