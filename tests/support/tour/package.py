@@ -13,7 +13,8 @@ from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, Place, digest
 from tests.support.lab.requirements import run
 
-SOURCES = ("setup.py", "checkpointd", "primary", "secondary", "deploy/debian", "deploy/systemd", "deploy/xen")
+SOURCES = ["setup.py", "checkpointd", "primary", "secondary"]
+SOURCES += [f"deploy/{name}" for name in ("debian", "guest", "systemd", "xen")]
 FILE = "checkpointd.deb"
 
 
