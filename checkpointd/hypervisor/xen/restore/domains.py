@@ -76,7 +76,7 @@ class LocalXenDomains:
         rc = lib.xen_emulator_release(self._libs, domid, xen.EMULATORS, qmp, int(QMP_TIMEOUT * 1e9))
         if qmp.fd >= 0:
             os.close(qmp.fd)
-        check(rc, f"Cannot resume the device model of domain {domid}")
+        check(rc, f"Cannot resume the device model of domain {domid} (see /var/log/xen/qemu-dm-*.log)")
 
     def has_run(self, domid: int) -> bool:
         """Return whether a vCPU has ever been scheduled. A destroyed domain can be queried while it is mapped."""

@@ -16,6 +16,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
 from checkpointd.hypervisor.domain_facts import GUEST_TYPES_PAGE
+from checkpointd.hypervisor.xen.devices.virtio_config import is_virtio
 from checkpointd.util.problem import Problem, ProblemCode
 
 
@@ -104,7 +105,16 @@ def unsupported(config: Mapping[str, Any]) -> tuple[str, ...]:
     values are unsupported, the first such value follows the name. Raises TypeError or AttributeError if `config` has
     another shape.
     """
-    return tuple(dict.fromkeys(_in_section("", config)))
+    return tuple(dict.fromkeys([*_in_section("", config), *_unrestorable_restrictions(config)]))
+
+
+def _unrestorable_restrictions(config: Mapping[str, Any]) -> Iterator[str]:
+    """With libxl's own arguments, QEMU opens the disks again after it has loaded its state. That needs root."""
+    is_emulated = config.get("c_info", {}).get("type") == "hvm" and not is_virtio(config)
+    if is_emulated and any(disk.get("readwrite") for disk in config.get("disks", ())):
+        for name in ("dm_restrict", "device_model_user"):
+            if config.get("b_info", {}).get(name) not in (*_OFF, "root"):
+                yield f"{name} (supported only for a virtio guest)"
 
 
 def _in_section(section: str, settings: Mapping[str, Any]) -> Iterator[str]:

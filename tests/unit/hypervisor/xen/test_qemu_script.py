@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import stat
 import subprocess
 from pathlib import Path
 
@@ -13,14 +14,14 @@ from tests.support.rigs import device_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
+COMMAND = str(ROOT / "deploy/xen/qemu-checkpointd"), "-nodefaults", "-display", "none", "-monitor", "stdio"
 MACHINE = "-machine", "pc,accel=qtest,suppress-vmdesc=on"
 NIC = "-device", "virtio-net,id=nic0,netdev=net0,mac=00:16:3e:00:00:02", "-netdev", "hubport,id=net0,hubid=0"
 
 
 def run(*arguments: str, monitor: str = "") -> subprocess.CompletedProcess[str]:
-    command = [str(ROOT / "deploy/xen/qemu-checkpointd"), "-nodefaults", "-display", "none", "-monitor", "stdio"]
     return subprocess.run(
-        [*command, *arguments], input=f"{monitor}\nquit\n", capture_output=True, text=True, check=False
+        [*COMMAND, *arguments], input=f"{monitor}\nquit\n", capture_output=True, text=True, check=False
     )
 
 
@@ -49,6 +50,19 @@ def test_disks_become_uncached_virtio_disks_and_a_cdrom_stays(tmp_path: Path) ->
     assert dict(legacy) == {"scsi": "false", "net": "true"}
     assert "ioeventfd = true" not in result.stdout
     assert re.findall(r"dev: (ide-\w+)", result.stdout) == ["ide-cd"]
+
+
+def test_incoming_guest_has_its_disks_open_for_writing_before_qemu_drops_privileges(tmp_path: Path) -> None:
+    """With dm_restrict or device_model_user, QEMU cannot open them again after it has loaded the state."""
+    ide, scsi = volume(tmp_path / "ide"), volume(tmp_path / "scsi")
+    disks = *device_model.ide_disk(str(ide)), "-drive", f"file={scsi},id=scsi0-hd4,format=raw,if=none,cache=writeback"
+    command = [*COMMAND, *MACHINE, *disks, "-device", "scsi-hd,drive=scsi0-hd4,scsi-id=4", "-incoming", "defer"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as qemu:
+        print("info status", file=qemu.stdin, flush=True)
+        assert any("VM status" in line for line in qemu.stdout or ())
+        writable = {fd.readlink() for fd in Path(f"/proc/{qemu.pid}/fd").iterdir() if fd.lstat().st_mode & stat.S_IWUSR}
+        qemu.kill()
+    assert {ide, scsi} <= writable
 
 
 @pytest.mark.parametrize("name", ["xenfv", "virtio-net", "$(exit 1) *"])

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.hypervisor.xen.devices.virtio_config import VIRTIO_DEVICE_MODEL
 from checkpointd.hypervisor.xen.toolstack.eligibility import outdated_driver, problems, unsupported
 from checkpointd.hypervisor.xen.toolstack.xl import XlConfig
 from tests.support import DATA
@@ -25,6 +26,16 @@ def test_configuration_from_real_xl_is_refused_only_if_unsupported(sample: dict[
         assert any(sample["refused"] in why for why in found), (sample["cfg"], found)
     else:
         assert found == [], sample["cfg"]
+
+
+@pytest.mark.parametrize(("setting", "value"), [("dm_restrict", "True"), ("device_model_user", "qemu")])
+def test_unprivileged_qemu_is_refused_if_it_would_have_to_open_a_disk_again(setting: str, value: str) -> None:
+    def refused(kind: str, *, readwrite: int = 1, **build: str) -> tuple[str, ...]:
+        disks = [{"vdev": "xvda", "readwrite": readwrite}]
+        return unsupported({"c_info": {"type": kind}, "b_info": {setting: value, **build}, "disks": disks})
+
+    assert refused("hvm") == (f"{setting} (supported only for a virtio guest)",)
+    assert refused("pvh") == refused("hvm", readwrite=0) == refused("hvm", device_model=VIRTIO_DEVICE_MODEL) == ()
 
 
 def test_setting_of_later_release_is_refused_unless_off() -> None:
