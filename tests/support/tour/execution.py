@@ -6,6 +6,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 from tests.support.lab import machine
@@ -29,7 +30,7 @@ def restored(place: Place, build: Build, name: str | None, logs: Path) -> Iterat
             if name:
                 log(f"restoring {name}")
                 snapshots.restore(name, site)
-                in_parallel(lambda host: host.is_on and host.attach(), *site.hosts)
+                in_parallel(Host.attach, *site.running)
             yield site
     finally:
         machine.down(place)
@@ -64,13 +65,17 @@ def execute(step: Step, place: Place, build: Build, logs: Path, *, keep: bool) -
 
 def _update(site: Site) -> None:
     """Update the running hosts as the pair's guide does, and wait until a protected guest is protected again."""
-    hosts = [host for host in site.hosts if host.is_on and host.package]
+    hosts = [host for host in site.running if host.package]
     in_parallel(Host.update, *hosts)
     units = {host: host.active_units() for host in hosts}
-    for role in ("checkpointd.", "checkpointd-primary", "checkpointd-secondary"):
-        stop = {host: " ".join(unit for unit in units[host] if unit.startswith(role)) for host in hosts}
-        in_parallel(lambda host, stop=stop: stop[host] and host.run(f"systemctl stop {stop[host]}"), *hosts)
-    in_parallel(lambda host: units[host] and host.run(f"systemctl start {' '.join(units[host])}"), *hosts)
+
+    def systemctl(verb: str, prefix: str, host: Host) -> None:
+        if chosen := [unit for unit in units[host] if unit.startswith(prefix)]:
+            host.run(f"systemctl {verb} {' '.join(chosen)}")
+
+    for prefix in ("checkpointd.service", "checkpointd-primary", "checkpointd-secondary"):
+        in_parallel(partial(systemctl, "stop", prefix), *hosts)
+    in_parallel(partial(systemctl, "start", ""), *hosts)
     if site.owner and any("primary" in unit for unit in units[site.owner]) and len(hosts) > 1:
         site.protected_on(site.owner)
     site.client.close()
@@ -82,7 +87,7 @@ def _check(site: Site) -> None:
     site.client.close()
     oracle.check_journals(site)
     if site.owner:
-        in_parallel(lambda host: host.is_on and host.machine.pause(), *site.hosts)
+        site.pause()
         oracle.check_volume(site, site.owner)
 
 

@@ -202,6 +202,13 @@ class Site(Closing):
     def close(self) -> None:
         self._open.close()
 
+    @property
+    def running(self) -> list[Host]:
+        return [host for host in self.hosts if host.is_on]
+
+    def pause(self) -> None:
+        in_parallel(lambda host: host.machine.pause(), *self.running)
+
     def guest(self, script: str, expect: str = "") -> str:
         """Like Host.run(), in the guest."""
         ssh, *options = database.ssh(self.place)

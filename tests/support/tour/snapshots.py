@@ -42,7 +42,7 @@ class Snapshots:
         """Save the site, whose hosts are then off. If this is interrupted, the name keeps its former snapshot."""
         self._path.mkdir(parents=True, exist_ok=True)
         directory, link = Path(tempfile.mkdtemp(prefix=f"{name}.", dir=self._path)), self._path / name
-        in_parallel(lambda host: host.is_on and host.machine.pause(), *site.hosts)
+        site.pause()
         in_parallel(lambda host: host.machine.save(directory), *site.hosts)
         packages = {host.name: str(host.package) for host in site.hosts if host.package}
         facts = Facts(site.client.confirmed, site.owner.name if site.owner else None, str(site.build.package), packages)

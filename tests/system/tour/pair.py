@@ -9,6 +9,7 @@ from tests.support.lab.guests import MAC
 from tests.support.tour import debian
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
+from tests.system.tour import procedures
 from tests.system.tour.installation import FILE, PVH, UUID, VOLUME, boot
 from tests.system.tour.procedures import fail_over
 from tests.system.tour.virtio import without
