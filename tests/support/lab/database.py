@@ -19,7 +19,7 @@ from tests.support.lab.console import CONSOLES
 from tests.support.lab.guests import ADDRESS, DISK, MAC, TSC, VIRTIO_MODULES, VIRTIO_NIC, VIRTIO_SETTINGS, Guest
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, LabError, Place, digest
-from tests.support.lab.requirements import run
+from tests.support.lab.requirements import compile_static, run
 from tests.support.lab.rig import Rig, RunningGuest
 
 FILES = ROOT / "tests/system/xen/database"
@@ -145,7 +145,7 @@ def add_program(drive: Path, program: Path, mode: int = 0o755) -> None:
     """Add a script to /usr/local/bin in a copy of the image. A C file is compiled first."""
     if program.suffix == ".c":
         source, program = program, drive.with_name(program.stem)
-        run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-pthread", "-o", program, source)
+        compile_static(source, program)
     path = f"/usr/local/bin/{program.name}"
     for command in (f'write "{program}" {path}', f"set_inode_field {path} mode 0{stat.S_IFREG | mode:o}"):
         run("debugfs", "-w", "-R", command, drive)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import time
-from dataclasses import dataclass
 
 from tests.support.lab.daemons import Daemon
 from tests.support.lab.machine import SLOWDOWN
@@ -20,18 +19,13 @@ SETTLED = 5.0  # s. Opening a console keeps host b busy for seconds, which delay
 STARTED = re.compile(r"Starting the guest from epoch (\d+)")  # in the secondary's log
 
 
-@dataclass(frozen=True, slots=True)
-class Failover:
-    kill_to_tick: float  # s of the machine that runs the lab
-    lost: float  # s of guest time from its first tick on host b to its last tick on host a; negative: none lost
-
-
-def lose_host(rig: Rig, running: RunningGuest, secondary: Daemon, acked: int, delay: float) -> Failover:
-    """Cut the power of host a after `delay`. Check that the protected guest runs on host b from epoch `acked` or later:
-    its self-check passes, its uptime continues, and no tick is missing or repeated.
+def lose_host(rig: Rig, running: RunningGuest, secondary: Daemon, acked: int) -> float:
+    """Cut the power of host a. Check that the protected guest runs on host b from epoch `acked` or later:
+    its self-check passes, its uptime continues, and no tick is missing or repeated. Return the seconds of this
+    machine until its first tick.
     """
     there = rig.console(rig.b, running.guest.name)
-    time.sleep(SETTLED + delay)  # selects the phase within an epoch
+    time.sleep(SETTLED)
     seen, before = running.console.ticks[-1]
 
     killed = time.monotonic()
@@ -50,4 +44,4 @@ def lose_host(rig: Rig, running: RunningGuest, secondary: Daemon, acked: int, de
     assert began, secondary.read_log()
     assert acked <= int(began[1]) == rig.domain(rig.b, "secondary")["acked_epoch"], "an acked epoch was lost"
     assert secondary.alive()
-    return Failover(at - killed, before.uptime - first.uptime)
+    return at - killed

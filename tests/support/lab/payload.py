@@ -14,7 +14,7 @@ from tests.support.lab import ramdisk
 from tests.support.lab.guests import VIRTIO_MODULES
 from tests.support.lab.image import VENV
 from tests.support.lab.paths import GUEST_FILES, ROOT, digest
-from tests.support.lab.requirements import run
+from tests.support.lab.requirements import compile_static, run
 
 # The inputs of the installation. Symlinks in checkpointd/ point to the last three.
 SOURCES = (
@@ -40,7 +40,7 @@ def guest(image: Path) -> Path:
     ramdisk.plant(tree, root, GUEST_FILES / "init", MODULES)
     for source in GUEST_FILES.glob("*.c"):
         program = tree / "bin" / source.stem
-        run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-pthread", "-o", program, source)
+        compile_static(source, program)
     run(tree / "bin" / "work", "make-disk", unfinished / "disk.img", str(DISK_BLOCKS))
     (unfinished / "initrd.gz").write_bytes(ramdisk.pack(tree))
     unfinished.rename(path)

@@ -77,3 +77,8 @@ def run(*command: str | Path, cwd: Path | None = None) -> str:
     if done.returncode:
         raise LabError(f"{' '.join(map(str, command))} failed ({done.returncode}):\n{done.stdout[-4000:]}")
     return done.stdout
+
+
+def compile_static(source: Path, program: Path) -> None:
+    """Compile a C file to a program that runs in any guest."""
+    run("gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-static", "-pthread", "-o", program, source)

@@ -11,7 +11,7 @@ from importlib import import_module
 from tests.support.lab.paths import LabError
 from tests.support.tour.site import Site
 
-LEGS = ("installation", "pvh", "virtio", "pair")  # modules of tests/system/tour
+MODULES = ("installation", "pvh", "virtio", "pair")  # in tests/system/tour
 Body = Callable[[Site], None]
 
 
@@ -39,7 +39,7 @@ def step(*, after: Step | None, defect: str = "") -> Callable[[Body], Step]:
 
 def all_steps() -> list[Step]:
     """Return the steps in the order of their definition."""
-    values = [value for leg in LEGS for value in vars(import_module(f"tests.system.tour.{leg}")).values()]
+    values = [value for name in MODULES for value in vars(import_module(f"tests.system.tour.{name}")).values()]
     return list(dict.fromkeys(value for value in values if isinstance(value, Step)))
 
 

@@ -1,4 +1,4 @@
-"""The command line of `deploy/lab tour`. Each step runs in a process of its own, with its own hosts."""
+"""The command line of `deploy/lab tour`. Each step runs in a separate process, on separate hosts."""
 
 from __future__ import annotations
 
@@ -132,8 +132,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     if reason := requirements.unsupported_reason():
         raise LabError(reason)
     requirements.install()
-    images = image.ensure(place, SUITE, log), debian.ensure(place, log)
-    build = Build(images[0].resolve(), images[1].resolve(), package.ensure(place, log))
+    build = Build(image.ensure(place, SUITE, log), debian.ensure(place, log), package.ensure(place, log))
     snapshots = Snapshots(place, build)
     if arguments.fresh:
         snapshots.delete_all()

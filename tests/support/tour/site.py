@@ -24,7 +24,7 @@ from tests.support.lab.paths import HOSTS, SUITES, LabError, Place
 from tests.support.tour import client, package
 
 SUITE = SUITES["bookworm"]
-# There is room for two copies of the guest, and for COLO. The emulator does not speculate.
+# There is enough memory for two copies of the guest, and for COLO. The emulator does not speculate.
 HOST = HostConfig(virtual_time=True, memory=2304, dom0_memory=1536, xen_options="spec-ctrl=no")
 LIMIT = 1800.0  # s of the wall clock for each command or wait; a second of a busy host takes up to a minute
 POLL = 1.0  # s
@@ -68,7 +68,7 @@ def _execute(prompt: str, script: str, process: subprocess.Popen[str], expect: s
     if process.returncode in (0, 255) if code is None else process.returncode != code:  # 255: ssh has failed
         raise LabError(f"{prompt}# {script}: exit code {process.returncode}")
     if not re.search(expect, output):
-        raise LabError(f"{prompt}# {script}: the output lacks {expect!r}")
+        raise LabError(f"{prompt}# {script}: the output does not match {expect!r}")
     return output
 
 

@@ -1,4 +1,4 @@
-"""The steps that all legs share: docs/guide/install.md, and the first sections of cluster.md.
+"""The steps that precede all others: docs/guide/install.md, and the first sections of cluster.md.
 
 The hosts a, b and c are the guides' alpha, beta and gamma. All daemons have their default options and timeouts.
 """

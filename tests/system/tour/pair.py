@@ -1,11 +1,11 @@
-"""The leg of a pair: docs/guide/pair.md, with the PVH guest."""
+"""The steps for a pair: docs/guide/pair.md, with the PVH guest."""
 
 from __future__ import annotations
 
 import json
 
 from tests.support.lab import bootdisk
-from tests.support.lab.guests import MAC
+from tests.support.lab.guests import ADDRESS, MAC
 from tests.support.tour import debian
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
@@ -49,7 +49,7 @@ def check_output_blocked(site: Site) -> None:
     """No frame of the guest may leave for 2 s of its host's clock, although the client and dom0 send it requests."""
     site.a.run("sleep 0.2")
     frames = site.wire.seen(lambda frame: frame.source == MAC)
-    site.a.run("ping -q -i 0.2 -w 2 10.77.0.2", " 0 received", code=1)
+    site.a.run(f"ping -q -i 0.2 -w 2 {ADDRESS}", " 0 received", code=1)
     assert site.wire.seen(lambda frame: frame.source == MAC) == frames
 
 

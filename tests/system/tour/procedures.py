@@ -1,4 +1,4 @@
-"""Procedures that several legs repeat with their own guest."""
+"""Procedures that several steps repeat with different guests."""
 
 from __future__ import annotations
 
@@ -54,8 +54,8 @@ def check_replica(site: Site, standby: Host) -> None:
     standby.run(f"debugfs -cR 'cat /usr/bin/bash' '{VOLUME}?offset={debian.PARTITION}' | cksum", checksum)
 
 
-def estimate(site: Site, kind: str, options: str = "") -> None:
-    output = site.a.checkpointd(f"check web --estimate {options}", kind)
+def estimate(site: Site, kind: str) -> None:
+    output = site.a.checkpointd("check web --estimate", kind)
     assert re.search("xvda .* is replicated", output)
     assert re.search(r"latency.*\d+ ?ms", output)
     site.served_by(site.a)

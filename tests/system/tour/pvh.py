@@ -1,4 +1,4 @@
-"""The leg of a PVH guest in a cluster."""
+"""The steps for a PVH guest in a cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The leg of the same guest after docs/guide/guest-types.md has converted it."""
+"""The steps for the same guest after docs/guide/guest-types.md has converted it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tests.support import ROOT
 from tests.support.lab.guests import ADDRESS
-from tests.support.lab.requirements import run
+from tests.support.lab.requirements import compile_static
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel
 from tests.system.tour import procedures
@@ -63,17 +63,7 @@ def observe(host: Host) -> list[float]:
 def virtio_failover(site: Site) -> None:
     """Checkpoints and `fsfreeze` disturb neither 1,000 threads nor the clocks. The guest then fails over."""
     with tempfile.TemporaryDirectory() as directory:
-        run(
-            "gcc",
-            "-O2",
-            "-Wall",
-            "-Werror",
-            "-static",
-            "-pthread",
-            "-o",
-            program := Path(directory, "observer"),
-            OBSERVER,
-        )
+        compile_static(OBSERVER, program := Path(directory, "observer"))
         site.a.machine.put("/root", program)
     site.a.run(f"scp observer {ADDRESS}:")
     site.guest("systemd-run --property TasksMax=infinity /root/observer 7001; sleep 1")

@@ -65,7 +65,7 @@ def test_ballooning_under_protection_returns_memory_and_fails_over(rig: Rig, pyt
         mem_set(rig, running, FULL)
         wait_memory(running, full - SLACK, full + SLACK)
     assert all(tick.ok for _, tick in running.console.ticks)
-    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary), 0)
+    lose_host(rig, running, secondary, wait_current_epoch(rig, running, primary))
 
 
 def test_ballooning_without_invalidation_does_not_return_memory(rig: Rig) -> None:

@@ -1,4 +1,4 @@
-"""Failovers of the guests that the tour lacks: with the default `tsc_mode`, PV in Xen's shim, HVM with PV drivers."""
+"""Failovers of guests that are not in the tour: with the default `tsc_mode`, PV in Xen's shim, HVM with PV drivers."""
 
 from __future__ import annotations
 
@@ -26,6 +26,6 @@ def test_guest_fails_over(rig: Rig, guest: Guest) -> None:
     running = rig.create(guest)
     rig.check(running)
     primary = rig.primary(running, interval="2s")  # an HVM guest's pause takes half a second on a slow machine
-    lose_host(rig, running, secondary, rig.protected(running, primary, epochs=5)["acked_epoch"], 0)
+    lose_host(rig, running, secondary, rig.protected(running, primary, epochs=5)["acked_epoch"])
     if guest.store:
         wait_disk_io(rig.console(rig.b, guest.name), time.monotonic(), FAILOVER_LIMIT)

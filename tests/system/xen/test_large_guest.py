@@ -43,5 +43,5 @@ def test_guest_larger_than_dom0_fails_over_with_its_memory_above_4_gib(
         record_property(f"standby_{where}_mib", old - new)
     assert rig.memory(rig.b, "Domain-0") <= HOST.dom0_memory
 
-    record_property("kill_to_tick_s", round(lose_host(rig, running, secondary, acked, 0).kill_to_tick, 1))
+    record_property("kill_to_tick_s", round(lose_host(rig, running, secondary, acked), 1))
     record_property("verified_pages_above_4_gib", high)

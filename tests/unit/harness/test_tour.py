@@ -23,7 +23,7 @@ from tests.support.tour.client import Client
 STEPS = plan.all_steps()
 # The commands that no step passes to Host.checkpointd(), with the reason.
 WITHOUT_STEP = {
-    **dict.fromkeys(("agent", "primary", "secondary"), "systemd runs it in every leg"),
+    **dict.fromkeys(("agent", "primary", "secondary"), "its systemd unit runs it"),
     **dict.fromkeys(("disk add", "disk remove", "disk vif"), "Xen's hotplug scripts run it for each domain"),
     "guest": "it manages only embedded guests",
 }
