@@ -36,7 +36,7 @@ for pid in $(pgrep 'checkpointd|python|xenstored|qemu'); do
     echo $HOSTNAME:$pid:$(<comm) $(awk '/^VmData/ {print $2}' status) $(ls fd | wc -l) $(ls task | wc -l)
 done
 """
-GROWTH_MAX = (2048, 4, 4)  # a periodic check may be in progress
+GROWTH_MAX = (1024, 0, 0)  # KiB, descriptors, threads
 
 
 def metric(host: Host, series: str) -> float:
