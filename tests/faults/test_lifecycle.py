@@ -380,14 +380,14 @@ def test_failover_of_one_guest_does_not_affect_two_others(pair: Pair) -> None:
 def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     guest = pair.guest("dirty:1500@20", 8 * MIB)
     until(lambda: guest.step > 1500, "all its pages written")
+    guest.client("client").request("load", "50@20")
     secondary = pair.secondary(engine_restart_timeout=NEVER_NS)
     failpoints.arm("hv.resume@30=fail")  # the engine dies without notifying the secondary
     engine = pair.engine(guest, secondary)
     until(lambda: engine.thread.over, "the engine's exit")
     failpoints.arm("")
     engine.stop()
-    sent = engine.service._sender.sent_bytes
-    assert sent > 1500 * PAGE
+    assert engine.service._sender.staged_bytes > 1500 * PAGE  # compression depends on the machine's speed
     toolstack.pause(guest.info)  # its memory no longer changes, after the step in progress
     step = toolstack.query(guest.info).step
     engine = pair.engine(guest, secondary)
@@ -396,7 +396,7 @@ def test_restarted_engine_sends_only_differing_pages(pair: Pair) -> None:
     found = secondary.replica(guest)
     assert found.equal
     assert step <= found.step == toolstack.query(guest.info).step <= step + 1
-    assert 0 < engine.service._sender.sent_bytes < sent
+    assert 0 < engine.service._sender.staged_bytes < 100 * PAGE
 
 
 # -------------------------------------------------------------------- the network

@@ -54,10 +54,10 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     )
     until(lambda: guest.step > 800, "all its pages written")
     engine.committed()
-    sent = engine.service._sender.sent_bytes
+    sent = engine.service._sender.staged_bytes
     toolstack.pause(guest.info)  # its memory no longer changes
     engine.committed()
-    before = engine.service._sender.sent_bytes
+    before = engine.service._sender.staged_bytes
     # The guest sends nothing, so simulate a buffered packet.
     engine.service._stats.output_waiting = lambda: 0 if "invalidating" in engine.states else EXPIRY_NS  # type: ignore[method-assign]
     engine.gate.hold(lambda header: True)  # the limit counts from the secondary's last progress
@@ -65,7 +65,7 @@ def test_resync_after_the_maximum_delay_sends_only_changed_pages(pair: Pair) -> 
     engine.gate.let_go()
     engine.wait("protected")
     engine.committed()
-    assert engine.service._sender.sent_bytes - before < sent / 10
+    assert engine.service._sender.staged_bytes - before < sent / 10
     assert secondary.replica(guest).equal
 
 
