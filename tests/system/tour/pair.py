@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+import shutil
+import tempfile
+from pathlib import Path
 
 from tests.support.lab import bootdisk
 from tests.support.lab.guests import ADDRESS, MAC
+from tests.support.lab.requirements import run
 from tests.support.tour import debian
 from tests.support.tour.plan import step
 from tests.support.tour.site import Host, Site, in_parallel, until
@@ -51,6 +55,18 @@ def check_output_blocked(site: Site) -> None:
     frames = site.wire.seen(lambda frame: frame.source == MAC)
     site.a.run(f"ping -q -i 0.2 -w 2 {ADDRESS}", " 0 received", code=1)
     assert site.wire.seen(lambda frame: frame.source == MAC) == frames
+
+
+def make_ide_boot_disk(disk: Path, root: Path) -> None:
+    """Write a disk with the kernel of the guest in `root`, and an initramfs that has the IDE drivers."""
+    (kernel,) = (root / "lib/modules").iterdir()
+    with tempfile.TemporaryDirectory(dir=root / "tmp") as name:
+        config = shutil.copytree(root / "etc/initramfs-tools", Path(name, "config"))
+        (config / "modules").write_text("ata_piix\nsd_mod\next4\n")
+        inside = f"/{config.relative_to(root)}"
+        run("chroot", root, "mkinitramfs", "-d", inside, "-o", f"{inside}/initrd.img", kernel.name)
+        line = "root=/dev/sda1 ro quiet xen_nopv tsc=reliable net.ifnames=0 mitigations=off cryptomgr.notests"
+        bootdisk.make(disk, root / "vmlinuz", config / "initrd.img", line)
 
 
 @step(after=boot)
@@ -219,9 +235,8 @@ def pair_hotplug(site: Site) -> None:
 @step(after=pair_prepare)
 def ide_guest(site: Site) -> None:
     """As an HVM guest with IDE and rtl8139, it passes a drill, and fails over."""
-    a, b, files = site.a, site.b, site.build.guest
-    line = "root=/dev/sda1 ro quiet xen_nopv tsc=reliable net.ifnames=0 mitigations=off cryptomgr.notests"
-    bootdisk.make(disk := site.place.run / "kernel.img", files / "root/vmlinuz", files / "initrd.img", line)
+    a, b = site.a, site.b
+    make_ide_boot_disk(disk := site.place.run / "kernel.img", site.build.guest / "root")
     in_parallel(lambda host: host.machine.put("/srv/xen", disk), a, b)
     b.run("""sed -i '/^listen/a allow-guest-settings = "device_model_args=*"' /etc/checkpointd.toml""")
     b.run(f"systemctl --no-block restart {SECONDARY}")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import operator
 import re
 import secrets
 import shlex
@@ -28,15 +27,18 @@ perl -e '
     print "intact"' </dev/null >/run/busy 2>&1 &
 """
 SOAK = 200  # commits, each with a checkpoint. It is for Xen's libraries; tests/campaign/test_soak.py is far longer
-# Prints the KiB of heap, the descriptors and the threads of each process that takes part in a checkpoint.
+# Prints lines of a resource, its owner and its amount, for the host and each process that takes part in a checkpoint.
 USAGE = """
 for pid in $(pgrep 'checkpointd|python|xenstored|qemu'); do
     [ "$(ps -o etimes= $pid)" -ge 5 ] 2>/dev/null || continue
     cd /proc/$pid
-    echo $HOSTNAME:$pid:$(<comm) $(awk '/^VmData/ {print $2}' status) $(ls fd | wc -l) $(ls task | wc -l)
+    printf "%s $pid:$(<comm) %s\\n" $(awk '/^(VmData|RssAnon|Threads):/ {print $1, $2}' status) \\
+        descriptors: $(ls fd | wc -l) mappings: $(wc -l <maps)
 done
+awk '/^(SUnreclaim|PageTables|KernelStack|Percpu):/ {sum += $2} END {print "kernel: dom0", sum}' /proc/meminfo
+echo kernel: xen $((($(xl info total_memory) - $(xl info free_memory)) * 1024))
 """
-GROWTH_MAX = (1024, 0, 0)  # KiB, descriptors, threads
+GROWTH_MAX = {"VmData:": 1024, "RssAnon:": 1024, "kernel:": 4096}  # KiB; no other resource may grow
 
 
 def metric(host: Host, series: str) -> float:
@@ -127,9 +129,9 @@ def grow_disk(site: Site, device: str) -> None:
 def soak(site: Site) -> None:
     """Compare the usage of each process on both hosts after a warm-up, and after SOAK further checkpoints."""
 
-    def usage() -> dict[str, list[int]]:
-        rows = [line.split() for host in (site.a, site.b) for line in host.run(USAGE).splitlines()]
-        return {name: [*map(int, values)] for name, *values in rows}
+    def usage() -> dict[tuple[str, ...], int]:
+        rows = [(host.name, *line.split()) for host in (site.a, site.b) for line in host.run(USAGE).splitlines()]
+        return {row[:-1]: int(row[-1]) for row in rows}
 
     site.client.pause = 0
     with site.a.stays_protected():
@@ -137,7 +139,6 @@ def soak(site: Site) -> None:
         before = usage()
         assert site.client.wait(SOAK, LIMIT)
         after = usage()
-    for name in before:
-        growth = [new - old for old, new in zip(before[name], after[name], strict=True)]
-        assert all(map(operator.le, growth, GROWTH_MAX)), f"{name} has grown by {growth}"
+    grown = {key: after[key] - old for key, old in before.items() if after[key] - old > GROWTH_MAX.get(key[1], 0)}
+    assert not grown, grown
     site.notes.append(f"{SOAK} checkpoints")

@@ -247,7 +247,7 @@ def throttle(site: Site) -> None:
 
 @step(after=protect)
 def soak(site: Site) -> None:
-    """The daemons and xenstored do not grow in a short soak."""
+    """The daemons, xenstored, dom0 and Xen do not grow in a short soak."""
     procedures.soak(site)
 
 
@@ -386,15 +386,24 @@ def colo_both_vms_lost(site: Site) -> None:
 
 @step(after=colo)
 def colo_vm_lost(site: Site) -> None:
-    """The loss of the secondary VM causes a fallback to Remus. COLO returns, also after a crash of the secondary."""
+    """The loss of the secondary VM causes a fallback to Remus, and COLO returns."""
     wait_output_acked(site)
     site.b.run("xl destroy web--secondary-vm || true")
     assert site.protected_on(site.a)["primary"]["colo"]["fallbacks"] > 0
     wait_output_acked(site)
+
+
+@step(after=colo)
+def colo_secondary_killed(site: Site) -> None:
+    """COLO returns after a crash of the secondary. The guest survives another crash, during its promotion."""
+    site.b.run("systemctl set-environment CHECKPOINTD_FAULTS=xl.vm-disk-moved=kill")
     with site.a.logs("syncing -> protected"):
         site.b.run("systemctl kill --signal KILL --kill-whom main checkpointd-secondary")
     wait_output_acked(site)
-    assert site.b.run("xl list").count("web") == 1
+    assert site.b.run("systemctl unset-environment CHECKPOINTD_FAULTS; xl list").count("web") == 1
+    with site.b.logs("checkpointd-secondary.service: Main process exited, code=killed", limit=60):
+        cut_power_after_output_ack(site)
+        site.served_by(site.b)
 
 
 @step(after=colo)

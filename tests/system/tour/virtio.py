@@ -126,8 +126,8 @@ def dm_restrict(site: Site) -> None:
     fail_over(site, site.a, site.b)
 
 
-@step(after=virtio_convert)
+@step(after=virtio_prepare)
 def undo_conversion(site: Site) -> None:
-    """The converted guest still boots as PVH, with pygrub."""
+    """With GRUB and the drivers, the guest still boots as PVH, with pygrub."""
     reconfigure(site, without(PVH, "kernel", "ramdisk", "extra") + 'bootloader = "pygrub"\n')
     assert "xen_nopv" not in site.guest("cat /proc/cmdline")

@@ -1,6 +1,6 @@
 """systemd applies deploy/guest at boot. User-Mode Linux boots the database guest's disk, which takes seconds.
 
-test_database.py tests the effect of the settings under protection.
+The tour's step frozen-file-system tests the effect of the settings under protection.
 """
 
 from __future__ import annotations

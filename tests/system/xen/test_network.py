@@ -18,6 +18,7 @@ from tests.support.lab.switch import RARP, Wire
 
 SERVED = Guest("served", pages=256, rate=50, network=True, service=True)
 LATE_MAC = "00:16:3e:00:00:05"
+ANNOUNCE_LIMIT = 10.0  # s from the guest's first frame on host b
 
 
 def protect(rig: Rig) -> tuple[RunningGuest, Daemon, Daemon]:
@@ -47,7 +48,8 @@ def test_power_failure_rolls_back_no_visible_output(rig: Rig, wire: Wire) -> Non
         assert all(tick.ok for _, tick in there.wait_ticks(3, FAILOVER_LIMIT)), there.text
         client.wait(3, after=pulled)
     check_no_rollback(wire)
-    wire.wait(lambda f: f.host == "b" and f.source == MAC and f.type == RARP, 1, "an announcement")
+    frames = wire.seen(lambda f: f.host == "b" and f.source == MAC)
+    assert any(f.type == RARP and f.at < frames[0].at + ANNOUNCE_LIMIT for f in frames)
 
 
 def test_hotplugged_nic_is_blocked_from_the_start(rig: Rig, wire: Wire) -> None:
