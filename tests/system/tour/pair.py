@@ -41,7 +41,6 @@ device_model_args = [
     "-device", "scsi-hd,drive=kernel,bootindex=0"
 ]
 """
-BREAK_FENCE = "ip route add unreachable 10.0.2.100"
 
 
 def trust(host: Host, peer: Host) -> None:
@@ -115,7 +114,7 @@ def pair_failback(site: Site) -> None:
 @step(after=pair_protect)
 def pair_fence_fails(site: Site) -> None:
     """Without a working fence, the guest resumes only after `failover --force`."""
-    site.b.run(BREAK_FENCE)
+    site.b.run("ln -sf /bin/false /usr/local/sbin/lab-fence")
     with site.b.logs("not fenced"):
         site.cut_power(site.a)
     assert site.b.status()["state"] == "blocked"

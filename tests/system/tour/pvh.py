@@ -361,7 +361,9 @@ def cut_power_after_output_ack(site: Site) -> None:
 def colo(site: Site) -> None:
     """In COLO mode, commits are confirmed without a checkpoint."""
     with site.a.stays_protected():
-        site.b.checkpointd("protect web --mode colo")
+        # The VM shares one processor with dom0. With the default interval, a step's commands would cause a fallback.
+        with site.a.logs("The mode in effect is colo"):
+            site.b.checkpointd("protect web --mode colo --interval 500ms")
         wait_output_acked(site)
         assert site.protected_on(site.a)["primary"]["colo"]["released_by_comparison"] > 0
 
@@ -369,9 +371,9 @@ def colo(site: Site) -> None:
 @step(after=colo)
 def colo_failover(site: Site) -> None:
     """The secondary VM is promoted, and can then reboot."""
-    cut_power_after_output_ack(site)
-    site.served_by(site.b)
-    assert site.b.status()["replica"]["promoted_copy"] == "secondary-vm"
+    with site.b.logs("The running secondary VM was promoted", limit=60):
+        cut_power_after_output_ack(site)
+        site.served_by(site.b)
     site.b.run("xl reboot web")
     site.served_by(site.b, booted=True)
 
