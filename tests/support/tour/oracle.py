@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support.lab.paths import LabError
 from tests.support.lab.requirements import PATH, run
 from tests.support.tour import client, debian
-from tests.support.tour.site import Host, Site
+from tests.support.tour.site import Host, Site, in_parallel
 
 # A full sync repairs a wrong replica, and systemd restarts a daemon, so only the journal shows these faults.
 FAULTS = re.compile(r".*(?:Traceback|[Ii]nternal error|audited pages differ|Cannot apply epoch|segfault|kernel: BUG).*")
@@ -19,9 +19,8 @@ CORRECTED = 1  # exit code of e2fsck
 
 
 def check_journals(site: Site) -> None:
+    in_parallel(Host.flush_journal, *site.running)
     for host in site.hosts:
-        if host.is_on:
-            host.flush_journal()
         if fault := FAULTS.search(host.journal.read_text(errors="replace")):
             raise LabError(f"{host.name} has logged: {fault[0]}")
 
