@@ -38,7 +38,7 @@ vga = "none"
 vnc = 0
 device_model_args = [
     "-device", "lsi53c895a", "-drive", "file=/srv/xen/kernel.img,id=kernel,format=raw,if=none,readonly=on",
-    "-device", "scsi-hd,drive=kernel,bootindex=0"
+    "-device", "scsi-hd,drive=kernel"
 ]
 """
 
@@ -239,7 +239,9 @@ def ide_guest(site: Site) -> None:
     in_parallel(lambda host: host.machine.put("/srv/xen", disk), a, b)
     b.run("""sed -i '/^listen/a allow-guest-settings = "device_model_args=*"' /etc/checkpointd.toml""")
     b.run(f"systemctl --no-block restart {SECONDARY}")
-    site.guest("sed -i s/enX0/eth0/ /etc/network/interfaces")
+    code = bootdisk.CHAIN.format(drive=0x81).upper()  # under Xen, the firmware boots only the first disk
+    boot_sector = f"echo {code} | basenc --base16 --decode --ignore-garbage | dd of=/dev/xvda conv=fsync"
+    site.guest(f"sed -i s/enX0/eth0/ /etc/network/interfaces; {boot_sector}")
     a.write(FILE, IDE)
     a.run(f"xl shutdown --wait web; while xl domid web; do sleep 1; done; xl create {FILE}")
     site.served_by(a, booted=True)
