@@ -267,15 +267,16 @@ def save(site: Site) -> None:
 def libvirt(site: Site) -> None:
     """The installation guide converts a libvirt guest, and `check` accepts the result."""
     a = site.a
-    a.run("xl shutdown --wait web")
+    a.run("xl shutdown --wait web; while xl domid web; do sleep 1; done")
     a.write("plain.cfg", PVH.replace("script=block-checkpointd,", ""))
     a.run("rm /usr/lib/*/libvirt/connection-driver/libvirt_driver_qemu.so")  # its user does not exist
+    a.run("sed -i /vme/d /usr/share/libvirt/cpu_map/x86_486.xml")  # no other model matches the emulator's processor
     a.run("libvirtd --daemon; virsh domxml-from-native xen-xl plain.cfg >plain.xml; virsh define plain.xml")
     a.run("virsh start web")
     site.served_by(a, booted=True)
     a.run(f"virsh dumpxml --inactive web >web.xml; virsh domxml-to-native xen-xl web.xml >{FILE}; cat {FILE}", UUID)
     a.run("virsh shutdown web; until virsh domstate web | grep 'shut off'; do sleep 1; done; virsh undefine web")
     a.checkpointd("disk accept web --yes")  # only because the step `boot` has used the hotplug script
-    a.run(f"sed -i s/target=/script=block-checkpointd,target=/ {FILE}; xl create {FILE}")
+    a.run(f"sed -i s/backendtype=qdisk/script=block-checkpointd/ {FILE}; xl create {FILE}")
     site.served_by(a, booted=True)
     a.checkpointd("check web")

@@ -81,6 +81,7 @@ def fail_over(site: Site, owner: Host, standby: Host) -> None:
 def drill(site: Site) -> None:
     """The copy must have every commit. If its deletion reached the guest or its client, the client would report it."""
     inventory = "xenstore-list /vm; dmsetup ls; ls /sys/class/net"
+    site.b.run("until [ $(xenstore-list /vm | wc -l) = 1 ]; do sleep 1; done")  # a new standby tests a scratch domain
     before, confirmed = site.b.run(inventory), site.client.confirmed
     probe = f"/usr/lib/postgresql/15/bin/psql -h {ADDRESS} -U postgres -c 'DELETE FROM commits' -c CHECKPOINT"
     output = site.b.checkpointd(f"drill web --probe {shlex.quote(probe)} --probe-source {REMOTE_NET}.2", r"DELETE \d+")
