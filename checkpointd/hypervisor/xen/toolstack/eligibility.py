@@ -105,16 +105,22 @@ def unsupported(config: Mapping[str, Any]) -> tuple[str, ...]:
     values are unsupported, the first such value follows the name. Raises TypeError or AttributeError if `config` has
     another shape.
     """
-    return tuple(dict.fromkeys([*_in_section("", config), *_unrestorable_restrictions(config)]))
+    return tuple(dict.fromkeys([*_in_section("", config), *_unrestorable(config)]))
 
 
-def _unrestorable_restrictions(config: Mapping[str, Any]) -> Iterator[str]:
-    """With libxl's own arguments, QEMU opens the disks again after it has loaded its state. That needs root."""
-    is_emulated = config.get("c_info", {}).get("type") == "hvm" and not is_virtio(config)
-    if is_emulated and any(disk.get("readwrite") for disk in config.get("disks", ())):
+def _unrestorable(config: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the settings with which the standby's QEMU could not resume the guest."""
+    if config.get("c_info", {}).get("type") != "hvm":
+        return
+    build = config.get("b_info", {})
+    # With libxl's own arguments, QEMU opens the disks again after it has loaded its state. That needs root.
+    if not is_virtio(config) and any(disk.get("readwrite") for disk in config.get("disks", ())):
         for name in ("dm_restrict", "device_model_user"):
-            if config.get("b_info", {}).get(name) not in (*_OFF, "root"):
+            if build.get(name) not in (*_OFF, "root"):
                 yield f"{name} (supported only for a virtio guest)"
+    # `xl vcpu-set` would add a device to QEMU. It does not write to xenstore, so the primary would not detect that.
+    if "avail_vcpus" in build and len(build["avail_vcpus"]) < build.get("max_vcpus", 0):
+        yield "maxvcpus above vcpus (supported only for a PVH guest)"
 
 
 def _in_section(section: str, settings: Mapping[str, Any]) -> Iterator[str]:

@@ -38,6 +38,14 @@ def test_unprivileged_qemu_is_refused_if_it_would_have_to_open_a_disk_again(sett
     assert refused("pvh") == refused("hvm", readwrite=0) == refused("hvm", device_model=VIRTIO_DEVICE_MODEL) == ()
 
 
+def test_spare_vcpus_are_refused_if_their_hotplug_would_change_the_device_model() -> None:
+    def refused(kind: str, *online: int) -> tuple[str, ...]:
+        return unsupported({"c_info": {"type": kind}, "b_info": {"max_vcpus": 2, "avail_vcpus": [*online]}})
+
+    assert refused("hvm", 0) == ("maxvcpus above vcpus (supported only for a PVH guest)",)
+    assert refused("hvm", 0, 1) == refused("pvh", 0) == ()
+
+
 def test_setting_of_later_release_is_refused_unless_off() -> None:
     def config(value: object) -> dict[str, Any]:
         build = {"b": value, "type.hvm": {"c": value}, "type.pvh": {"d": value}}
