@@ -23,7 +23,7 @@ from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from checkpointd.hypervisor.xen.core.lib import Xenstore, ffi, lib, open_libs, shutdown_reason
 from checkpointd.hypervisor.xen.recovery import engine_state
@@ -44,6 +44,12 @@ log = logging.getLogger(__name__)
 _MODULE: Final = "checkpointd.hypervisor.xen.toolstack.monitor"
 
 
+class EndRecorder(Protocol):
+    """LastDomains.ended() for one guest."""
+
+    def __call__(self, reason: EndReason, *, is_final: bool) -> None: ...
+
+
 def start(run_dir: Path, domid: int, uuid: str, *, as_backup: bool = False) -> None:
     """Start the monitor process of a domain. It exits if the domain already has one, unless it is the backup for this
     process. Raises OSError.
@@ -60,7 +66,7 @@ def follow(
     toolstack: Toolstack,
     is_ours: Callable[[int], bool],
     wait: Callable[[], None],
-    on_end: Callable[[EndReason], None],
+    on_end: EndRecorder,
     defer: Callable[[], None] | None = None,
 ) -> None:
     """Apply the guest's shutdown actions until it has no domain for which `is_ours` returns True. `wait` returns when
@@ -81,12 +87,14 @@ def follow(
         decision = decide(config, stopped.code)
         log.info("Domain %d has shut down (%s).", domid, decision.setting)
         if reason := shutdown_reason(stopped.code):
-            on_end(reason)
+            on_end(reason, is_final=False)
         if decision.dump_core:
             toolstack.dump_core(domid, uuid)
         if decision.action is not ShutdownAction.RESTART:
             if decision.action is ShutdownAction.DESTROY:
                 toolstack.destroy(domid)
+                if reason:
+                    on_end(reason, is_final=True)
             return
         domid = toolstack.restart(domid, uuid, config)
 

@@ -22,8 +22,11 @@ class Host:
     done: list[str] = field(default_factory=list)
 
     def run(self) -> list[str]:
-        follow(4, "uuid", self, lambda _: self.ours, self.wait, self.done.append)
+        follow(4, "uuid", self, lambda _: self.ours, self.wait, self.ended)
         return self.done
+
+    def ended(self, reason: str, *, is_final: bool) -> None:
+        self.done.append(f"final {reason}" if is_final else reason)
 
     def wait(self) -> None:
         self.ours = bool(self.events)
@@ -49,7 +52,7 @@ class Host:
 
 def test_follow_restarts_each_domain_until_the_poweroff() -> None:
     done = Host([None, REBOOT, REBOOT, POWEROFF]).run()
-    assert done == ["reboot", "restart 4", "reboot", "restart 5", "poweroff", "destroy 6"]
+    assert done == ["reboot", "restart 4", "reboot", "restart 5", "poweroff", "destroy 6", "final poweroff"]
 
 
 def test_follow_leaves_a_preserved_domain() -> None:
@@ -64,7 +67,7 @@ def test_follow_leaves_the_domain_to_an_engine_or_another_toolstack() -> None:
 def test_backup_acts_only_on_a_shutdown_that_no_other_toolstack_handles() -> None:
     def run(*later: StoppedDomain) -> list[str]:
         host = Host([POWEROFF, *later])
-        follow(4, "uuid", host, lambda _: host.ours, host.wait, host.done.append, defer=host.wait)
+        follow(4, "uuid", host, lambda _: host.ours, host.wait, host.ended, defer=host.wait)
         return host.done
 
     assert run(POWEROFF) == Host([POWEROFF]).run() != []
