@@ -254,6 +254,7 @@ RestartSec=2
 MemorySwapMax=0
 # The priority of checkpointd's daemons. Otherwise a full sync in a busy dom0 delays the heartbeats of etcd's leader.
 Nice=-10
+OOMScoreAdjust=-900
 $log_filter
 # etcd keeps any number of unauthenticated connections, and logs each. To allow a further machine, run:
 #   $allow=ADDRESS

@@ -147,8 +147,10 @@ def test_member_accepts_only_the_members_addresses(machines: Machines, capsys: p
     assert allow in machines.setup("a").stdout
     unit = (machines.directory / "a/etc/systemd/system/etcd.service.d/checkpointd.conf").read_text()
     assert f"\nIPAddressDeny=any\nIPAddressAllow=localhost {machines.address('a')} 2001:db8::2 192.0.2.3\n" in unit
-    for daemon in (ROOT / "deploy/systemd").glob("*.service"):
-        assert set(re.findall(r"(?m)^Nice=.*", daemon.read_text())) <= set(unit.splitlines()), "it could starve etcd"
+    priority = re.compile(r"(?m)^(?:Nice|OOMScoreAdjust)=.*")
+    for name in ("checkpointd", "checkpointd-primary@", "checkpointd-secondary"):
+        daemon = (ROOT / f"deploy/systemd/{name}.service").read_text()
+        assert set(priority.findall(daemon)) == set(priority.findall(unit)), "one daemon could starve another"
 
 
 def test_refused_connection_is_not_followed_by_a_tls_probe(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
