@@ -115,6 +115,12 @@ class CaptureResult:
                 f"The guest refused to suspend after {seconds}.",
                 "Check the guest's kernel log for a task that cannot be frozen.",
             )
+        if self.step == "suspend" and status == -errno.EBUSY:
+            return Problem(
+                "capture-failed",
+                "The guest has another pending request, such as a shutdown or a save.",
+                "No action is needed if that request was intended.",
+            )
         if self.step == "devices" and status == -errno.ENOSPC:
             return Problem(
                 "device-state-too-large",

@@ -196,8 +196,8 @@ def promoted_guest_gone(term: int) -> Problem:
     return Problem(
         "promoted-guest-gone",
         f"The guest failed over to this host in term {term} and no longer runs here. It has powered off, or "
-        "was destroyed or migrated.",
-        "Unless it was migrated or should stay off, start it on this host and protect it.",
+        "was destroyed or moved.",
+        "In a pair, start it on this host and protect it, unless it runs on the other host or should stay off.",
     )
 
 
