@@ -67,7 +67,6 @@ class Guest:
     memory: int = MEMORY  # MiB
     pages: int = 1024
     rate: int = 500
-    pressure: int = 0  # MiB
     native_tsc: bool = True  # see TSC; otherwise Xen's default
     network: bool = False
     service: bool = False  # with a network: serves a counter and sends beacons (serve.c)
@@ -106,8 +105,6 @@ class Guest:
         # On an emulated serial port a tick takes more than a second, and an RCU stall report takes minutes.
         line = "console=hvc0" if self.pv_drivers else "console=ttyS0 xen_nopv tick=5 rcupdate.rcu_cpu_stall_suppress=1"
         line += f" quiet rdinit=/init pages={self.pages} rate={self.rate}"
-        if self.pressure:
-            line += f" pressure={self.pressure}"
         if self.network:
             line += f" address={ADDRESS}/24 echo={ECHO_PORT}"
         if self.service:

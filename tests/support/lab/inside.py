@@ -24,6 +24,7 @@ def run_inside(host: Machine, record: Callable[[str, object], None], *argv: str,
     """
     host.put(CHECKOUT, ROOT / "pyproject.toml", ROOT / "tests", ROOT / "deploy")
     command = shlex.join([*WITH_PRODUCT_TIMEOUTS, "timeout", str(LIMIT), f"{VENV}/bin/python", "-m", "pytest", *argv])
+    setting += " PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"  # no test here needs a plugin, and each import takes seconds
     # Debian's older pytest raises warnings itself, so they are not errors.
     result = host.ssh(
         f"cd {CHECKOUT} && {setting} {command} --nested -q -p no:cacheprovider -W default --junit-xml={RESULT}",

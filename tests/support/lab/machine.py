@@ -35,7 +35,6 @@ DOM0_WEIGHT = 512
 # Xen needs svm and npt for PVH guests. Every real processor has the other features. (`max` crashes dom0's kernel.)
 # No cx16: after cmpxchg16b, QEMU 7.2 may leave an operand in the flags, which crashes Linux (docs/design/lab.md).
 CPU = "qemu64,-cx16,+svm,+npt,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
-EXTRA_CPU_VARIABLE = "CHECKPOINTD_LAB_CPU"  # environment variable with additional CPU features (docs/design/lab.md)
 # In virtual time, an idle host's clock runs at this share of the wall clock's rate. A busy host's does about the same,
 # so that waiting for the peer takes as long as the peer's work.
 IDLE_RATE = 0.1
@@ -141,7 +140,7 @@ class Machine:
             *("-monitor", f"unix:{self._file('monitor')},server=on,wait=off", "-serial", f"file:{self.serial}"),
             *("-D", self._file("log")),
             *config.chipset,
-            *("-cpu", ",".join(filter(None, (CPU, os.environ.get(EXTRA_CPU_VARIABLE))))),
+            *("-cpu", CPU),
             *("-smp", str(config.cpus), "-m", str(config.memory or suite.memory)),
             *("-kernel", made / "xen.elf", "-append", config.xen_line),
             *("-initrd", f"{made / 'vmlinuz'} {KERNEL_LINE} systemd.hostname={self.name},{made / 'initrd.img'}"),

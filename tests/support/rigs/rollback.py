@@ -41,6 +41,7 @@ POLL_INTERVAL = 0.05  # s
 SLACK = 256  # pages; more than Xen's overhead per guest
 IDLE_TRIES = 100
 STALL = 1.0  # s in which the guest usually fills its queue of disk requests
+VCPUS = 2
 RATE = 10  # page writes per second and vCPU; up to this rate a worker sleeps for 100 ms, so that its vCPU is often idle
 # A hotplug script that writes one node. Xen's own take seconds under emulation, and would add the vif to a bridge.
 SCRIPT = '#!/bin/sh\n[ "$1" != {command} ] || exec xenstore-write "$XENBUS_PATH/{node}" {value}\n'
@@ -76,20 +77,19 @@ def run(*argv: str) -> str:
 
 
 class LabDomain:
-    """A paused domain with a vif, and optionally a disk."""
+    """A paused domain with a vif and a disk."""
 
-    def __init__(self, undo: ExitStack, folder: Path, name: str, vcpus: int, boot: str, disk: str | None) -> None:
+    def __init__(self, undo: ExitStack, folder: Path, name: str, boot: str, disk: str) -> None:
         self.patience = LIMIT  # s for each wait
         self._console = Path(f"/var/log/xen/console/guest-{name}.log")
         self._console.unlink(missing_ok=True)
         self._console_from = 0
-        config, disks = folder / f"{name}.cfg", ""
+        config = folder / f"{name}.cfg"
         script = _script(folder / "vif-script", "online", "hotplug-status", "connected")
-        if disk:
-            block = _script(folder / "block-script", "add", "physical-device", "{:x}:{:x}".format(*dm.number_of(disk)))
-            disks = f"disk=['format=raw,vdev={DISK},access=rw,script={block},target={disk}']"
+        block = _script(folder / "block-script", "add", "physical-device", "{:x}:{:x}".format(*dm.number_of(disk)))
+        disks = f"disk=['format=raw,vdev={DISK},access=rw,script={block},target={disk}']"
         config.write_text(
-            f"name='{name}'\ntype='pvh'\nmemory={MEMORY}\nvcpus={vcpus}\n{TSC}\n{boot}\n"
+            f"name='{name}'\ntype='pvh'\nmemory={MEMORY}\nvcpus={VCPUS}\n{TSC}\n{boot}\n"
             f"vif=['mac={MAC},script={script}']\n{disks}\n"
         )
         run("xl", "create", "-q", "-e", "-p", str(config))
@@ -202,17 +202,15 @@ class ReplicatingEngine(Engine):
 class PrimaryVm(LabDomain):
     """A booted guest that stays suspended between its checkpoints, to leave the host's CPU to the secondary VM."""
 
-    def __init__(self, undo: ExitStack, folder: Path, *, vcpus: int, disk: bool) -> None:
-        self.vcpus = vcpus
-        self.disk: bytes | None = None  # its content at the last checkpoint
-        self._volume = folder / "primary.img" if disk else None
-        line = f"console=hvc0 quiet rdinit=/init pages=256 rate={RATE * vcpus} address={GUEST}/24 echo={ECHO_PORT}"
-        if disk:
-            line += f" store={DISK} requests=50"
-            _disable_persistent_grants(undo)
+    def __init__(self, undo: ExitStack, folder: Path) -> None:
+        self.disk = b""  # its content at the last checkpoint
+        self._volume = folder / "primary.img"
+        line = f"console=hvc0 quiet rdinit=/init pages=256 rate={RATE * VCPUS} address={GUEST}/24 echo={ECHO_PORT}"
+        line += f" store={DISK} requests=50"
+        _disable_persistent_grants(undo)
         boot = f"kernel='/root/vmlinuz'\nramdisk='/root/initrd.gz'\nextra='{line}'"
-        device = _loop(undo, self._volume) if self._volume else None
-        super().__init__(undo, folder, "rollback-primary", vcpus, boot, device)
+        device = _loop(undo, self._volume)
+        super().__init__(undo, folder, "rollback-primary", boot, device)
         run("xl", "unpause", str(self.domid))
         self.wait_for_reports()
         self.wait_for_response()
@@ -236,7 +234,7 @@ class PrimaryVm(LabDomain):
     def _suspend(self) -> None:
         self.engine.epoch(stay=True)
         # A write that is in flight may be missing or torn here. The guest repeats it after a restore.
-        self.disk = self._volume.read_bytes() if self._volume else None
+        self.disk = self._volume.read_bytes()
 
 
 class SecondaryVm(LabDomain):
@@ -251,8 +249,8 @@ class SecondaryVm(LabDomain):
         kernel.write_bytes(stub_kernel())
         self._disk = f"rollback-{secrets.token_hex(4)}"  # the name of its device-mapper device
         self._is_stalled = False
-        disk = None if primary.disk is None else _slow(undo, self._disk, _loop(undo, self._volume))
-        super().__init__(undo, folder, "rollback-secondary", primary.vcpus, f"kernel='{kernel}'", disk)
+        disk = _slow(undo, self._disk, _loop(undo, self._volume))
+        super().__init__(undo, folder, "rollback-secondary", f"kernel='{kernel}'", disk)
         self.domain = undo.enter_context(
             closing(DomainRollback(open_libs(), self.domid, primary.engine.static_records(), timeout=LIMIT))
         )
@@ -263,17 +261,16 @@ class SecondaryVm(LabDomain):
         undo.callback(self._ctrl.xc_interface_close, self._xch)
         self._rings = set(self.domain._loader.rings.values())
 
-    def roll_back(self, *, compare: bool = True) -> None:
-        """Roll back to the last checkpoint. `compare`: compare all memory with the image before the unpause."""
+    def roll_back(self) -> None:
+        """Roll back to the last checkpoint, and compare all memory with the image before the unpause."""
         replica = self.primary.engine.replica
         check_memory = False  # at the unpause that follows disks_quiet()
 
         def disks_quiet() -> None:
             nonlocal check_memory
-            check_memory = compare
-            if self.primary.disk is not None:
-                with self._volume.open("r+b") as volume:
-                    volume.write(self.primary.disk)
+            check_memory = True
+            with self._volume.open("r+b") as volume:
+                volume.write(self.primary.disk)
 
         def unpause() -> None:
             if check_memory:
@@ -300,7 +297,7 @@ class SecondaryVm(LabDomain):
     def idle_vcpus(self) -> dict[int, int]:
         """Return the CPU time, in ns, of each vCPU that is blocked."""
         found, info = {}, VcpuInfo()
-        for vcpu in range(self.primary.vcpus):
+        for vcpu in range(VCPUS):
             assert self._ctrl.xc_vcpu_getinfo(self._xch, self.domid, vcpu, ctypes.byref(info)) == 0
             if info.blocked:
                 found[vcpu] = info.cpu_time
@@ -310,7 +307,7 @@ class SecondaryVm(LabDomain):
         """Pause the guest, if possible while all its vCPUs are blocked. On an overloaded machine they may never be."""
         for _ in range(IDLE_TRIES):
             self.domain.pause()
-            if len(self.idle_vcpus()) == self.primary.vcpus:
+            if len(self.idle_vcpus()) == VCPUS:
                 return
             self.domain.unpause()
             time.sleep(POLL_INTERVAL)

@@ -38,7 +38,8 @@ done
 awk '/^(SUnreclaim|PageTables|KernelStack|Percpu):/ {sum += $2} END {print "kernel: dom0", sum}' /proc/meminfo
 echo kernel: xen $((($(xl info total_memory) - $(xl info free_memory)) * 1024))
 """
-GROWTH_MAX = {"VmData:": 1024, "RssAnon:": 1024, "kernel:": 4096}  # KiB; no other resource may grow
+# KiB, and mappings: a heap that shrinks can split one, while a leak adds one per checkpoint. Nothing else may grow.
+GROWTH_MAX = {"VmData:": 1024, "RssAnon:": 1024, "kernel:": 4096, "mappings:": 4}
 
 
 def metric(host: Host, series: str) -> float:

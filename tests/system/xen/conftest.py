@@ -49,7 +49,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("xen")
     group.addoption("--xen-suites", default="a:bookworm,b:bookworm", help="Debian release of each host")
     group.addoption("--keep-lab", action="store_true", help="leave the hosts on at the end")
-    group.addoption("--rounds", type=int, default=1, help="repetitions of the rollbacks and of ballooning")
+    group.addoption("--rounds", type=int, default=1, help="repetitions of the rollbacks")
     group.addoption("--xen-seed", type=int, default=SEED, help="random seed")
     group.addoption("--record", action="store_true", help="write each result to docs/reports/lab.md")
 

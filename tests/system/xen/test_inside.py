@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.lab.guests import Guest
 from tests.support.lab.inside import run_inside
-from tests.support.lab.machine import Machine
+from tests.support.lab.machine import CPU, Machine
 from tests.support.lab.paths import ROOT
 from tests.support.lab.provision import put_boot_disk
 
@@ -18,13 +18,24 @@ pytestmark = pytest.mark.one_host
 
 INSIDE = Path(__file__).parent / "inside"
 ROLLBACK = INSIDE / "test_rollback.py"  # run by test_rollback.py, with its settings
+REGISTERS = INSIDE / "test_registers.py"
 # The conformance tests, except those of output buffering. Cases that do not apply to Xen are marked there.
 CONFORMANCE = [ROOT / f"tests/integration/hypervisor/test_{name}.py" for name in ("lifecycle", "memory")]
 
 
-@pytest.mark.parametrize("path", sorted({*INSIDE.glob("test_*.py")} - {ROLLBACK}), ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path", sorted({*INSIDE.glob("test_*.py")} - {ROLLBACK, REGISTERS}), ids=lambda path: path.stem
+)
 def test_inside_dom0(hosts: dict[str, Machine], path: Path, record_property: Callable[[str, object], None]) -> None:
     run_inside(hosts["a"], record_property, str(path.relative_to(ROOT)))
+
+
+@pytest.mark.host_configs
+def test_registers_on_a_host_with_xsave(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, record_property: Callable[[str, object], None]
+) -> None:
+    monkeypatch.setattr("tests.support.lab.machine.CPU", f"{CPU},+xsave,+xsaveopt,+pku")
+    run_inside(request.getfixturevalue("hosts")["a"], record_property, str(REGISTERS.relative_to(ROOT)))
 
 
 def test_hvm_guest_resumes_after_its_engine_is_killed(

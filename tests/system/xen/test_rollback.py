@@ -51,5 +51,5 @@ def test_rollbacks_with_c_xenstored(host_with_c_xenstored: Machine, record_prope
     run_inside(host_with_c_xenstored, record_property, TESTS, *LOG, "-k", f"{MAIN} or promoted", setting=setting)
 
 
-def test_omitted_steps_release_and_timing(hosts: dict[str, Machine], record_property: Record) -> None:
+def test_omitted_steps_and_release(hosts: dict[str, Machine], record_property: Record) -> None:
     run_inside(hosts["a"], record_property, TESTS, *LOG, "-k", f"not {MAIN}")

@@ -20,7 +20,7 @@ from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack import autostart
 from checkpointd.hypervisor.xen.toolstack import xl as commands
-from checkpointd.util.errors import HypervisorError, NoSuchDomainError, RefusedError, UnsupportedGuestError
+from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, boot_id
 from tests.support.lab.guests import DISK, STORAGE_PATHS, Guest
 
@@ -157,14 +157,6 @@ def test_estimate_frees_the_dirty_log_and_keeps_the_reboot_action(tmp_path: Path
             time.sleep(POLL_INTERVAL)
 
 
-def test_check_secondary_on_the_same_host_finds_the_guest_running(tmp_path: Path, idle: int) -> None:
-    code, items = check_with_secondary(tmp_path, idle)
-    assert (code, refused(items)) == (RefusedError.exit_code, {"peer guest"})
-    assert items["peer CPU"][0]["verdict"] == "ok", items["peer CPU"]
-    assert items["peer Xen"][0]["verdict"] == items["peer memory"][0]["verdict"] == "ok"
-    assert items["fence"][0]["verdict"] == "warning"
-
-
 def test_check_writable_disk_needs_the_unsafe_option_and_output_is_buffered(tmp_path: Path) -> None:
     config = Guest(OTHER, pages=64, rate=0, network=True, disk=True).config()
     with running(OTHER, config.replace("access=ro", "access=rw"), tmp_path) as domid:
@@ -201,6 +193,17 @@ def connected(domid: int) -> None:
             time.sleep(POLL_INTERVAL)
     finally:
         store.close()
+
+
+def test_check_hvm_guest_whose_device_model_could_not_be_restored_is_refused(tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").write_bytes(bytes(1 << 20))
+    config = f'name="{OTHER}"; type="hvm"; memory=64; vnc=0; disk=["{disk},raw,hda,rw"]'
+    with running(OTHER, f'{config}; vcpus=1; maxvcpus=2; device_model_user="nobody"\n', tmp_path) as domid:
+        code, items = check(tmp_path, domid, "--unsafe-disk")
+    reasons = str([items[name] for name in refused(items)])
+    assert code == UnsupportedGuestError.exit_code
+    assert "maxvcpus above vcpus" in reasons
+    assert "device_model_user" in reasons
 
 
 def test_check_pv_guest_is_refused_with_the_reason(tmp_path: Path) -> None:

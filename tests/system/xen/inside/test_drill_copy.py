@@ -1,4 +1,4 @@
-"""In dom0: a drill's copy of a saved guest with a disk and a network. ../test_drill.py has the command."""
+"""In dom0: a drill's copy of a saved guest with a disk and a network. The tour has the other guest types."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -39,13 +38,8 @@ HUNG = 20.0  # s after which a damaged copy counts as hung
 NR_PFNS = 1 << 20  # a small guest has its last pages just below 4 GiB
 SIZE = 16 << 20  # bytes of the disk
 GUEST = Guest("drilled", pages=64, rate=5, network=True, service=True, store=True, requests=4)
-_AS_HVM = 'type="hvm"\nvncunused=0\n'  # with a direct kernel boot, which is faster than the firmware's
-CONFIGS = {
-    "pvh": GUEST.config(),
-    "hvm": GUEST.config() + _AS_HVM,
-    "emulated": replace(GUEST, pv_drivers=False).config().replace("vdev=xvda", "vdev=hdb")
-    + f'{_AS_HVM}serial="file:{CONSOLES}/guest-{GUEST.name}.log"\n',
-}
+# It has both a device model and PV devices. A direct kernel boot is faster than the firmware's.
+CONFIG = GUEST.config() + 'type="hvm"\nvncunused=0\n'
 
 
 def shell(command: str) -> str:
@@ -127,9 +121,9 @@ class Saved:
             yield copy, overlay
 
 
-def save(kind: str, folder: Path) -> None:
+def save(folder: Path) -> None:
     """Boot a guest, and save it once it uses its disk."""
-    (folder / "guest.cfg").write_text(CONFIGS[kind].replace(STORE, f"{folder}/volume"))
+    (folder / "guest.cfg").write_text(CONFIG.replace(STORE, f"{folder}/volume"))
     shell(f"cd {folder}; rm -f {CONSOLES}/guest-{GUEST.name}*; truncate -s {SIZE} volume; xl create -q guest.cfg")
     try:
         until(lambda: "stored 2 " in consoles())
@@ -138,10 +132,10 @@ def save(kind: str, folder: Path) -> None:
         shell(f"xl destroy {GUEST.name} 2>/dev/null; rm -f /var/lib/checkpointd/guests/{STORE_UUID}.*")
 
 
-@pytest.fixture(scope="module", params=CONFIGS)
-def saved(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Saved]:
-    folder = tmp_path_factory.mktemp(request.param)
-    save(request.param, folder)
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Saved]:
+    folder = tmp_path_factory.mktemp("saved")
+    save(folder)
     yield Saved(folder)
     (folder / "saved").unlink()
 
@@ -162,18 +156,16 @@ def inventory(saved: Saved) -> Iterator[str]:
 
 def test_copy_runs_and_serves_the_probe(saved: Saved) -> None:
     with socket.create_server(("127.0.0.1", 5900)), saved.started() as (copy, overlay):  # the guest's VNC port
-        devices = "" if "emulated" in saved.folder.name else ", and has reconnected xvda, vif0"
-        assert copy.verify(LIMIT) == f"its kernel runs{devices}"
+        assert copy.verify(LIMIT) == "its kernel runs, and has reconnected xvda, vif0"
         shell(f"nsenter --net={copy.probe_access('').namespace} ping -c 1 -w 60 {ADDRESS}")
         written = overlay.fill
         until(lambda: overlay.fill > written)
         assert not hypervisor().domains()
         assert copy.ended() is None
         assert "CORRUPT" not in consoles()
-        if devices:
-            shell(f"xl reboot {GUEST.name}--drill")
-            until(copy.ended)
-            assert copy.ended() == "it has tried to reboot"
+        shell(f"xl reboot {GUEST.name}--drill")
+        until(copy.ended)
+        assert copy.ended() == "it has tried to reboot"
 
 
 def test_damaged_copy_gives_no_evidence(saved: Saved) -> None:

@@ -104,10 +104,6 @@ def domid() -> Iterator[int]:
     subprocess.run(["xl", "destroy", NAME], check=True, timeout=LIMIT)
 
 
-@pytest.mark.skipif(
-    "xsave" not in Path("/proc/cpuinfo").read_text(encoding="ascii"),
-    reason="this host has no registers beyond SSE's (docs/reports/lab.md, Registers)",
-)
 def test_epoch_preserves_registers_beyond_sse(tmp_path: Path, domid: int) -> None:
     domain = XenHypervisor(tmp_path, UnsafeOptions(disk=True, output=True, untested=False)).attach(domid)
     registers = Registers(domid)

@@ -9,7 +9,6 @@ import errno
 import logging
 import os
 import random
-import statistics
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -35,7 +34,6 @@ log = logging.getLogger(__name__)
 
 LESS = MEMORY - 16  # MiB after ballooning
 RECONNECTING = 2.5  # s after the unpause in which an emulated guest reconnects its devices
-TIMED = 7  # rollbacks and suspends
 PLANTED_ROUNDS = 20  # at most; every omitted step has failed within far fewer
 PLANTED_PATIENCE = 30.0  # s after which a guest counts as hung; a healthy one responds within a few
 
@@ -126,7 +124,7 @@ class TestWithDisk:
     @pytest.fixture(scope="class")
     def primary(self, tmp_path_factory: pytest.TempPathFactory) -> Iterator[PrimaryVm]:
         with ExitStack() as undo:
-            yield PrimaryVm(undo, tmp_path_factory.mktemp("primary"), vcpus=2, disk=True)
+            yield PrimaryVm(undo, tmp_path_factory.mktemp("primary"))
 
     @pytest.fixture(scope="class")
     def shell(self, primary: PrimaryVm, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecondaryVm]:
@@ -237,33 +235,3 @@ class TestWithDisk:
         vm.skip_console()
         vm.wait_for_response()
         vm.wait_for_reports()
-
-
-def test_rollback_time_is_recorded(tmp_path_factory: pytest.TempPathFactory, record_property: Record) -> None:
-    """From the pause, or the suspend request, until the guest responds. The other domain does not run meanwhile."""
-    with ExitStack() as undo:
-        primary = PrimaryVm(undo, tmp_path_factory.mktemp("primary"), vcpus=1, disk=False)
-        vm = SecondaryVm(undo, tmp_path_factory.mktemp("secondary"), primary)
-        roll_back_and_check(vm, "first start")
-        suspends, rollbacks, paused = [], [], []
-        for _ in range(TIMED):
-            vm.domain.pause()
-            primary.resume()
-            began = time.monotonic()
-            primary.engine.epoch()
-            primary.wait_for_response()
-            suspends.append(time.monotonic() - began)
-            primary.engine.epoch(stay=True)
-
-            vm.skip_console()
-            began = time.monotonic()
-            vm.roll_back(compare=False)
-            paused.append(time.monotonic() - began)
-            vm.wait_for_response()
-            rollbacks.append(time.monotonic() - began)
-            vm.wait_for_reports()
-    log.info("suspends %s, rollbacks %s, of which paused %s", suspends, rollbacks, paused)
-    record_property("cancelled_suspend_s", statistics.median(suspends))
-    record_property("rollback_s", statistics.median(rollbacks))
-    record_property("rollback_paused_s", statistics.median(paused))
-    record_property("rollback_in_suspends", statistics.median(rollbacks) / statistics.median(suspends))

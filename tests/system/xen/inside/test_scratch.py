@@ -8,7 +8,6 @@ import struct
 import subprocess
 import sys
 import time
-import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -25,23 +24,14 @@ from checkpointd.hypervisor.xen.core.temporary import Kind
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
 from checkpointd.hypervisor.xen.toolstack import installation
-from checkpointd.util.errors import HypervisorError, RefusedError, UnsupportedGuestError
+from checkpointd.util.errors import HypervisorError, UnsupportedGuestError
 from checkpointd.wire.stream.records import RecordType, split_records
 from checkpointd.wire.stream.writer import record
-from tests.support.lab.guests import STORAGE_PATHS, Guest
+from tests.support.lab.guests import Guest
 from tests.support.rigs.backends import Table
 from tests.system.xen.inside.test_check import POLL_INTERVAL, check, running
 
-LIMIT = 900.0  # s; a full sync to a secondary on the same host takes minutes if this machine is busy
-# Both daemons and the guest share one emulated processor. On a busy machine, the default of twenty heartbeats per
-# second would leave little of it for the sync. No failure timeout is tested here.
-TIMEOUTS = {
-    "heartbeat": "2s",
-    "peer-timeout": "5m",
-    "suspend-timeout": "5m",
-    "ack-timeout": "10m",
-    "stall-timeout": "1h",
-}
+LIMIT = 900.0  # s; the boot of a guest takes minutes if this machine is busy
 NAME = "scratch-subject"
 LAPIC = 5  # HVM_SAVE_CODE(LAPIC)
 STRICT = UnsafeOptions(disk=True, output=True, untested=False)
@@ -58,21 +48,6 @@ from checkpointd.hypervisor.xen.scratch.domain import ScratchDomain
 scratch = ScratchDomain(open_libs(), stub_kernel(), {"type": "pvh", "vcpus": 1})
 print(scratch.wait(), scratch._shell.pid, flush=True)
 sys.stdin.read()
-"""
-# A secondary that accepts a guest of the same host. Each LAPIC record seems to come from a later Xen, once the file
-# that is its first argument exists.
-SECONDARY = """
-import os, sys
-from checkpointd.cli import main
-from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
-from checkpointd.hypervisor.xen.scratch.context_check import ContextCheck
-from checkpointd.secondary.guest import readiness
-from tests.system.xen.inside.test_scratch import with_longer_lapic
-finish = ContextCheck.finish
-ContextCheck.finish = lambda self, tail: finish(self, with_longer_lapic(tail) if os.path.exists(sys.argv[1]) else tail)
-XenHypervisor.domains = lambda self: []
-readiness.is_this_boot = lambda boot: False
-sys.exit(main.main(sys.argv[2:]))
 """
 
 
@@ -239,43 +214,3 @@ def test_context_with_longer_record_is_refused(checkpoint: Checkpoint) -> None:
     context_check.start(checkpoint.info, checkpoint.static)
     with pytest.raises(UnsupportedGuestError, match=rf"record of type {LAPIC} has \d+ bytes, and this Xen accepts"):
         context_check.finish(with_longer_lapic(checkpoint.records))
-
-
-def protect(directory: Path, domid: int) -> tuple[int, str]:
-    """Run a primary until it exits or the guest is protected. Return its exit code and its log."""
-    options = ("--domid", str(domid), "--interval", "5s", *(f"--{name}={value}" for name, value in TIMEOUTS.items()))
-    command = ("checkpointd", "primary", *options, "--checkpoint-buffer", "16MiB", *daemon_options(directory))
-    log = directory / "primary.log"
-    with log.open("w") as output, subprocess.Popen(command, stderr=output) as primary:
-        try:
-            until(lambda: primary.poll() is not None or "-> protected" in log.read_text(), "no result")
-        finally:
-            primary.terminate()
-    return primary.returncode, log.read_text()
-
-
-def daemon_options(directory: Path) -> tuple[str, ...]:
-    return "--no-metrics", "--run-dir", str(directory / "run"), "--state-dir", str(directory / "state")
-
-
-def test_guest_is_protected_only_if_the_secondary_loads_its_context(tmp_path: Path) -> None:
-    later_xen = tmp_path / "later-xen"
-    serve = ("secondary", "--unsafe-no-fencing", "--receive-buffer", "64MiB", "--peer-timeout", "5m")
-    storage = ("--storage-paths", STORAGE_PATHS)
-    command = (sys.executable, "-c", SECONDARY, str(later_xen), *serve, *storage, *daemon_options(tmp_path))
-    config = f'{PVH}\nuuid="{uuid.uuid4()}"\n'
-    with subprocess.Popen(command) as secondary:
-        try:
-            later_xen.touch()
-            with booted(config, tmp_path) as domid:
-                until(lambda: check(tmp_path, domid)[1].get("ports", [{}])[0].get("verdict") == "ok", "no secondary")
-                code, log = protect(tmp_path, domid)
-                assert (code, "-> protected" in log) == (RefusedError.exit_code, False), log
-                assert "cannot load the guest's HVM context" in log
-                assert ("keeps running here, unprotected" in log, "stays blocked" in log) == (True, False), log
-                assert check(tmp_path, domid)[1]["state"][0]["verdict"] == "ok"
-            later_xen.unlink()
-            with booted(config, tmp_path) as domid:  # another domain of the same guest is checked again
-                assert "-> protected" in protect(tmp_path, domid)[1]
-        finally:
-            secondary.kill()

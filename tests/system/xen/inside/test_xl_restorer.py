@@ -34,7 +34,7 @@ from checkpointd.wire.stream.file_io import read_chunks
 from checkpointd.wire.stream.libxl import XlHeader
 from checkpointd.wire.stream.reader import Record, StreamReader
 from checkpointd.wire.stream.records import DomainHeader, ImageHeader, Layer, RecordType
-from checkpointd.wire.stream.writer import encode
+from checkpointd.wire.stream.writer import encode, record
 from tests.support.fakes.page_parts import space_of
 from tests.support.fakes.parts import part
 from tests.support.lab.guests import Guest, ticks
@@ -186,11 +186,22 @@ def make(recording: Path, tmp_path: Path) -> Iterator[Callable[..., Recorded]]:
 BOTH = pytest.mark.parametrize("shell", [False, True], ids=["xl", "shell"])
 
 
-@BOTH
+def test_xen_verifier_accepts_the_epochs(recording: Path, tmp_path: Path) -> None:
+    reader, inner = StreamReader(), tmp_path / "libxc"
+    with inner.open("wb") as file:
+        for event in (event for chunk in read_chunks(str(recording)) for event in reader.feed(chunk)):
+            if event.position.layer is Layer.LIBXC:
+                file.writelines(encode(event.content))
+        file.write(record(RecordType.END))  # which the verifier requires
+    verify = f"cd /usr/lib/xen-4.*; PYTHONPATH=lib/python bin/verify-stream-v2 -f libxc -i {inner}"
+    subprocess.run(["sh", "-c", verify], timeout=LIMIT, check=True)
+    inner.unlink()
+
+
 def test_failover_runs_the_guest_in_the_same_domain_despite_xl_unpause(
-    make: Callable[..., Recorded], record_property: Callable[[str, object], None], *, shell: bool
+    make: Callable[..., Recorded], record_property: Callable[[str, object], None]
 ) -> None:
-    recorded = make(shell=shell)
+    recorded = make()
     domid = recorded.restorer.domid
     xl("unpause", str(domid))
     for _ in range(EPOCHS - 1):
