@@ -291,7 +291,10 @@ class Machine:
                 self.create_disk(name, saved)
         if (memory := directory / f"{self.name}.memory").exists():
             self.power_on(suite, made, config, "-S", "-incoming", f"exec:zstd -qdc {memory}")
+            deadline = time.monotonic() + SNAPSHOT_LIMIT
             while "inmigrate" in self.monitor("info status", SNAPSHOT_LIMIT):
+                if time.monotonic() > deadline:
+                    raise LabError(f"host {self.name} was not restored. QEMU's log: {self._file('log').read_text()}")
                 time.sleep(0.2)
 
     # -- ssh ---------------------------------------------------------------------------------------------------------

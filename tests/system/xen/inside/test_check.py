@@ -170,6 +170,9 @@ def test_check_writable_disk_needs_the_unsafe_option_and_output_is_buffered(tmp_
 
 @pytest.mark.parametrize("persistent", [False, True])
 def test_check_read_only_disk_passes_only_without_persistent_grants(tmp_path: Path, persistent: bool) -> None:
+    subprocess.run(["modprobe", "xen-blkback"], check=True)
+    # The hotplug script of an earlier test has disabled them.
+    Path("/sys/module/xen_blkback/parameters/feature_persistent").write_bytes(b"Y")
     config = Guest(OTHER, pages=64, rate=0, disk=True, persistent_grants=persistent).config()
     with running(OTHER, config, tmp_path) as domid:
         connected(domid)
