@@ -32,7 +32,6 @@ from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M, ahci_problem
-from checkpointd.util import failpoints
 from checkpointd.util.errors import BUG_HINT, HypervisorError, UnsupportedGuestError
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import identify, start_time
@@ -52,8 +51,6 @@ PAUSED_POLL: Final = 0.5  # s; poll interval for a paused domain, because no eve
 SCAN_BURST: Final = 32
 SCAN_INTERVAL: Final = 0.05  # s
 OUTPUT_CHECK: Final = 1.0  # s; poll interval for the output path, because the kernel sends no event for a tcx program
-# A failpoint for tests. While it is armed, the engine acknowledges p2m changes but does not invalidate its mappings.
-IGNORE_P2M_CHANGES: Final = "xen.invalidate"
 _RESTART: Final = "Restart `checkpointd primary` for the guest."
 
 
@@ -173,8 +170,7 @@ class XenDomain:
             check(lib.xen_resume_own(self._domain), f"Cannot resume domain {domid}")
         self._supervisor.start()
         server = ffi.new("uint16_t *")
-        ignore = any(rule.point == IGNORE_P2M_CHANGES for rule in failpoints.armed())
-        check(lib.xen_p2m_init(self._domain, ignore, server), f"Cannot create an ioreq server for domain {domid}")
+        check(lib.xen_p2m_init(self._domain, False, server), f"Cannot create an ioreq server for domain {domid}")
         self._write_state(ioreq_server=int(server[0]))
         check(lib.xen_p2m_watch(self._domain), f"Cannot monitor the memory map of domain {domid}")
         if self._output_limit is not None:
