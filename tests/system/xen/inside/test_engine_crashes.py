@@ -178,7 +178,7 @@ def test_recover_after_engine_and_supervisor_are_killed_resumes_the_guest(guest:
 
 def test_recover_with_a_running_engine_is_refused_unless_forced(guest: Guest, tmp_path: Path) -> None:
     process = start(guest, tmp_path, "suspended")
-    with pytest.raises(DomainBusyError, match=f"engine {process.pid}"):
+    with pytest.raises(DomainBusyError, match=f"Engine {process.pid}"):
         recover(tmp_path, guest.domid, guest.ops)
     assert guest.suspended
     done = recover(tmp_path, guest.domid, guest.ops, force=True)
