@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shlex
 import time
-from collections.abc import Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any
@@ -120,9 +119,7 @@ class Rig(Closing):
     def uuid(self, host: Machine, name: str) -> str:
         return host.ssh(f"xl list -v {shlex.quote(name)}").out.splitlines()[1].split()[6]
 
-    def secondary(
-        self, *argv: str, environment: Mapping[str, str] | None = None, name: str = "secondary", fence: bool = True
-    ) -> Daemon:
+    def secondary(self, *argv: str, name: str = "secondary", fence: bool = True) -> Daemon:
         """Start a secondary on host b, with the lab's fence."""
         return daemons.start(
             self.b,
@@ -142,16 +139,10 @@ class Rig(Closing):
             "serial=file:/var/log/xen/console/* disk=* device_model_args=*",
             *(["--fence-command", "lab-fence"] if fence else []),
             *argv,
-            environment=environment,
         )
 
     def primary(
-        self,
-        running: RunningGuest,
-        *argv: str,
-        interval: str | None = "500ms",
-        environment: Mapping[str, str] | None = None,
-        name: str = "primary",
+        self, running: RunningGuest, *argv: str, interval: str | None = "500ms", name: str = "primary"
     ) -> Daemon:
         timeouts = {f"CHECKPOINTD_{name.upper().replace('-', '_')}": value for name, value in RELAXED_TIMEOUTS.items()}
         return daemons.start(
@@ -164,7 +155,7 @@ class Rig(Closing):
             self.b.address,
             *(["--interval", interval] if interval else []),
             *argv,
-            environment={**timeouts, **(environment or {})},
+            environment=timeouts,
         )
 
     def check(self, running: RunningGuest) -> None:
