@@ -31,6 +31,7 @@ from checkpointd.secondary.receive.content import CONTEXT, PAGES, UNPOPULATED, Z
 from checkpointd.secondary.replica import Replica
 from tests.support.fakes.page_parts import local_replica
 from tests.support.fakes.parts import part
+from tests.support.lab.blkback import persistent_grants
 from tests.support.lab.guests import DISK, ECHO_PORT, MAC, MEMORY, TSC, ticks
 from tests.support.rigs.bare_engine import LIMIT, MIB, PAGE, Engine
 
@@ -207,7 +208,7 @@ class PrimaryVm(LabDomain):
         self._volume = folder / "primary.img"
         line = f"console=hvc0 quiet rdinit=/init pages=256 rate={RATE * VCPUS} address={GUEST}/24 echo={ECHO_PORT}"
         line += f" store={DISK} requests=50"
-        _disable_persistent_grants(undo)
+        undo.enter_context(persistent_grants(enabled=False))
         boot = f"kernel='/root/vmlinuz'\nramdisk='/root/initrd.gz'\nextra='{line}'"
         device = _loop(undo, self._volume)
         super().__init__(undo, folder, "rollback-primary", boot, device)
@@ -368,11 +369,3 @@ def _slow(undo: ExitStack, name: str, device: str) -> str:
     number = dm.create(name, dm.Table(DISK_SIZE // 512, "delay", f"{device} 0 {DISK_DELAY}"))
     undo.callback(dm.remove, name, deferred=True)
     return dm.path_of(number)
-
-
-def _disable_persistent_grants(undo: ExitStack) -> None:
-    """As block-checkpointd does."""
-    run("modprobe", "xen-blkback")
-    parameter = Path("/sys/module/xen_blkback/parameters/feature_persistent")
-    undo.callback(parameter.write_text, parameter.read_text())
-    parameter.write_text("N")

@@ -22,6 +22,7 @@ from checkpointd.hypervisor.xen.toolstack import autostart
 from checkpointd.hypervisor.xen.toolstack import xl as commands
 from checkpointd.util.errors import HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, boot_id
+from tests.support.lab.blkback import persistent_grants
 from tests.support.lab.guests import DISK, STORAGE_PATHS, Guest
 
 NAME = "check-me"  # of the guest that most tests share
@@ -170,11 +171,8 @@ def test_check_writable_disk_needs_the_unsafe_option_and_output_is_buffered(tmp_
 
 @pytest.mark.parametrize("persistent", [False, True])
 def test_check_read_only_disk_passes_only_without_persistent_grants(tmp_path: Path, persistent: bool) -> None:
-    subprocess.run(["modprobe", "xen-blkback"], check=True)
-    # The hotplug script of an earlier test has disabled them.
-    Path("/sys/module/xen_blkback/parameters/feature_persistent").write_bytes(b"Y")
     config = Guest(OTHER, pages=64, rate=0, disk=True, persistent_grants=persistent).config()
-    with running(OTHER, config, tmp_path) as domid:
+    with persistent_grants(enabled=True), running(OTHER, config, tmp_path) as domid:
         connected(domid)
         code, items = check(tmp_path, domid, "--unsafe-disk")
     if persistent:
