@@ -31,7 +31,7 @@ from checkpointd.wire.sockets import new_context
 from tests.support import ROOT
 from tests.support.fakes.disk_writes import written
 from tests.support.lab.daemons import STATE
-from tests.support.lab.guests import STORE, STORED_TO, Guest, ticks
+from tests.support.lab.guests import STORAGE_PATHS, STORE, STORED_TO, Guest, ticks
 from tests.support.rigs import traced_secondary
 from tests.support.rigs.bare_engine import LIMIT, MIB, Engine
 from tests.support.rigs.rollback import run
@@ -157,6 +157,7 @@ class Standby:
     def start(self, faults: str = "") -> subprocess.Popen[bytes]:
         """Start a secondary with these failpoints armed."""
         options = ["--unsafe-no-fencing", "--listen=127.0.0.1", "--receive-buffer=128MiB"]
+        options += [f"--storage-paths={STORAGE_PATHS}"]
         options += [f"--{name}-timeout={self._peer_timeout}s" for name in ("peer", "engine-restart")]
         command = module_command(traced_secondary.__name__, str(self._trace), *options)
         environment = {**os.environ, "CHECKPOINTD_FAULTS": faults, "PYTHONPATH": str(ROOT)}
