@@ -156,7 +156,7 @@ class XenRestorer:
         return domid
 
     def resume(self, left: FailoverRecord) -> int:
-        self._vm_host.recover(left)
+        left = self._vm_host.recover(left)
         try:
             domid = FailoverResumer(self._domains, self._incoming_files, self._failover_log, self._limits).resume(left)
         except CheckpointdError:

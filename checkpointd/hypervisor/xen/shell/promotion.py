@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +16,7 @@ from checkpointd.devices.block import overlay_devices
 from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net import isolated_port
 from checkpointd.ha.failover_log import FailoverLog
-from checkpointd.ha.ownership import FailoverRecord
+from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
 from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
@@ -128,9 +128,10 @@ class ShellHost:
         """Return the file that exists from convert() until start_monitor(), which the next process may have to call."""
         return self.directory / f"{uuid}.{domid}.unmonitored"
 
-    def recover(self, record: FailoverRecord) -> None:
+    def recover(self, record: FailoverRecord) -> FailoverRecord:
         """Convert the shell of an interrupted failover if it is the complete guest, so that FailoverResumer finds a
-        finished domain. Destroy any other shell of the guest. Raises CheckpointdError and OSError.
+        finished domain. Destroy any other shell of the guest. Returns the record that applies afterwards. Raises
+        CheckpointdError and OSError.
         """
         for found in self.domains.all_of(record.uuid):
             if not found.is_shell:
@@ -138,8 +139,12 @@ class ShellHost:
             sealed = record.is_sealed and record.domid == found.domid
             if sealed and is_this_boot(record.boot_id) and self._has_registers(found):
                 self.convert(record.uuid, found.domid)
-            else:
-                self.destroy(record.uuid)
+                continue
+            if sealed:  # a sealed domain that has disappeared would count as a guest that has run
+                self.failover_log.revert(record.uuid)
+                record = replace(record, phase=FailoverPhase.RESTORING, domid=None)
+            self.destroy(record.uuid)
+        return record
 
     def _has_registers(self, shell: DomainEntry) -> bool:
         if shell.name.endswith(SECONDARY_VM):

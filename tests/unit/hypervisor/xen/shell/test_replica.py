@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -123,7 +124,11 @@ def test_next_process_attaches_only_the_remaining_disks(standby: Standby) -> Non
 
 
 def test_next_process_destroys_a_sealed_shell_without_registers(standby: Standby) -> None:
-    standby.host.recover(SEALED)
+    """The guest has never run, so its epoch must be reported as lost, also after another restart."""
+    failover_log = standby.host.failover_log
+    failover_log.records.update(UUID, lambda record: replace(record, failover=SEALED))
+    reverted = replace(SEALED, phase=FailoverPhase.RESTORING, domid=None)
+    assert standby.host.recover(SEALED) == failover_log.load(UUID) == reverted
     standby.domains.destroy.assert_called_once()
     assert not standby.attach.called
 
