@@ -27,7 +27,8 @@ HOOK = ROOT / "deploy/xen/checkpointd.hook"
 def provision(machines: Sequence[Machine], log: Callable[[str], None]) -> None:
     """Install on all hosts in parallel. Skips hosts that are up to date."""
     images = {machine: machine.image_directory for machine in machines}
-    made = {image: (payload.package(image, log), payload.guest(image)) for image in set(images.values())}
+    with machines[0].place.locked():  # another set of hosts may use the same image
+        made = {image: (payload.package(image, log), payload.guest(image)) for image in set(images.values())}
     with ThreadPoolExecutor() as pool:
         for done in [pool.submit(_install, machine, *made[image], log) for machine, image in images.items()]:
             done.result()
