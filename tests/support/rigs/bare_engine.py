@@ -10,6 +10,7 @@ import ctypes
 import errno
 import mmap
 import os
+import subprocess
 import time
 from typing import Final
 
@@ -104,6 +105,8 @@ class Engine:
                 return self._apply(outcome)
             assert outcome.status in (-errno.ETIMEDOUT, -errno.EINPROGRESS, -errno.ECANCELED), outcome
             assert time.monotonic() < end, outcome
+            if outcome.status == -errno.ECANCELED:  # raise the log level, so that the console names the task next time
+                subprocess.run(["xl", "sysrq", str(self.domid), "8"], check=True)
 
     def epoch(self, *, stay: bool = False) -> None:
         """Run pre-copy iterations until the rest fits, then the pause. `stay` leaves the guest suspended."""
