@@ -107,18 +107,14 @@ def test_output_ack_for_another_output_epoch_releases_nothing_and_falls_back(
     engine.acked_beyond(2)
 
 
-def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(
-    pair: Pair, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The working set barely exceeds the window. So no page may be hot, or be attributed to a slow resume."""
-    monkeypatch.setattr("checkpointd.primary.machine.hot_set.MAX_CACHE_FILL", 0)
-    monkeypatch.setattr("checkpointd.primary.machine.flow_control.MAX_THAW_RATE", 0)
-    guest = pair.guest(memory=16 << 20)
-    options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 1 << 20}
+def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) -> None:
+    """The working set exceeds an arena, so neither hot pages nor those of a resume can account for it."""
+    guest = pair.guest(memory=64 << 20)
+    options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 16 << 20}
     engine = pair.engine(guest, pair.secondary(), **options)
     await_colo(engine)
     before = engine.service.status().early_epochs["window-full"]
-    guest.client("a").request("load", "200@200")
+    guest.client("a").request("load", "6000@1")
     until(lambda: engine.service.status().early_epochs["window-full"] > before, "the trigger")
 
 

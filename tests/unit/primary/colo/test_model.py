@@ -68,6 +68,8 @@ class Model:
         self.rolling_back = False
         self.output_acked = False
         self.waits: list[int] = []
+        self.compared_from: set[tuple[int, int]] = set()  # the frames that were sent while the VM was comparing
+        self.waits_after_rollback: list[int] = []  # of those frames
         self.checkpoints = [0]
         self.attempts: list[int] = []
         for rate, call, arguments in (
@@ -123,6 +125,7 @@ class Model:
         if self.policy.attempt:
             self.frames.buffered(self.open, len(frames), self.now)
         if self.vm.state is State.COMPARING and self.vm.base + 1 == self.open:
+            self.compared_from.add((self.open, len(frames)))
             self.process(len(frames))
 
     def checkpoint(self) -> None:
@@ -149,8 +152,10 @@ class Model:
 
     def release(self, output_epoch: int, count: int) -> None:
         while self.buffer and self.buffer[0][:2] <= (output_epoch, count):
-            _, _, since, awaited = self.buffer.popleft()
+            epoch, number, since, awaited = self.buffer.popleft()
             self.waits.append(self.now - since)
+            if (epoch, number) in self.compared_from:
+                self.waits_after_rollback.append(self.now - since)
             if awaited:
                 self.after(self.workload.think_ns or 0, self.frame, self.workload.replies_differ, True)
 
@@ -291,6 +296,8 @@ def test_any_workload_delays_no_frame_beyond_the_grace_period(seed: int) -> None
     model = Model(workload, seed)
     assert max(model.waits) <= GRACE_INTERVALS * INTERVAL + 2 * PAUSE + ACK
     if workload.rollback_ns == MS and not workload.report_loss:
+        # Only a frame that is sent between a checkpoint and the end of its rollback also waits for that end.
+        assert max(model.waits_after_rollback) <= INTERVAL + 2 * PAUSE + ACK
         assert max(model.waits) <= PAUSE + ACK + workload.rollback_ns + INTERVAL + 2 * PAUSE + ACK
     assert max(after - before for before, after in itertools.pairwise(model.checkpoints)) <= 10 * S
 
