@@ -51,6 +51,7 @@ OWNER, STANDBY = HOSTS[:2]  # at the start of a round
 # s; the documented detection times: of an error or a lost carrier, of an unresponsive agent or etcd, and of hung I/O
 ERROR, NO_REPLY, HANG = 5.0, 15.0, 20.0
 SERVE_LIMIT = 30.0  # s until a guest that must serve has done so; beyond every target
+STORAGE_LIMIT = 5.0  # s without service at most, if a volume or a state directory hangs, fails or is slow
 BLOCKED_AFTER = NO_REPLY  # s without service, after which the operator runs `status`
 PROTECT_LIMIT = 90.0  # s until a third host has replaced an unfit one, or a repaired cluster is healthy
 COMMAND_LIMIT = 40.0  # s; `failover --force` waits until the owner's heartbeat has expired
@@ -122,6 +123,7 @@ FAULTS = {
     "state directory fails": Fault(Part.RESOURCE, ERROR, _storage("state", FaultyStorage.fail)),
     "state directory full": Fault(Part.RESOURCE, ERROR, _storage("state", FaultyStorage.fill)),
     "state directory hangs": Fault(Part.RESOURCE, HANG, _storage("state", FaultyStorage.hang)),
+    "state directory busy": Fault(Part.OTHER, HANG, _storage("state", FaultyStorage.delay, 0.1)),
     "replication carrier lost": Fault(Part.LINK, ERROR, lambda _, host: host.pull_cable("link")),
     "replication link one-way": Fault(Part.LINK, ERROR, _one_way),
     "agent hangs": Fault(Part.AGENT, NO_REPLY, lambda _, host: host.freeze("agent")),
@@ -162,6 +164,11 @@ class Plan:
         return {host for name, host in self.faults if FAULTS[name].part in parts}
 
     @property
+    def has_only_storage_fault(self) -> bool:
+        (name, _), *further = self.faults
+        return name.startswith(("volume", "state directory")) and not further
+
+    @property
     def isolates_member(self) -> bool:
         """Whether a fault cuts a host's etcd member off, and with it the second replication link."""
         cuts = ("client", "etcd unreachable", "etcd link")
@@ -197,6 +204,10 @@ DIRECTED = {
     "link-cut": Plan([("replication carrier lost", OWNER)]),
     "standby-without-etcd": Plan([("etcd unreachable", STANDBY)]),
     "standby-disk-hangs": Plan([("volume hangs", STANDBY)], hosts=3),
+    "owner-state-hangs": Plan([("state directory hangs", OWNER)]),
+    "standby-state-hangs": Plan([("state directory hangs", STANDBY)]),
+    "owner-disk-slow": Plan([("volume busy", OWNER)]),
+    "failover-to-slow-disk": Plan([("volume busy", STANDBY)], members=(WITNESS,)),
     "etcd-nospace": Plan([("etcd alarm", OWNER)]),
     "standby-without-witness": Plan([("etcd witness unreachable", STANDBY)]),
     "witness-client-port": Plan([("etcd witness client port cut", STANDBY)]),
@@ -281,6 +292,7 @@ class Round:
             self._require_served("after a single fault")
             self._result.stall = round(self._guest.client.longest_wait, 1)
             self._require_memory("by the fault")
+            self._require_short_stall("during the fault")
         if len(plan.faults) == 1 and plan.hosts_with(Part.LINK) and plan.links > 1 and (not view or view["term"] > 2):
             raise ViolationError("replication has not continued over the second link")
         deadline = time.monotonic() + PROTECT_LIMIT
@@ -294,6 +306,8 @@ class Round:
             self._cut_power(view[plan.victim])
             self._require_served(f"after `protected` and a power cut of {self._powered_off}")
             self._require_memory(f"after `protected` and a power cut of {self._powered_off}")
+            if plan.victim == "host" and self._powered_off not in plan.members:  # an election in etcd takes longer
+                self._require_short_stall("in the failover")
         elif plan.always_cut and self._views:
             latest = max(self._views.values(), key=lambda each: each["term"])
             self._cut_power(latest[plan.victim] or latest["host"])
@@ -339,6 +353,14 @@ class Round:
         if not self._is_served(SERVE_LIMIT):
             self._reported_protected()  # for the log
             raise ViolationError(f"the client is not served {when}")
+
+    def _require_short_stall(self, when: str) -> None:
+        """Check the client's longest wait since the last call. A violation does not end the round."""
+        client = self._guest.client
+        waited, client.longest_wait = client.longest_wait, 0.0
+        self._log(f"the client has waited for {waited:.1f} s {when}")
+        if self._plan.has_only_storage_fault and waited > STORAGE_LIMIT:
+            self._result.violations.append(f"the client has waited for {waited:.1f} s {when}")
 
     def _require_memory(self, when: str) -> None:
         if self._cluster.boots(self._guest) > 1 or self._guest.client.checker.rollbacks:
