@@ -28,6 +28,8 @@ _Round = TypeVar("_Round")
 class Options:
     minutes: float = 10.0
     seed: int = 1
+    seeds: int = 1
+    count: int = 0
     at_once: int = os.cpu_count() or 1
     only: str = ""
 
@@ -53,6 +55,7 @@ class Run:
         self.details = ""  # Markdown after the counts
         self.violations: list[str] = []
         self._section, self._commit, self._began = section, commit(), time.monotonic()
+        self._seeds = f"seed {self.options.seed}"
 
     @property
     def remaining(self) -> float:
@@ -65,6 +68,18 @@ class Run:
             yield each
             if self.remaining <= 0:
                 return
+
+    def seeds(self) -> range:
+        """Return the seeds that run in parallel. Their counts add up."""
+        seeds = range(self.options.seed, self.options.seed + self.options.seeds)
+        if len(seeds) > 1:
+            self._seeds = f"seeds {seeds[0]} to {seeds[-1]}"
+        return seeds
+
+    def require_count(self, reached: int) -> None:
+        """Fail unless the operations or faults of all seeds amount to --count."""
+        if reached < self.options.count:
+            self.violations.append(f"the run has ended after {reached} of --count {self.options.count}")
 
     def shuffled(self, candidates: Iterable[_Round]) -> list[_Round]:
         """Return the candidates that --only selects, in an order of which each prefix is a fair sample."""
@@ -93,7 +108,7 @@ class Run:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         verdict = "failed" if error or self.violations else "passed"
-        text = heading(self._commit, f"seed {self.options.seed} {verdict}", time.monotonic() - self._began) + "\n"
+        text = heading(self._commit, f"{self._seeds} {verdict}", time.monotonic() - self._began) + "\n"
         for line, counts in self.counts.items():
             text += f"- {line}: {'; '.join(f'{name} {count:,}' for name, count in counts.items()) or 'none'}.\n"
         sys.stdout.write(text + self.details)

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -88,19 +89,25 @@ def test_random_operators_find_no_violation(tmp_path_factory: pytest.TempPathFac
 
 @pytest.mark.campaign
 def test_storage_operator_destroys_no_acknowledged_write(tmp_path_factory: pytest.TempPathFactory) -> None:
-    with Run("storage") as run, ThreadPoolExecutor(len(CONFIGURATIONS)) as pool:
-        options = run.options.seed, f"--minutes={run.options.minutes}", "--storage"
-        futures = [pool.submit(run_seed, tmp_path_factory.mktemp("o"), *options, name) for name in CONFIGURATIONS]
+    with Run("storage") as run, ThreadPoolExecutor(len(CONFIGURATIONS) * run.options.seeds) as pool:
+        tally = tmp_path_factory.mktemp("o") / "tally"
+        options = f"--minutes={run.options.minutes}", f"--count={run.options.count}", f"--tally={tally}", "--storage"
+        futures = [
+            pool.submit(run_seed, tmp_path_factory.mktemp("o"), seed, *options, name)
+            for seed, name in product(run.seeds(), CONFIGURATIONS)
+        ]
         results = [each.result() for each in futures]
         for each in results:
-            run.record(each["configuration"], each["violations"])
-            run.counts["Operations"][each["configuration"]] = sum(each["operations"].values())
+            run.record(f"{each['configuration']}-{each['seed']}", each["violations"])
+            run.counts["Operations"][each["configuration"]] += sum(each["operations"].values())
             run.counts["Outcomes"] += Counter(each["outcomes"])
         started, succeeded = ({form for each in results for form in each[key]} for key in ("started", "succeeded"))
         run.counts["Distinct commands and overrides"].update(
             {"started": len(started), "succeeded": len(succeeded), "not started": len(all_forms() - started)}
         )
-        fewest = min(run.counts["Operations"].values())
+        run.counts["Operations"]["in all"] = run.counts["Operations"].total()
+        run.require_count(run.counts["Operations"]["in all"])
+        fewest = min(sum(each["operations"].values()) for each in results)
         assert fewest, "--minutes has ended before the first operation"
         if fewest >= ALL_DRAWN_AFTER:
             assert ([name for each in results for name in each["not drawn"]], started) == ([], set(all_forms()))

@@ -4,21 +4,28 @@ back, a link is repaired, a killed agent is restarted as systemd would do it. No
 
 from __future__ import annotations
 
+import json
 import random
 import signal
 import sys
 import time
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
 
+from checkpointd.daemon import history
+from checkpointd.ha.store import OwnershipStore
+from deploy.demos.rig import Daemon
 from tests.support.harness.processes import command_line, send_signal, until
-from tests.support.rigs.namespace_cluster import HOSTS, SETTLE_LIMIT, Cluster, Host, Repair
+from tests.support.oracles.boots import Crash, Loss, Outage, replica_since
+from tests.support.rigs.namespace_cluster import HOSTS, SETTLE_LIMIT, Cluster, Guest, Host, Repair
 
 COMMANDS = ("switchover", "drain", "undrain")
 OUTCOMES = ("completed", "without effect", "refused", "killed", "failed")
 CONCURRENT = 3  # faults at most
 MEAN_GAP = 1.0  # s between two faults
 SHORTEST, LONGEST = 0.2, 7.0  # s that a fault lasts: less and more than every heartbeat timeout
+WRITE_WAIT = 1.0  # s for which a site failure waits for a confirmed write; the guest may be down
 
 
 def stamped(text: str) -> str:
@@ -31,14 +38,22 @@ def log_line(text: str) -> None:
 
 
 class Faults:
-    """Each public method applies a fault, and returns the function that ends it; None: it does not apply now."""
+    """Each method in `weights` applies a fault, and returns the function that ends it, or one for each host; None: it
+    does not apply now.
+    """
 
-    def __init__(self, cluster: Cluster, rng: random.Random) -> None:
-        self._cluster, self._rng, self._etcd = cluster, rng, cluster.etcd
+    def __init__(self, cluster: Cluster, rng: random.Random, protected: Callable[[], Sequence[Guest]]) -> None:
+        """`protected` returns the guests that a switchover would probably accept."""
+        self.crashes: dict[Guest, list[Crash]] = defaultdict(list)
+        self.outages: list[Outage] = []
+        self._cluster, self._rng, self._etcd, self._protected = cluster, rng, cluster.etcd, protected
+        self._names = {host["id"]: host["name"] for host in cluster.hosts[0].cluster_status()["hosts"]}
+        self._switchovers: list[Daemon] = []
         self._faulty_members: set[int] = set()
         self._draining: Host | None = None
-        self.weights: dict[Callable[[], Repair | None], int] = {
+        self.weights: dict[Callable[[], Repair | list[Repair] | None], int] = {
             self.power_failure: 12,
+            self.site_failure: 2,
             self.one_way_partition: 14,
             self.partition: 10,
             self.isolated_host: 8,
@@ -57,14 +72,65 @@ class Faults:
         on = [host for host in self._cluster.hosts if host.on]
         return self._rng.choice(on) if on else None
 
+    def _until_repair(self, repair: Repair, *hosts: Host) -> Repair:
+        """Record that these hosts may be unreachable until the result is called in place of `repair`."""
+        outages = [Outage(host.name, Loss.CONTACT, time.time()) for host in hosts]
+        self.outages += outages
+
+        def end() -> None:
+            repair()
+            for each in outages:
+                each.ended = time.time()
+
+        return end
+
     # ------------------------------------------------------------ hosts and processes
+
+    def power_off(self, hosts: Sequence[Host], writer: Guest | None = None) -> dict[Guest, Crash]:
+        """Cut the power of these hosts at one instant: just after a confirmed write of `writer`. Return the guests that
+        they have run.
+        """
+        pids = [pid for host in hosts for pid, _ in host.pids()]
+        if writer:
+            writer.client.write_confirmed.clear()
+            writer.client.write_confirmed.wait(WRITE_WAIT)
+        for pid in pids:
+            send_signal(pid, signal.SIGSTOP)
+        now = time.time()
+        self.outages += (Outage(host.name, Loss.POWER, now) for host in hosts)
+        domains = {host: self._domains(host) for host in hosts}
+        crashes: dict[Guest, Crash] = {}
+        for host in hosts:
+            host.power_off()
+            for guest in domains[host]:
+                record = OwnershipStore(host.state_dir, host.name).load(guest.uuid)
+                if record.is_owner:
+                    since = replica_since(each for each in history.read(host.state_dir) if each.uuid == guest.uuid)
+                    standby = self._names.get(record.standby)
+                    crashes[guest] = Crash(
+                        time=now, host=host.name, term=record.term, standby=standby, replica_since=since
+                    )
+                    self.crashes[guest].append(crashes[guest])
+        return crashes
+
+    def _domains(self, host: Host) -> list[Guest]:
+        files = host.files("run/checkpointd/embedded/*/*/domain.json")
+        uuids = {json.loads(path.read_text())["uuid"] for path in files}
+        return [guest for guest in self._cluster.guests if guest.uuid in uuids]
 
     def power_failure(self) -> Repair | None:
         if (host := self._host()) is None:
             return None
         log_line(f"power failure of {host.name}")
-        host.power_off()
+        self.power_off([host])
         return lambda: self._cluster.power_on(host)
+
+    def site_failure(self) -> list[Repair] | None:
+        if not (hosts := [host for host in self._cluster.hosts if host.on]):
+            return None
+        log_line("power failure of all hosts")
+        self.power_off(hosts, self._rng.choice(self._cluster.guests))
+        return [partial(self._cluster.power_on, host) for host in hosts]
 
     def killed_agent(self) -> Repair | None:
         if (host := self._host()) is None or (agent := host.running("agent")) is None:
@@ -72,7 +138,7 @@ class Faults:
         log_line(f"killed the agent of {host.name}")
         agent.signal(signal.SIGKILL)
         until(lambda: agent.code is not None, "the agent's exit")
-        return lambda: host.on and host.start_agent()
+        return self._until_repair(lambda: host.on and host.start_agent(), host)
 
     def killed_daemon(self) -> Repair | None:
         return self._signal_one((" primary", " secondary"), signal.SIGKILL, "killed")
@@ -89,14 +155,17 @@ class Faults:
         pid = self._rng.choice(pids)
         log_line(f"{verb} on {host.name}: {command_line(pid)[-70:]}")
         send_signal(pid, number)
-        return lambda: send_signal(pid, signal.SIGCONT)
+        if (number, wanted) == (signal.SIGKILL, " secondary"):
+            self.outages.append(Outage(host.name, Loss.SECONDARY, time.time()))
+        is_unreachable = number == signal.SIGSTOP and wanted in (" secondary", " agent")
+        return self._until_repair(lambda: send_signal(pid, signal.SIGCONT), *[host] * is_unreachable)
 
     def frozen_host(self) -> Repair | None:
         if (host := self._host()) is None:
             return None
         log_line(f"froze {host.name}")
         host.signal_all(signal.SIGSTOP)
-        return lambda: host.signal_all(signal.SIGCONT)
+        return self._until_repair(lambda: host.signal_all(signal.SIGCONT), host)
 
     # ------------------------------------------------------------ the network
 
@@ -121,7 +190,8 @@ class Faults:
 
     def _cut(self, *paths: tuple[str, str]) -> Repair:
         log_line("cut " + ", ".join(f"{source} -> {destination}" for source, destination in paths))
-        return self._cluster.cut(*paths)
+        hosts = (host for host in self._cluster.hosts if any(host.link in path for path in paths))
+        return self._until_repair(self._cluster.cut(*paths), *hosts)
 
     # ------------------------------------------------------------ etcd
 
@@ -151,13 +221,20 @@ class Faults:
     # ------------------------------------------------------------ maintenance, which other faults may interrupt
 
     def switchover(self) -> Repair | None:
+        """Every second command is for a protected guest, if there is one, and is not killed."""
         if (host := self._host()) is None:
             return None
+        may_finish = len(self._switchovers) % 2 == 0
+        guest = self._rng.choice((may_finish and self._protected()) or self._cluster.guests)
         target = ("--to", self._rng.choice(HOSTS)) if self._rng.random() < 0.3 else ()
-        arguments = ("switchover", self._rng.choice(self._cluster.guests).name, *target)
+        arguments = ("switchover", guest.name, *target)
         log_line(f"{host.name}# {' '.join(arguments)}")
         command = host.start("switchover", *arguments, "--json")
-        return lambda: command.signal(signal.SIGKILL)
+        self._switchovers.append(command)
+        return lambda: None if may_finish else command.signal(signal.SIGKILL)
+
+    def await_switchovers(self) -> None:
+        until(lambda: all(each.code is not None for each in self._switchovers), "the switchovers", SETTLE_LIMIT)
 
     def drain(self) -> Repair | None:
         if self._draining or (host := self._host()) is None:
@@ -199,11 +276,13 @@ def run_round(faults: Faults, rng: random.Random, count: int, applied: Counter[s
         time.sleep(max(0.0, next_fault - time.monotonic()))
         (fault,) = rng.choices(list(faults.weights), list(faults.weights.values()))
         if (ends := fault()) is not None:
-            active.append((time.monotonic() + rng.uniform(SHORTEST, LONGEST), fault.__name__, ends))
+            repairs = ends if isinstance(ends, list) else [ends]
+            active += ((time.monotonic() + rng.uniform(SHORTEST, LONGEST), fault.__name__, each) for each in repairs)
             applied[fault.__name__.replace("_", " ")] += 1
             count -= 1
             next_fault = time.monotonic() + rng.expovariate(1 / MEAN_GAP)
     faults.undrain(required=True)
+    faults.await_switchovers()
 
 
 def outcome_of(code: int | None, output: str) -> str:

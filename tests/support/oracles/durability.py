@@ -9,14 +9,17 @@ from __future__ import annotations
 import itertools
 import threading
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from checkpointd.util.closing import Closing
 from tests.support.rigs.kv_clients import Addresses, RecordingTransport
 
 RETRY = 0.15  # s; a reply is buffered for one epoch of 100 ms
 KEYS = 4
+COLD_EVERY = 12  # requests between two cold keys, which is about a second
+COLD_KEYS = 1024  # used in turn; a quarter of the guest's store
 CLIENT = "durability"
 
 
@@ -34,6 +37,14 @@ class Rollback:
     after: float  # Unix time
     before: float
     text: str
+
+
+class Answer(NamedTuple):
+    """An answered request, with Unix times."""
+
+    received: float
+    sent: float  # for the first time
+    host: str
 
 
 @dataclass(slots=True)
@@ -86,6 +97,10 @@ class DurabilityChecker:
         key.durable = found
         self.saved += 1
 
+    def saved_keys(self) -> set[str]:
+        """Return the keys of which a value must be on the disk. Thread-safe."""
+        return {name for name, key in self._keys.copy().items() if key.durable}
+
     def unexplained(self, boots: Iterable[float]) -> list[str]:
         """Return the rollbacks without a boot. `boots`: their times."""
         times = list(boots)
@@ -99,10 +114,12 @@ class DurabilityChecker:
 class DurabilityClient(Closing):
     """Sets and saves keys in a thread, until close()."""
 
-    def __init__(self, addresses: Addresses, *, retry: float = RETRY) -> None:
-        self._retry = retry
+    def __init__(self, addresses: Addresses, *, retry: float = RETRY, cold: bool = False) -> None:
+        """`cold`: also save keys that are rarely written again, so that the disk has cold regions with data."""
+        self._retry, self._cold = retry, cold
         self.checker = DurabilityChecker()
-        self.answered = 0
+        self.answers: list[Answer] = []
+        self.write_confirmed = threading.Event()  # set by each reply to a `save`; clear it at will
         self.last_reply = time.monotonic()
         self.longest_wait = 0.0  # s; reset it at will
         self._transport = RecordingTransport(addresses)
@@ -110,21 +127,34 @@ class DurabilityClient(Closing):
         self._thread = threading.Thread(target=self._run, name="durability", daemon=True)
         self._thread.start()
 
-    def _run(self) -> None:
+    @property
+    def answered(self) -> int:
+        return len(self.answers)
+
+    def _requests(self) -> Iterator[tuple[str, str]]:
+        """Yield the verb and the key of each request."""
         for number in itertools.count(1):
-            verb, key = "save" if number % 3 == 0 else "set", f"k{number // 3 % KEYS}"
+            yield "save" if number % 3 == 0 else "set", f"k{number // 3 % KEYS}"
+            if self._cold and number % COLD_EVERY == 0:
+                yield from ((verb, f"cold{number // COLD_EVERY % COLD_KEYS}") for verb in ("set", "save"))
+
+    def _run(self) -> None:
+        for number, (verb, key) in enumerate(self._requests(), 1):
             sent = time.time()
-            while (reply := self._try(number, verb, key)) is None:
+            while (found := self._try(number, verb, key)) is None:
                 if self._closed.is_set():
                     return
-            now = time.monotonic()
+            (reply, host), now = found, time.monotonic()
             self.checker.check(verb, key, reply, sent, time.time())
             self.longest_wait, self.last_reply = max(self.longest_wait, now - self.last_reply), now
-            self.answered += 1
+            self.answers.append(Answer(time.time(), sent, host))
+            if verb == "save":
+                self.write_confirmed.set()
             if self._closed.wait(0.02):  # an unprotected guest would otherwise take a whole core
                 return
 
-    def _try(self, number: int, verb: str, key: str) -> Reply | None:
+    def _try(self, number: int, verb: str, key: str) -> tuple[Reply, str] | None:
+        """Send a request, and return the first reply to it, with its host."""
         for host in self._transport.hosts.values():
             value = f" {number}@{host}" if verb == "set" else ""
             self._transport.send(f"{CLIENT} {number} {verb} {key}{value}".encode(), host)
@@ -137,7 +167,7 @@ class DurabilityClient(Closing):
                 continue
             reply = Reply(seen.step, int(rest[0]), "".join(rest[1:]))
             if self.checker.is_first(int(seen.request.split()[1]), seen.host, reply):
-                return reply
+                return reply, seen.host
         return None
 
     def close(self) -> None:

@@ -132,6 +132,9 @@ class Host(Machine):
         send(signal.SIGSTOP)
         return lambda: send(signal.SIGCONT)
 
+    def volume(self, guest: Guest) -> Path:
+        return self.volumes / self.name / f"{guest.uuid}.disk"
+
     def cluster_status(self) -> dict[str, Any]:
         return parse_status(self.call("status", "--json", timeout=TIMEOUT).stdout)
 
@@ -202,7 +205,7 @@ class Cluster(Closing):
         further options of `cluster join`. `environment`: further variables on each host.
         """
         self.guests: list[Guest] = []
-        self._boots: dict[str, set[float]] = defaultdict(set)  # the Unix times of each guest's boots, by UUID
+        self._boots: dict[str, dict[float, str]] = defaultdict(dict)  # by UUID and Unix time: the host of each boot
         self._cuts: Counter[tuple[str, str]] = Counter()  # by source and destination address
         with ExitStack() as stack:
             create_bridge()
@@ -232,8 +235,12 @@ class Cluster(Closing):
         machine = self.machines[name]
         return Member(name, machine.client_address, machine.network_prefix, None, CLIENT_PORT, PEER_PORT)
 
-    def add_guest(self, host: Host, *options: str, disk: Sequence[str] = ("--disk", "2MiB")) -> Guest:
-        """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client."""
+    def add_guest(
+        self, host: Host, *options: str, disk: Sequence[str] = ("--disk", "2MiB"), cold: bool = False
+    ) -> Guest:
+        """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client. `cold`: see
+        DurabilityClient.
+        """
         number = len(self.guests)
         name, port, uuid = f"g{number}", FIRST_PORT + number, f"0000000{number}-0000-4000-8000-000000000000"
         names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
@@ -241,7 +248,7 @@ class Cluster(Closing):
         assert process.has_booted(), process.tail()
         host.run("protect", name, *options)
         addresses = {each.name: (each.client_address, port) for each in self.hosts}
-        self.guests.append(Guest(name, uuid, self._stack.enter_context(DurabilityClient(addresses))))
+        self.guests.append(Guest(name, uuid, self._stack.enter_context(DurabilityClient(addresses, cold=cold))))
         return self.guests[-1]
 
     def close(self) -> None:
@@ -328,7 +335,7 @@ class Cluster(Closing):
             if code == 0 and not unanswered:
                 return []
             if time.monotonic() > began + limit:
-                return [f"not recovered within {limit:g} s; no reply from {unanswered}:\n{text}"]
+                return [f"not recovered; no reply from {unanswered}:\n{text}"]
 
     def _collect_boots(self, host: Machine) -> None:
         """Find the boots of guests in a host's input logs. Call this before the host boots, which deletes them."""
@@ -336,13 +343,17 @@ class Cluster(Closing):
             uuid, started_ns, _ = path.name.split(".")
             with suppress(StateError):  # the power failed before its header was written
                 if inputlog.read(path).base_step == 0:
-                    self._boots[uuid].add(int(started_ns) / 1e9)
+                    self._boots[uuid][int(started_ns) / 1e9] = host.name
+
+    def boot_times(self, guest: Guest) -> list[tuple[float, str]]:
+        """Return the Unix time and the host of each boot of a guest, in order, including the first one."""
+        for host in self.hosts:
+            self._collect_boots(host)
+        return sorted(self._boots[guest.uuid].items())
 
     def boots(self, guest: Guest) -> int:
         """Return how often a guest has booted, including the first time."""
-        for host in self.hosts:
-            self._collect_boots(host)
-        return len(self._boots[guest.uuid])
+        return len(self.boot_times(guest))
 
     def violations(self) -> list[str]:
         """Return all that the clients and the hosts' logs show."""

@@ -188,31 +188,11 @@ def test_ledger_volume_moved_aside_does_not_cover_the_other_copy() -> None:
     assert found.audit({"a": set(), "b": set()}) == {1, 3}
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "is_repaired", "known"),
-    [
-        pytest.param("a", "a", False, {1}, id="boot"),
-        pytest.param("a", "", False, set(), id="no-boot"),
-        pytest.param("a", "ba", False, set(), id="failover-after-the-restore"),
-        pytest.param("ab", "a", False, set(), id="boot-on-the-former-owner"),
-        pytest.param("ab", "b", False, set(), id="failover-before-the-restore"),
-        pytest.param("a", "a", True, set(), id="loss-after-the-repair"),
-    ],
-)
-def test_ledger_offline_restore_covers_only_its_keys_after_a_boot_on_the_owner(
-    before: str, after: str, is_repaired: bool, known: set[int]
-) -> None:
-    """`before` and `after`: the hosts on which the guest runs, in order."""
-    found, volumes = ledger(), {"a": {2}, "b": {2}}
-    for host in before:
-        found.runs_on(host)
-    found.restored_offline("a", {1})
-    for host in after:
-        found.runs_on(host)
-    if is_repaired:
-        found.repaired()
-    assert found.release_known_losses(volumes) == known
-    assert found.audit(volumes) == {1, 3} - known
+def test_ledger_restore_does_not_cover_the_overwrite_of_the_other_copy() -> None:
+    found = ledger()
+    found.moved_aside({1, 2})
+    assert found.audit({"a": {2}, "b": {1, 3}}) == set()
+    assert found.audit({"a": {2}, "b": {2, 3}}) == {1}
 
 
 def test_ledger_key_that_reappears_is_guarded_again() -> None:

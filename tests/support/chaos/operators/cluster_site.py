@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from deploy.demos.etcd import Member
-from tests.support.chaos.operators.site import SETTLE, START_TIMEOUT, Site, wait
+from tests.support.chaos.operators.site import SERVE_LIMIT, SETTLE, START_TIMEOUT, Site, ViolationError, wait
 from tests.support.rigs.machines import BRIDGE, Machine, run
 from tests.support.rigs.namespace_cluster import TlsEtcd
 
@@ -57,6 +57,11 @@ class ClusterSite(Site):
         agent = host.start("agent", "agent")
         wait(lambda: agent.code is not None or host.status("secondary"))
         return True
+
+    def require_service(self, standby: Machine) -> None:
+        if not wait(self.write, SERVE_LIMIT) and not (status := self._status()).startswith("stopped"):
+            returned = " and ".join(host.name for host in self.machines if host.on)
+            raise ViolationError(f"needless intervention: {returned} returned from a site failure: {status}")
 
     # ------------------------------------------------------------ commands
 
@@ -174,7 +179,7 @@ class ClusterSite(Site):
 
     def _status(self) -> str:
         """Return the guest's state in `checkpointd status`, with the reason and the advice."""
-        text = self.machines[0].call("status", "--json", timeout=START_TIMEOUT)[1]
+        text = max(self.machines, key=lambda host: host.on).call("status", "--json", timeout=START_TIMEOUT)[1]
         try:
             status = json.loads(text)
             guests = [each for each in status["guests"] if each["arbiter"] == "cluster"]

@@ -23,9 +23,6 @@ class Ledger:
         self._released: set[int] = set()  # on no volume, by the operator's decision
         # By host and command: what that host's volume had when the command named it.
         self._discarded: dict[tuple[str, str], AbstractSet[int]] = {}
-        self._last_host = ""  # on which the guest has run
-        self._rolled_back: set[int] = set()  # by restored_offline(), since then
-        self._exposed: set[int] = set()  # rolled back on a volume from which the guest has booted afterwards
 
     def acknowledge(self, keys: Iterable[int]) -> None:
         self.acknowledged.update(keys)
@@ -50,28 +47,9 @@ class Ledger:
         """The change that this command has requested is no longer in effect, so its consent covers no further loss."""
         self._discarded = {consent: keys for consent, keys in self._discarded.items() if consent[1] != command}
 
-    def restored_offline(self, host: str, keys: AbstractSet[int]) -> None:
-        """A restore has removed these keys from dirty regions of a volume, between its host's crash and next boot. That
-        cannot be distinguished from the guest's writes (docs/guide/ownership.md, "Limits").
-        """
-        if host == self._last_host:
-            self._rolled_back |= keys
-
-    def runs_on(self, host: str) -> None:
-        """The guest runs on this host."""
-        if host == self._last_host:
-            self._exposed |= self._rolled_back
-        self._last_host, self._rolled_back = host, set()
-
-    def release_known_losses(self, volumes: Volumes) -> set[int]:
-        """Return the missing keys that a boot after restored_offline() explains. They are no longer missing()."""
-        lost = self.missing(volumes) & self._exposed
-        self._released |= lost
-        return lost
-
     def repaired(self) -> None:
-        """The guest is protected again, so no earlier consent or restore covers a further loss."""
-        self._discarded, self._exposed = {}, set()
+        """The guest is protected again, so no earlier consent covers a further loss."""
+        self._discarded = {}
 
     def missing(self, volumes: Volumes) -> set[int]:
         """Return the acknowledged keys that are on no volume, without an excuse. Changes nothing."""

@@ -9,7 +9,17 @@ from checkpointd.daemon.units import SECOND
 from checkpointd.util.errors import SplitBrainError
 from deploy.demos.rig import Daemon
 from tests.support.chaos.operators.deployment import NAMESPACE, GuestProcess
-from tests.support.chaos.operators.site import PEER_TIMEOUT, PRIMARY, SETTLE, START_TIMEOUT, WITH_REPLICA, Site, wait
+from tests.support.chaos.operators.site import (
+    PEER_TIMEOUT,
+    PRIMARY,
+    SERVE_LIMIT,
+    SETTLE,
+    START_TIMEOUT,
+    WITH_REPLICA,
+    Site,
+    ViolationError,
+    wait,
+)
 from tests.support.harness.processes import until
 from tests.support.rigs.machines import Machine
 
@@ -40,6 +50,18 @@ class PairSite(Site):
         secondary = self.start_secondary(host)
         until(lambda: secondary.code is not None or secondary.is_ready(), "the secondary", START_TIMEOUT)
         return True
+
+    def require_service(self, standby: Machine) -> None:
+        """Without its owner, a pair needs the operator. With it, the next repair is the check."""
+        if self.other(standby).on:
+            return
+        confirmed, refusal = set(self._current), self.force(standby, "failover")
+        if not self.running():
+            refusal += self.boot(standby).text()
+        if not wait(self.write, SERVE_LIMIT if self.running() else 0):
+            raise ViolationError(f"not repairable: the standby has returned from a site failure: {refusal}")
+        if stale := confirmed - self.keys(standby):
+            raise ViolationError(f"stale start: the standby {standby.name} is missing {len(stale)} acknowledged keys")
 
     def begin_resync(self, host: Machine, variables: dict[str, str]) -> None:
         super().begin_resync(host, variables)
@@ -89,7 +111,9 @@ class PairSite(Site):
         primary = self.primary(host) or self.start_primary(host)
         self.settle(host, primary)
         if primary.code is None:
-            return self._verify(host) if self.is_protected(host) else f"the primary is {primary.last_state()}"
+            if primary.last_state() == "protected" and wait(lambda: self.is_protected(host)):
+                return self._verify(host)
+            return f"the primary is {primary.last_state()}: {host.status('primary').get('not_ready')}"
         if process.ask("info").get("paused"):
             self.destroy(process)  # the other host has failed over
         elif primary.code == SplitBrainError.exit_code and not self.running(peer):

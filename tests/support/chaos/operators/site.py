@@ -6,6 +6,7 @@ the operator, and a repair is limited by its number of steps.
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
@@ -18,10 +19,12 @@ from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from checkpointd.cli.main import INTERRUPTED
+from checkpointd.daemon import history
 from checkpointd.devices.block.geometry import REGION_BYTES
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha.store import OwnershipStore
@@ -32,13 +35,18 @@ from tests.support.chaos.operators.deployment import Deployment, Guest, GuestPro
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
 from tests.support.harness.processes import becomes_true, command_line, send_signal
+from tests.support.oracles import volumes
+from tests.support.oracles.boots import replica_since
 from tests.support.rigs.fork_server import running
 from tests.support.rigs.kv_clients import Addresses, RecordingTransport
 from tests.support.rigs.machines import Machine, is_gone, run
 
-# Bytes. Four regions, and more than the journal holds, so that a resync writes in place. The guest finds its keys only
-# while the number of whole MiB stays the same, so the disk grows in small steps up to DISK_MAX.
-DISK, DISK_STEP, DISK_MAX = 4 << 20, 64 << 10, (5 << 20) - (64 << 10)
+# Bytes. A resync exceeds the journal, so it writes in place. The guest finds its keys only while the number of whole
+# MiB stays the same, so the disk grows in small steps up to DISK_MAX.
+DISK, DISK_STEP, DISK_MAX = 16 << 20, 64 << 10, (17 << 20) - (64 << 10)
+REGIONS = DISK // REGION_BYTES
+HOT_REGIONS = 4  # each batch writes to all of these, and to the next one of the others, which are cold
+PAGES = 256  # of the guest's store, at equal distances on its disk (guest_kv.c)
 STATE_SIZE = "128m"  # of the file system, as mount takes it; an undo log leaves 64 MiB of it free
 BATCH = 8  # writes sent at once; the guest's disk queue has 16 slots
 ACK_WAIT = 0.3  # s; several epochs. Later acknowledgements are collected with the next batch
@@ -48,6 +56,7 @@ POLL = 0.02, 0.25  # s between two polls, which take CPU time from the other see
 SETTLE = 4.0  # s that the operator waits for a daemon that may be unable to proceed
 START_TIMEOUT = 60.0  # s until a process has started or a command has ended, on an overloaded machine
 COMMAND_TIMEOUT = "15s"  # a boot and a full sync take a few seconds
+SERVE_LIMIT = 45.0  # s until a returning host must serve the guest; it waits for an absent one for 4 s
 REPAIR_STEPS = 16  # the longest repair has about six; each step waits for its effect
 REBOOT_AT = 5  # the step of a repair that reboots a host whose files were changed under its daemons
 PROMOTING = ("standby", "peer-lost", "claiming", "claimed", "promoting")
@@ -58,7 +67,7 @@ DIVERGE = "random"  # a request to which the two VMs reply differently
 # The files of a new installation that are no credentials: the copy of etcd's content, and the history of commands.
 CHANGING = ("state.json", "commands.jsonl")
 OVERRIDE = re.compile(r"`checkpointd (failover|standalone) \S+ --force`")
-KEY = re.compile(rb"write-(\d+)\0")
+KEY = re.compile(rb"write-(\d+)-\d+\0")
 
 
 class ViolationError(Exception):
@@ -77,12 +86,24 @@ def wait(condition: Callable[[], object], timeout: float = SETTLE) -> bool:
     return becomes_true(condition, timeout, POLL)
 
 
+def keys_of(blocks: volumes.Blocks) -> frozenset[int]:
+    return frozenset(map(int, KEY.findall(b"".join(blocks.values()))))
+
+
 def keys_in(path: Path) -> frozenset[int]:
     """Return the keys in the bytes of a volume."""
-    try:
-        return frozenset(map(int, KEY.findall(path.read_bytes())))
-    except FileNotFoundError:
-        return frozenset()
+    return keys_of(volumes.blocks_in(path))
+
+
+def name_in(region: int, key: int) -> str:
+    """Return a name for a key that the guest stores in this region, unless that is full. It hashes with FNV-1a."""
+    for salt in itertools.count():
+        name, value = f"write-{key}-{salt}", 0xCBF29CE484222325
+        for byte in name.encode():
+            value = (value ^ byte) * 0x100000001B3 % (1 << 64)
+        if value % PAGES * REGIONS // PAGES == region:
+            break
+    return name
 
 
 def files_in(directory: Path) -> list[Path]:
@@ -106,16 +127,19 @@ class Client:
 
     def __init__(self, addresses: Addresses) -> None:
         self.transport = RecordingTransport(addresses)
+        self.batch: set[int] = set()  # the keys of the last one
         self._last = 0
+        self._cold = itertools.cycle(range(HOT_REGIONS, REGIONS))
 
     def send(self, host: Machine) -> set[int]:
         """Send a batch of writes, and return their keys."""
         keys = range(self._last + 1, self._last + 1 + BATCH)
-        self._last = keys[-1]
-        for key in keys:
-            self.transport.send(f"c{key % 64} {2 * key} set write-{key} v".encode(), host.name)
-            self.transport.send(f"c{key % 64} {2 * key + 1} save write-{key}".encode(), host.name)
-        return set(keys)
+        self._last, self.batch = keys[-1], set(keys)
+        for key, region in itertools.zip_longest(keys, range(HOT_REGIONS), fillvalue=next(self._cold)):
+            name = name_in(region, key)
+            self.transport.send(f"c{key % 64} {2 * key} set {name} v".encode(), host.name)
+            self.transport.send(f"c{key % 64} {2 * key + 1} save {name}".encode(), host.name)
+        return self.batch
 
     def request(self, host: Machine, verb: str) -> None:
         self._last += 1
@@ -146,7 +170,8 @@ class Site(Deployment, ABC):
         self.counts: Counter[str] = Counter()  # of outcomes, for the report
         # Why checkpointd cannot determine the current copy; "" if it can. Cleared once the guest is protected.
         self.ambiguity = ""
-        # Whether a command has removed the disk or the standby. An older copy still must not boot. Cleared likewise.
+        # Whether the disk or the standby was removed, or a volume restored. An older copy still must not boot. Cleared
+        # likewise.
         self.needs_consent = False
         self.interruption: Interruption | None = None  # of the next call()
         self.undo: list[tuple[Machine, str]] = []  # the command lines with which the next repair begins
@@ -219,16 +244,44 @@ class Site(Deployment, ABC):
         processes = self.processes(self.guest)
         for process in processes:
             self.unclean.add(process.host.name)
-            self.ledger.runs_on(process.host.name)
         return [process for process in processes if host in (None, process.host)]
 
     def write(self, timeout: float = ACK_WAIT) -> bool:
         """Send a batch to each running copy, and return whether it is acknowledged within `timeout` s."""
-        sent = {key for process in self.running() if process.has_disk for key in self._client.send(process.host)}
-        deadline = time.monotonic() + timeout
+        return self._write(timeout, lambda: None)
+
+    def _write(self, timeout: float, then: Callable[[], object]) -> bool:
+        """Like write(), and call `then` after the wait. A copy that confirms a write must have all earlier ones."""
+        earlier = set() if self.ambiguity else set(self._current)
+        batches = {process.host: self._client.send(process.host) for process in self.running() if process.has_disk}
+        sent, deadline = set[int]().union(*batches.values()), time.monotonic() + timeout
         while not sent <= self.ledger.acknowledged and (left := deadline - time.monotonic()) > 0:
             self._collect(left)
+        then()
+        for host, batch in batches.items():
+            if batch & self.ledger.acknowledged and (stale := earlier - self.keys(host)):
+                raise ViolationError(f"stale guest: {host.name} serves it without {len(stale)} acknowledged keys")
         return bool(sent) and sent <= self.ledger.acknowledged
+
+    def crash(self, owner: Machine, *hosts: Machine) -> bool:
+        """Cut the power of these hosts at one instant, just after a confirmed write. Return whether the guest's standby
+        has acknowledged that write, and so is up to date.
+        """
+        pids = [pid for host in hosts for pid, _ in host.pids()]
+
+        def stop_all() -> None:
+            for pid in pids:
+                send_signal(pid, signal.SIGSTOP)
+
+        confirmed = self._write(SETTLE, stop_all)
+        events = [each for each in history.read(owner.state_dir) if each.uuid == self.guest.uuid]
+        for host in hosts:
+            host.power_off()
+        return confirmed and replica_since(events) is not None
+
+    @abstractmethod
+    def require_service(self, standby: Machine) -> None:
+        """After a crash of both hosts, check that those that have returned serve the guest with all its writes."""
 
     def request(self, host: Machine, verb: str) -> None:
         """Send `poweroff`, `reboot` or DIVERGE to the guest."""
@@ -248,36 +301,72 @@ class Site(Deployment, ABC):
         for path, known in self._moved.items():  # a guest still writes to the volume that it has opened
             self._moved[path] = known | keys_in(path)
             self.ledger.moved_aside(self._moved[path] - known)
-        volumes = {host.name: self.keys(host) for host in self.machines}
-        if self.ledger.missing(volumes):  # a read that races with a write may be torn
-            volumes = {host.name: self.keys(host) for host in self.machines}
-            self.running()  # an agent may have booted the guest
-        if lost := self.ledger.release_known_losses(volumes):
-            self.counts["**writes lost** to an offline restore after a crash"] += len(lost)
-        if lost := self.ledger.audit(volumes):
+        found = {host.name: self.keys(host) for host in self.machines}
+        if self.ledger.missing(found):  # a read that races with a write may be torn
+            found = {host.name: self.keys(host) for host in self.machines}
+        if lost := self.ledger.audit(found):
             raise ViolationError(f"lost write: {len(lost)} acknowledged keys are on no volume: {sorted(lost)[:8]}")
 
-    def change_volume(self, host: Machine, content: bytes, *, in_place: bool) -> None:
+    def compare_volumes(self) -> bool:
+        """Check that both volumes are equal if the guest is protected. Returns whether it was."""
+        for process in self.running():
+            host = process.host
+            if not (process.has_disk and self.is_protected(host)):
+                continue
+            self._collect()
+            volume, unconfirmed = self._opened_by(process), self._client.batch - self.ledger.acknowledged
+            in_flight = {at for at, data in volumes.blocks_in(volume).items() if keys_of({at: data}) & unconfirmed}
+            diverge = partial(self.request, host, DIVERGE) if self.mode == "colo" else lambda: None
+            regions = volumes.compare(
+                volume, self.volume(self.other(host)), partial(self.is_protected, host), diverge, in_flight
+            )
+            if regions:
+                raise ViolationError(f"different volumes: {host.name} is protected, with the regions {sorted(regions)}")
+            if regions is not None:
+                self.counts["comparisons of both volumes"] += 1
+                return True
+        return False
+
+    def _opened_by(self, process: GuestProcess) -> Path:
+        """Return the volume that a guest uses, which may have been replaced since."""
+        volume = self.volume(process.host)
+        with suppress(OSError):
+            for link in Path(f"/proc/{process.pid}/fd").iterdir():
+                with suppress(OSError):
+                    if link.readlink().name == f"{volume.name} (deleted)":
+                        return next((aside for aside in self._moved if aside.samefile(link)), volume)
+        return volume
+
+    def change_volume(self, host: Machine, content: volumes.Blocks, *, in_place: bool) -> None:
         """Give a host's volume another content. The old one is moved aside, so that no last copy is destroyed."""
         self.audit()
         volume, aside = self.volume(host), host.volumes / f"aside-{len(self._moved)}"
-        self.tamper(host, "a restored or replaced volume")
-        shutil.copy(volume, aside) if in_place else aside.hardlink_to(volume)
         self._moved[aside] = frozenset()
-        restore(volume, content.ljust(self.size, b"\0"), in_place=in_place)
+        if in_place:
+            self.needs_consent = True
+            self._tampered.add(host.boot_name)
+            volumes.write_blocks(aside, volumes.blocks_in(volume), self.size)
+            volumes.write_blocks(volume, content, self.size)
+        else:
+            self.tamper(host, "a replaced volume")
+            aside.hardlink_to(volume)
+            volumes.write_blocks(replacement := volume.with_name("restored"), content, self.size)
+            replacement.replace(volume)
         self.audit()
-        if in_place and host.name in self.unclean and not host.on:
-            self.ledger.restored_offline(host.name, self._keys_in_dirty_regions(host, aside) - self.keys(host))
-            self.ledger.discarded(host.name, self.keys(host), "restore")  # after a failover, a resync undoes it
 
-    def _keys_in_dirty_regions(self, host: Machine, content: Path) -> set[int]:
-        """Return the keys of `content` in the regions that the host's change log has as dirty; none without a log."""
+    def changes_clean_region(self, host: Machine, content: volumes.Blocks) -> bool:
+        """Return whether a restore would change a region that the host's change log does not have as dirty. Otherwise
+        it cannot be distinguished from the writes of a guest that has crashed.
+        """
         log = ChangeLog(OwnershipStore(host.state_dir, self.namespace(host)).host_dir, self.guest.uuid, DISK_NAME)
         with suppress(OSError, ValueError):
-            if record := log.load():
-                dirty, keys = log.dirty_regions(record), KEY.finditer(content.read_bytes())
-                return {int(key[1]) for key in keys if not dirty.startswith(b"\0", key.start() // REGION_BYTES)}
-        return set()
+            if (record := log.load()) and not record.closed:
+                dirty, changed = (
+                    log.dirty_regions(record),
+                    volumes.differing(volumes.blocks_in(self.volume(host)), content),
+                )
+                return any(dirty.startswith(b"\0", offset // REGION_BYTES) for offset in changed)
+        return True
 
     def make_read_only(self, host: Machine) -> bool:
         """Let boots and sessions fail to open a host's volume, until the next repair. Returns False if it is off."""
@@ -320,7 +409,8 @@ class Site(Deployment, ABC):
         return (self.replica(host).get("secondary_vm") or {}).get("state") == "comparing"
 
     def is_protected(self, host: Machine) -> bool:
-        return host.status("primary").get("state") == "protected"
+        status = host.status("primary")
+        return status.get("state") == "protected" and bool(status["standby_ready"])
 
     @property
     def primary_options(self) -> tuple[str, ...]:
@@ -555,16 +645,14 @@ class Site(Deployment, ABC):
         peer = self.other(host)
         self.audit()
         keys = self.keys(host) & self.ledger.acknowledged
-        if self.mode == "colo":
-            self.request(host, DIVERGE)  # the standby's volume changes only at a checkpoint
-        if not wait(lambda: keys <= self.keys(peer)):
-            return f"the guest is protected, and the volume on {peer.name} is missing acknowledged keys"
         if not self.ambiguity and (stale := self._current - keys):
             raise ViolationError(f"stale guest: {host.name} runs it without {len(stale)} acknowledged keys")
-        if self.mode == "colo":
-            wait(lambda: self.is_comparing(peer), SETTLE / 2)
         if not self.write(SETTLE):
             return "the guest is protected, and does not reply"
+        if not self.compare_volumes():
+            return "the guest is no longer protected"
+        if self.mode == "colo":
+            wait(lambda: self.is_comparing(peer), SETTLE / 2)
         self.audit()
         self._current, self.unclean = self.ledger.acknowledged & self.keys(host), {host.name}
         self.counts["repairs after routine operations only"] += not self.may_override and bool(keys)

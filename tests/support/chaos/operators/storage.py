@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 import filecmp
+import math
 import os
 import random
 import re
@@ -17,6 +18,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -42,10 +44,12 @@ from tests.support.chaos.operators.site import (
     Interruption,
     ViolationError,
     files_in,
+    keys_of,
     restore,
     wait,
 )
 from tests.support.harness.processes import send_signal, state_of
+from tests.support.oracles.volumes import Blocks, blocks_in, write_blocks
 from tests.support.rigs.fork_server import forking
 from tests.support.rigs.machines import Machine, is_gone
 
@@ -86,6 +90,10 @@ SEQUENCES = {
     ),
     "replace-under-secondary": (("under the secondary", PEER), ("power|both VMs", OWNER), *_FORCE_PEER),
     "restore-after-crash": (("kill the primary", OWNER), ("restore a volume", OWNER)),
+    "site-failure": (("site of a protected guest", OWNER),),
+    "restore-owner": (("the owner's volume", OWNER),),
+    "restore-former-owner": (("the former owner's volume", OWNER),),
+    "restore-standby": (("the standby's volume", OWNER),),
     "restore-and-lose-state": ((_OFF, OWNER), (_RESTORE, OWNER), ("delete a state file", OWNER)),
     "restore-and-change-states": (
         (f"{_OFF}|kill the primary", OWNER),
@@ -130,6 +138,21 @@ def _steps(sequence: str, operations: Operations) -> list[tuple[Operations, int]
     return steps if all(choices for choices, _ in steps) else []
 
 
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The operations of several processes, with one byte for each in a file."""
+
+    path: Path
+    goal: int
+
+    def add(self) -> None:
+        with self.path.open("ab") as file:
+            file.write(b".")
+
+    def share(self) -> float:
+        return self.path.stat().st_size / self.goal
+
+
 class StorageCampaign:
     """One seed. Each operation takes a host, and returns False, with nothing done, if it does not apply there."""
 
@@ -155,6 +178,11 @@ class StorageCampaign:
             "stop or kill the primary": (6, partial(self._stop, PRIMARY)),
             "stop or kill the secondary": (2, partial(self._stop, SECONDARY)),
             "cut a host's power": (4, self._cut_power),
+            "fail the site, in any state": (2, self._fail_site),
+            "fail the site of a protected guest": (20, self._fail_protected_site),
+            "roll the owner's volume back after a site failure": (10, self._restore_owner),
+            "roll the former owner's volume back after a failover": (10, self._restore_former_owner),
+            "roll the standby's volume back after its crash": (10, self._restore_standby),
             "boot a host, or start its services": (50, site.power_on),
             "cut the link, with or without a working fence": (1, self._cut_link),
             "kill one host or both during a resync": (6, self._interrupt_resync),
@@ -186,21 +214,25 @@ class StorageCampaign:
         names = [*(command.name for command in COMMANDS[kind]), *self._sequences]
         self._due = set(names[(seed + (mode == "colo")) % 2 :: 2])
         self._may_interrupt = False
+        self._seconds = math.inf
+        self._tally: Tally | None = None
 
     def _log(self, text: str) -> None:
         self._output(f"{dt.datetime.now(dt.UTC).time().isoformat('milliseconds')} {text}")
 
-    def run(self, seconds: float, sequence: str | None = None) -> dict[str, Any]:
-        """Perform operations for that time, and return the result. Its second half prefers what was not drawn yet.
-        `sequence`: perform only this one. A violation ends its round, and a new guest follows.
+    def run(self, seconds: float, sequence: str | None = None, tally: Tally | None = None) -> dict[str, Any]:
+        """Perform operations for that time, or until `tally` is complete, and return the result. The second half
+        prefers what was not drawn yet. `sequence`: perform only this one. A violation ends its round, and a new guest
+        follows.
         """
+        self._seconds, self._tally = seconds, tally
         violations: list[str] = []
         if sequence:
             self._due.clear()
-        while self._elapsed < seconds:
+        while self._progress < 1:
             done = self._counts.total()
             try:
-                self._round(seconds, sequence)
+                self._round(sequence)
             except ViolationError as error:
                 violations.append(f"{error} (operation {self._counts.total()})")
                 self._log(f"VIOLATION: {violations[-1]}")
@@ -223,19 +255,20 @@ class StorageCampaign:
         }
 
     @property
-    def _elapsed(self) -> float:
-        return time.monotonic() - self._began
+    def _progress(self) -> float:
+        """The completed share of the run."""
+        return max((time.monotonic() - self._began) / self._seconds, self._tally.share() if self._tally else 0)
 
-    def _round(self, seconds: float, sequence: str | None) -> None:
+    def _round(self, sequence: str | None) -> None:
         self._log("a new guest")
         shutil.rmtree(self._backups, ignore_errors=True)
         self.site.reset()
         first = self._counts.total()
-        while (done := self._counts.total()) < first + ROUND and self._elapsed < seconds:
+        while (done := self._counts.total()) < first + ROUND and self._progress < 1:
             for host in self.site.machines:
                 self._back_up(host)
             self.site.write()
-            hurry = bool(self._due) and self._elapsed > seconds / 2
+            hurry = bool(self._due) and self._progress > 0.5
             is_routine = done < first + ROUTINE and not (sequence or hurry)
             allowed = self._routine if is_routine else self._routine | self._risky
             for choices, hosts in self._plan(allowed, sequence or self._draw_sequence(allowed, hurry=hurry)):
@@ -281,9 +314,12 @@ class StorageCampaign:
         else:
             return
         self._counts[name] += 1
+        if self._tally:
+            self._tally.add()
         running = [process.host.name for process in site.running()]
         keys = [len(site.keys(each)) for each in site.machines]
         self._log(f"{self._counts.total()}: {name} ({host.name}); runs on {running}, keys {keys}")
+        site.compare_volumes()  # before the next writes, so that those of a COLO guest follow its last checkpoint
         site.write()
         site.audit()
 
@@ -400,6 +436,82 @@ class StorageCampaign:
         self._shut_down(host)
         return True
 
+    # ------------------------------------------------------------ crashes just after a confirmed write
+
+    def _is_settled(self, host: Machine) -> bool:
+        """Return whether the guest is protected on a host, and no earlier operation could explain an override."""
+        site = self.site
+        if site.may_override or site.undo or site.is_partitioned or not site.running(host):
+            return False
+        return site.is_protected(host) and site.write() and site.is_protected(host)
+
+    def _fail_site(self, host: Machine) -> bool:
+        if not self.site.running(host):
+            return False
+        self.site.crash(host, *self.site.machines)
+        return True
+
+    def _fail_protected_site(self, host: Machine) -> bool:
+        """Cut the power of both hosts. One of them returns, or both in either order."""
+        site, peer = self.site, self.site.other(host)
+        if not self._is_settled(host):
+            return False
+        returns = {
+            "only the standby": [peer],
+            "only the owner": [host],
+            "the standby": [peer, host],
+            "the owner": [host, peer],
+        }
+        outcome, hosts = self._random.choice(list(returns.items()))
+        if site.crash(host, peer, host):
+            self._log(f"  {outcome} returns first")
+            for each in hosts:
+                site.power_on(each)
+            site.counts[f"site failures after which {outcome} returned{' first' * (len(hosts) > 1)}"] += 1
+            site.require_service(peer)
+        return True
+
+    def _restore_owner(self, host: Machine) -> bool:
+        """The standby returns first. Without it, a restore of only dirty regions could not be detected."""
+        site, peer = self.site, self.site.other(host)
+        if not self._is_settled(host):
+            return False
+        backup = self._earlier_content(host)
+        if site.crash(host, peer, host):
+            self._restore_crashed(host, backup, "owner")
+            site.power_on(peer)
+            site.power_on(host)
+            site.require_service(peer)
+        return True
+
+    def _restore_former_owner(self, host: Machine) -> bool:
+        site = self.site
+        if not self._is_settled(host):
+            return False
+        backup = self._earlier_content(host)
+        if site.crash(host, host) and wait(lambda: site.running(site.other(host)), 2 * SETTLE):
+            self._restore_crashed(host, backup, "former owner")
+        return True
+
+    def _restore_standby(self, host: Machine) -> bool:
+        """In half of the cases the owner crashes too, and the standby returns first."""
+        site, peer = self.site, self.site.other(host)
+        if not self._is_settled(host):
+            return False
+        backup = self._earlier_content(peer)
+        site.crash(host, peer, *[host] * self._coin())
+        self._restore_crashed(peer, backup, "standby")
+        site.power_on(peer)
+        return True
+
+    def _earlier_content(self, host: Machine) -> Blocks:
+        """Return a backup of a volume, or its present content. A restore of that changes only dirty regions."""
+        return self._random.choice([*self._rollbacks(host)[-3:], blocks_in(self.site.volume(host))])
+
+    def _restore_crashed(self, host: Machine, content: Blocks, role: str) -> None:
+        self.site.change_volume(host, content, in_place=True)
+        self.site.counts[f"restores after a crash of the {role}"] += 1
+
     # ------------------------------------------------------------ commands
 
     def _run_command(self, command: Command, host: Machine) -> bool:
@@ -433,13 +545,21 @@ class StorageCampaign:
             return
         try:
             shutil.copytree(host.state_dir, backup / "state")
-            shutil.copy(site.volume(host), backup / "volume")
+            write_blocks(backup / "volume", blocks_in(site.volume(host)), site.volume(host).stat().st_size)
         except OSError:  # a file was missing, or was replaced meanwhile
             shutil.rmtree(backup, ignore_errors=True)
 
     def _backup_of(self, host: Machine) -> Path | None:
         backups = sorted((self._backups / host.name).glob("*"))
         return self._random.choice(backups) if backups else None
+
+    def _rollbacks(self, host: Machine) -> list[Blocks]:
+        """Return the backups of a volume, oldest first. One with an acknowledged key that the operator has since given
+        up is omitted: the oracle would require that no resync removes that key again.
+        """
+        site, backups = self.site, sorted((self._backups / host.name).glob("*"), key=lambda path: int(path.name))
+        gone = site.ledger.acknowledged - site.keys(host)
+        return [content for path in backups if not keys_of(content := blocks_in(path / "volume")) & gone]
 
     def _lose_state(self, host: Machine) -> bool:
         """Remove the state with the host off, or under its running daemons."""
@@ -505,20 +625,29 @@ class StorageCampaign:
         if not site.volume(host).exists() or self._user_of_volume(host) != user:
             return False
         backups = [backup / "volume" for each in site.machines if (backup := self._backup_of(each))]
-        source = self._random.choice([Path(os.devnull), site.volume(host), *backups])
-        self._log(f"  {host.name}: replaced by {source}")
-        site.change_volume(host, source.read_bytes(), in_place=False)
+        source = self._random.choice([None, site.volume(host), *backups])
+        self._log(f"  {host.name}: replaced by {source or 'zeros'}")
+        site.change_volume(host, blocks_in(source) if source else {}, in_place=False)
         return True
 
     def _overwrite_volume(self, host: Machine) -> bool:
-        """Write a backup to the volume with `dd`. If the volume may be in use, a power cut ends that first."""
+        """Write a backup to the volume in place. If the volume may be in use, a power cut ends that first.
+
+        A crashed guest's volume may be its only up-to-date copy. No design can detect a restore of only its dirty
+        regions, so that is not drawn.
+        """
         site = self.site
-        if not site.volume(host).exists() or not (backup := self._backup_of(host)):
+        if not site.volume(host).exists() or not self._rollbacks(host):
             return False
         power_off = not site.is_stopped() if isinstance(site, ClusterSite) else self._coin()
         if self._user_of_volume(host) or site.running() or power_off:
             host.power_off()
-        site.change_volume(host, (backup / "volume").read_bytes(), in_place=True)
+        backups = self._rollbacks(host)
+        if host.name in site.unclean:
+            backups = [each for each in backups if site.changes_clean_region(host, each)]
+            site.counts["restores of a crashed guest's volume in any state"] += bool(backups)
+        if backups:
+            site.change_volume(host, self._random.choice(backups), in_place=True)
         return True
 
     def _grow_volume(self, host: Machine) -> bool:
