@@ -50,8 +50,9 @@ from checkpointd.secondary.disk.files import (
 )
 from checkpointd.secondary.disk.journal import length_of
 from checkpointd.secondary.disk.regions import ResyncTracker
+from checkpointd.secondary.disk.resync import RESYNC_BUFFER
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import RESYNC_BUFFER, DiskStore
+from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.disk.stored_state import StoredDiskState, scan_journal
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.secondary.receive.disk_records import UnchangedRegion

@@ -10,15 +10,7 @@ Each sync() writes the data committed since the last one, a *batch*, in these st
 Writes that exceed the journal are synced to the spill file before their ack, and the batch names them (spill.py).
 Step 3 applies them first. After step 4, a superblock ends the replay of that batch, and their space is freed.
 
-A resync bypasses the journal, because it may be of any size. The superblock has the state `inconsistent` from its start
-until it is complete. Each sync() writes the resync data received so far in these steps:
-
-    1  append the sectors that will change to the undo log, and fdatasync it
-    2  write a superblock with the new end of the log    from here on, roll_back() restores these sectors
-    3  write to the volumes, and fdatasync them
-    4  write a superblock with the new resume point      from here on, the primary does not send this data again
-
-Step 1 is skipped if the volumes held no consistent data before the resync, or once the log has overflowed.
+A resync bypasses the journal (resync.py).
 """
 
 from __future__ import annotations
@@ -48,6 +40,7 @@ from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, Journa
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity
 from checkpointd.secondary.disk.overlay_log import OverlayLog
+from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
 from checkpointd.secondary.disk.snapshot import DiskSnapshot
 from checkpointd.secondary.disk.spill import Spill, SpillLog
 from checkpointd.secondary.disk.stored_state import (
@@ -62,7 +55,8 @@ from checkpointd.secondary.disk.stored_state import (
     read_slots,
     samples_of,
 )
-from checkpointd.secondary.disk.undo import UndoLog, UndoLostError
+from checkpointd.secondary.disk.undo import UndoLog
+from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.util import failpoints
 from checkpointd.util.errors import BUG_HINT, StateError
 from checkpointd.util.high_water import HighWaterMark
@@ -73,9 +67,6 @@ if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import File, LogFile, SparseLogFile
 
 
-# The most bytes of a resync that wait for the volumes, unless a single part is larger. The last part is acknowledged
-# once all are written, and a slow disk takes a few seconds for this much.
-RESYNC_BUFFER: Final = 32 << 20
 # s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
 # the reported age of the data is too high by this much at most.
 REFRESH: Final = 10.0
@@ -122,7 +113,7 @@ class DiskStore:
         """
         self._clock, self._mark, self._progressed = clock, mark, progressed
         self._journal = journal
-        self._volumes = volumes
+        self._volumes = ReplicaVolumes(volumes, lambda _, nbytes: self._wrote(nbytes))
         self._area = area_of(journal)
         self._files = threading.Lock()  # held while files are read or written, and taken before `_memory`
         self._memory = threading.RLock()  # guards the next three
@@ -142,30 +133,19 @@ class DiskStore:
         # `_batch` is durable on the volumes, and must not be rewritten there: its older writes would return, while a
         # superblock may have ended its replay.
         self._applied = False
-        self._resync_queued = 0  # bytes that wait to be written to the volumes, including zeros
-        self._resync_writing = 0  # bytes of data that are being written to the volumes
-        self._log = UndoLog(undo_file, volumes)
-        self.undo = UndoState.NONE  # whether the resync in progress can be rolled back
-        self.undo_lost = ""  # why this store has abandoned the undo log; cleared when a resync completes
-        # Resume points of a resync, guarded by `_memory`: the one that holds once all queued writes are on the volumes,
-        # and the one that holds without those in `_committed`. None: the primary must compare all regions.
-        self.resume: ResumePoint | None = None
-        self._resume_before: ResumePoint | None = None
-        self._resume_stored: ResumePoint | None = None  # the one in the last superblock
-        self._resync_failed = False  # an error may have lost resync data, so this store accepts no further resync
-        self._snapshot: DiskSnapshot | None = None  # the last one that was taken
+        self._undo_log = UndoLog(undo_file, volumes)
+        self._resync: Resync | None = None  # from its start until it completes, or is rolled back
         self._slot = 0  # of the last superblock
         self._closed = False  # set by close()
-        self._samples = VolumeFingerprint(dict.fromkeys(volumes, ()))  # of the volumes without `_batch`
         # Set if the volumes do not belong to the journal. Nothing is written to them or to the journal until
         # begin_resync() clears this, because the right volumes may come back.
         self.mismatch: Problem | None = None
-        self._invalidated = False  # set by invalidate(): nothing is written to the volumes until they are opened again
+        self._error: DiskError | None = None  # why nothing is written to the volumes until they are opened again
         with self._files:
             superblock = self._read_superblock(untouched=untouched)
             self.state = superblock.state
-            # Bytes of each disk. Its volume may be larger.
-            self.sizes = superblock.disks if superblock.disks.keys() == volumes.keys() else _sizes_of(volumes)
+            if superblock.disks.keys() == volumes.keys():
+                self._volumes.sizes = superblock.disks
             self.name = superblock.store  # random; identifies this journal
             self._number = superblock.number  # of the last superblock or batch
             self.synced = superblock.epoch  # the last epoch that changed a disk and is complete on the volumes
@@ -180,6 +160,11 @@ class DiskStore:
             self.overlay_log.detect_records()
             self.committed = self.synced
             self._committed_time = self.time  # when `committed` was current
+
+    @property
+    def sizes(self) -> Mapping[str, int]:
+        """The bytes of each disk. Its volume may be larger."""
+        return self._volumes.sizes
 
     # ------------------------------------------------------------ epochs
 
@@ -211,15 +196,18 @@ class DiskStore:
     def waiting(self) -> int:
         """The bytes of data in memory that are not on the volumes yet."""
         with self._memory:
-            batch = self._batch
-            return (
-                self._admitted.size + self._committed.size + self._resync_writing + (batch.writes.size if batch else 0)
-            )
+            return sum(writes.size for writes in self._in_memory()) + self._resync_writing
+
+    @property
+    def _resync_writing(self) -> int:
+        return resync.writing_bytes if (resync := self._resync) else 0
 
     @property
     def unsynced(self) -> bool:
         """Whether a sync() would free memory."""
-        return self._committed.count > 0 or self._resync_writing > 0 or self._batch is not None
+        if resync := self._resync:
+            return resync.queued.count > 0 or resync.writing_bytes > 0
+        return self._committed.count > 0 or self._batch is not None
 
     @property
     def has_pending_writes(self) -> bool:
@@ -263,13 +251,8 @@ class DiskStore:
     def stored(self) -> StoredDiskState:
         """What stored_state() would return without the pending writes."""
         return StoredDiskState(
-            self.state, self.synced, self.time, self.undo, self.mismatch, self._samples, name=self.name
+            self.state, self.synced, self.time, self.undo, self.mismatch, self._volumes.samples, name=self.name
         )
-
-    @property
-    def undo_bytes(self) -> int:
-        """The size of the undo log."""
-        return self._log.end.length
 
     @property
     def fill(self) -> float:
@@ -286,7 +269,7 @@ class DiskStore:
         Raises JournalFullError, TooLargeError, or DiskError for a write outside its disk. Nothing is admitted then.
         """
         self._require_state(DiskState.CONSISTENT)
-        self._require_valid(new)
+        self._volumes.require_valid(new)
         with self._memory:
             # An extent in the middle of another one splits it, which adds two extents.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
@@ -304,7 +287,7 @@ class DiskStore:
         TooLargeError if that file cannot be written, or DiskError. Nothing is admitted then.
         """
         self._require_state(DiskState.CONSISTENT)
-        self._require_valid(new)
+        self._volumes.require_valid(new)
         # A batch applies its spilled writes first, so these must include all earlier ones that may share the batch.
         earlier = WriteSet()
         with self._memory:
@@ -354,8 +337,8 @@ class DiskStore:
         """
         with self._files:
             if self.state is DiskState.INCONSISTENT:
-                with self._resync_step():
-                    self._write_resync_data()
+                with self._resync_step() as resync:
+                    resync.flush()
             if self.state is not DiskState.CONSISTENT:
                 return self.synced
             self._finish_batch()  # if an error has left one
@@ -366,7 +349,12 @@ class DiskStore:
                 if changed or (self._advanced if self.overlay_log.in_use else outdated):
                     epoch, spill = self.committed if changed else self.synced, self._committed_spill
                     self._batch = Batch(
-                        self._next_number(), epoch, self._committed, self._samples, self._committed_time, spill.records
+                        self._next_number(),
+                        epoch,
+                        self._committed,
+                        self._volumes.samples,
+                        self._committed_time,
+                        spill.records,
                     )
                     self._batch_spill, self._committed_spill = spill, Spill()
                     self._journalled, self._applied, self._batch_written = False, False, 0
@@ -379,7 +367,7 @@ class DiskStore:
                     if self.retained_overlay and not self._advanced
                     else WriteSet()
                 )
-            self.overlay_log.append(writes, self._volumes, self._clock())
+            self.overlay_log.append(writes, self._volumes.files, self._clock())
             return self.synced
 
     def read(self, disk: str, offset: int, length: int) -> bytes | None:
@@ -389,7 +377,7 @@ class DiskStore:
         with self._files:  # so that no write is in progress
             with self._memory:
                 late = any(writes.touches(disk, offset, offset + length) for writes in self._pending())
-            volume = self._volumes.get(disk)
+            volume = self._volumes.files.get(disk)
             if late or self._closed or volume is None:
                 return None
             with errors_of(volume):
@@ -407,6 +395,8 @@ class DiskStore:
 
     def _in_memory(self) -> list[WriteSet]:
         """Return all writes that are neither on the volumes nor spilled. The caller holds `_memory`."""
+        if resync := self._resync:
+            return [self._admitted, resync.queued]
         return [self._admitted, self._committed, *([self._batch.writes] if self._batch else [])]
 
     def hand_over(self) -> EpochId:
@@ -435,7 +425,8 @@ class DiskStore:
             self.discard_admitted()
             self._spill_log.free(self._committed_spill)
             self._committed_spill = Spill()
-            for file in filter(None, (self._journal, self._log.file, self._spill_log.file, *self._volumes.values())):
+            logs = self._undo_log.file, self._spill_log.file
+            for file in filter(None, (self._journal, *logs, *self._volumes.files.values())):
                 file.close()
 
     # ------------------------------------------------------------ the secondary VM
@@ -455,7 +446,7 @@ class DiskStore:
 
     def geometry(self, disk: str) -> Geometry:
         """Return the size of a disk and the sector size of its volume. Raises KeyError."""
-        return Geometry(self.sizes[disk], self._volumes[disk].sector)
+        return Geometry(self.sizes[disk], self._volumes.files[disk].sector)
 
     def read_committed(self, disk: str, offset: int, length: int) -> bytearray:
         """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has spilled writes. Any
@@ -468,12 +459,12 @@ class DiskStore:
             batch = self._batch
             pending = [*([batch.writes] if batch else []), self._committed]
             written = [extent for writes in pending for extent in writes.within(disk, offset, offset + length)]
-        with errors_of(self._volumes[disk]):
-            return apply_extents(bytearray(self._volumes[disk].read(offset, length)), offset, written)
+        with errors_of(self._volumes.files[disk]):
+            return apply_extents(bytearray(self._volumes.files[disk].read(offset, length)), offset, written)
 
     def new_snapshot(self, limit: int) -> DiskSnapshot:
         """Return a snapshot of at most `limit` bytes, for take_snapshot()."""
-        return DiskSnapshot(self._volumes, self.sizes, limit)
+        return DiskSnapshot(self._volumes.files, self.sizes, limit)
 
     def take_snapshot(self, snapshot: DiskSnapshot) -> None:
         """Keep the committed epoch in `snapshot` until that is closed, or the next one is taken. Thread-safe."""
@@ -481,7 +472,7 @@ class DiskStore:
             if self._committed_spill or self._batch_spill:
                 snapshot.overflow()
             snapshot.take([*([batch.writes] if (batch := self._batch) else []), self._committed])
-            self._snapshot = snapshot
+            self._volumes.snapshot = snapshot
 
     def merge(self, overlay: DiskOverlay, will_merge: Callable[[list[WriteSet]], None]) -> None:
         """Move the writes of an overlay() to the volumes, in one batch for each layer, and discard the admitted ones.
@@ -531,14 +522,14 @@ class DiskStore:
             if sizes == self.sizes:
                 return
             self._finish_batch()
-            self.sizes = dict(sizes)
-            self._samples = self._samples.within(sizes)
+            self._volumes.sizes = dict(sizes)
+            self._volumes.samples = self._volumes.samples.within(sizes)
             if self.state is DiskState.CONSISTENT:
-                self._samples = self._samples.completed(self._volumes)
+                self._volumes.complete_samples()
                 self._write_superblock(DiskState.CONSISTENT, self.synced)
-            elif self.state is DiskState.INCONSISTENT:  # the resume point does not cover the added regions
-                self.resume = self._resume_before = None
-                self._store_resync_state(None, WriteSet())
+            elif self.state is DiskState.INCONSISTENT:
+                with self._resync_step() as resync:
+                    resync.begin(None)  # the resume point does not cover the added regions
 
     def verify(self, inspect: Callable[[], Problem | None]) -> Problem | None:
         """Check between two batches that no other program has shrunk or overwritten a volume. A problem invalidates the
@@ -546,11 +537,11 @@ class DiskStore:
         returns any problem that it finds. Raises DiskFailedError.
         """
         with self._files:
-            if self._closed or self._invalidated:
+            if self._closed or self._error:
                 return None if self._closed else self.mismatch
-            problem = inspect() or check_sizes(self.sizes, self._volumes)
+            problem = inspect() or check_sizes(self.sizes, self._volumes.files)
             if not problem and self.state is DiskState.CONSISTENT and self._batch is None:
-                problem = overwritten(self._samples.find_mismatch(self._volumes, WriteSet()))
+                problem = overwritten(self._volumes.samples.find_mismatch(self._volumes.files, WriteSet()))
             if problem:
                 self._invalidate(problem)
             return problem
@@ -563,71 +554,71 @@ class DiskStore:
             self._invalidate(reason)
 
     def _invalidate(self, reason: Problem) -> None:
-        self.mismatch, self._invalidated, self.undo = reason, True, UndoState.NONE
+        self.mismatch, self._error, self._resync = reason, DiskError(str(reason)), None
         self._write_superblock(DiskState.UNKNOWN, self.synced)
 
     # ------------------------------------------------------------ resync
 
+    @property
+    def undo(self) -> UndoState:
+        """Whether the resync in progress can be rolled back."""
+        return resync.undo if (resync := self._resync) else UndoState.NONE
+
+    @property
+    def undo_lost(self) -> str:
+        """Why this store has abandoned the undo log of that resync, if it has."""
+        return resync.undo_lost if (resync := self._resync) else ""
+
+    @property
+    def undo_bytes(self) -> int:
+        """The size of the undo log."""
+        return self._undo_log.end.length
+
+    @property
+    def resume(self) -> ResumePoint | None:
+        """The resume point that holds once all queued writes are on the volumes. None: compare all regions."""
+        return resync.resume if (resync := self._resync) else None
+
     def begin_resync(self, point: ResumePoint | None = None) -> None:
         """Start a resync. If the volumes are consistent, the last committed epoch is synced first and becomes the state
         that roll_back() restores. Admitted writes become part of the resync; `point` holds without them. Raises
-        DiskFailedError.
+        DiskError.
         """
         if self.state is DiskState.CONSISTENT:
             self.sync(final=True)
-        with self._files, self._resync_step():
-            if self._invalidated:
-                raise DiskError(str(self.mismatch))
+        with self._files:
+            if self._error:
+                raise self._error
             if self.state is DiskState.CONSISTENT:
-                self.undo = UndoState.ACTIVE
+                self._create_resync(UndoState.ACTIVE)
             elif self.state is not DiskState.INCONSISTENT:
-                self._reset_content(UndoState.NONE)
-            with self._memory:
-                self.resume = self._resume_before = point
+                self._reset_content()
+                self._create_resync(UndoState.NONE)
+            with self._resync_step() as resync:
                 self.retained_overlay = None
-            self._sync_volumes()  # samples must not be taken from data that a power failure can still lose
-            self._store_resync_state(point, WriteSet())
-            self.mismatch = None
-            for writes in self._read_spilled(self._admitted_spill):
-                self._save_previous(writes)
-                self._overwrite(writes, point)
-            self._spill_log.clear()
-            with self._memory:
-                self._committed.update(self._admitted)
-                self._admitted, self._admitted_spill, self._committed_spill = WriteSet(), Spill(), Spill()
+                resync.begin(point)
+                self.mismatch = None
+                for writes in self._read_spilled(self._admitted_spill):
+                    resync.write(writes, point)
+                self._spill_log.clear()
+                with self._memory:
+                    resync.queued.update(self._admitted)
+                    self._admitted, self._admitted_spill, self._committed_spill = WriteSet(), Spill(), Spill()
 
     def queue_resync(self, new: WriteSet, point: ResumePoint | None = None) -> None:
-        """Queue writes of the resync. sync() and finish_resync() write them together, which is faster for scattered
-        writes. `point` holds once all earlier writes are on the volumes. Raises JournalFullError: sync first.
-        """
+        """Queue writes for sync() and finish_resync(). See Resync.queue()."""
+        resync = self._resync
         self._require_state(DiskState.INCONSISTENT)
-        self._require_valid(new)
-        if not new.count and point is None:
-            return  # the previous point still holds
-        length = sum(end - start for _, start, end in new.spans())
-        with self._memory:
-            if self._resync_queued and self._resync_queued + length > min(self._area, RESYNC_BUFFER):
-                raise JournalFullError(
-                    "The resync buffer is full until the next sync. The epoch is retried automatically."
-                )
-            if not self._committed.count:
-                self._resume_before = point
-            elif self._resume_before and (point is None or point.session != self._resume_before.session):
-                # A resume point tolerates later writes only from its own source, and this may be another one.
-                raise JournalFullError(
-                    "Writes of the previous session are pending until the next sync. The epoch is retried "
-                    "automatically."
-                )
-            self._resync_queued += length
-            self._committed.update(new)
-            self.resume = point
+        self._volumes.require_valid(new)
+        assert resync is not None, "the volumes are inconsistent"
+        resync.queue(new, point, min(self._area, RESYNC_BUFFER))
 
     def finish_resync(self, epoch: EpochId) -> None:
         """Write the queued data, and mark the volumes as consistent at `epoch`. Raises DiskFailedError."""
         with self._files:
             self._require_state(DiskState.INCONSISTENT)
-            with self._resync_step():
-                self._write_resync_data()
+            with self._resync_step() as resync:
+                resync.flush()
                 failpoints.point("disk.copy-complete")
                 self.overlay_log.begin(self._number + 1)  # the next superblock's
                 self._end_resync(epoch, self._clock())
@@ -646,99 +637,50 @@ class DiskStore:
                     "them. Start it on the host that has its disks."
                 )
             self._require_state(DiskState.INCONSISTENT)
-            with self._memory:
-                self._committed, self._resync_queued, self.resume = WriteSet(), 0, None
-            with self._resync_step():
-                if self.undo is UndoState.ACTIVE:
-                    self._apply_undo_log()
-                if self.undo is UndoState.ACTIVE:
+            with self._resync_step() as resync:
+                if resync.roll_back():
                     self._end_resync(self.synced, self.time)
                     return True
-                self._samples = self._samples.completed(self._volumes)
+                self._volumes.complete_samples()
                 self._write_superblock(DiskState.IN_USE, self.synced)
                 return False
 
+    def _create_resync(self, undo: UndoState) -> Resync:
+        def write_superblock() -> None:
+            self._write_superblock(DiskState.INCONSISTENT, self.synced)
+
+        self._resync = Resync(self._volumes, self._undo_log, undo, self._memory, write_superblock)
+        return self._resync
+
     @contextmanager
-    def _resync_step(self) -> Iterator[None]:
+    def _resync_step(self) -> Iterator[Resync]:
         """Refuse all further steps of a resync once one has failed, because data may be missing from the volumes."""
-        if self._resync_failed:
-            raise DiskFailedError(
+        assert self._resync is not None, "the volumes are inconsistent"
+        try:
+            yield self._resync
+        except BaseException:
+            self.state = DiskState.UNKNOWN
+            self._error = DiskFailedError(
                 "Part of the resync could not be written to the secondary's volumes. See its log for the I/O error, "
                 "and `checkpointd runbook disk-write-failed`."
             )
-        try:
-            yield
-        except BaseException:
-            self._resync_failed, self.state = True, DiskState.UNKNOWN
             raise
-
-    def _write_resync_data(self) -> None:
-        """Write the queued resync data to the volumes and to stable storage, with its resume point."""
-        with self._memory:
-            writes, self._committed = self._committed, WriteSet()
-            self._resync_writing, self._resync_queued = writes.size, 0
-            before, after = self._resume_before, self.resume
-        try:
-            if writes.count:
-                self._save_previous(writes)
-                self._overwrite(writes, before)
-            if writes.count or after != self._resume_stored:
-                self._store_resync_state(after, WriteSet())
-        finally:
-            self._resync_writing = 0
-
-    def _save_previous(self, writes: WriteSet) -> None:
-        """Put what `writes` will overwrite into the undo log, or abandon the log if that is impossible."""
-        if self.undo is UndoState.ACTIVE:
-            with self._using_undo_log():
-                self._log.save(writes)
-            failpoints.point("disk.undo-logged")
-
-    def _apply_undo_log(self) -> None:
-        with self._using_undo_log():
-            for writes in self._log.rollback(RESYNC_BUFFER):
-                self._overwrite(writes, None)
-                failpoints.point("disk.mid-rollback")
-
-    @contextmanager
-    def _using_undo_log(self) -> Iterator[None]:
-        """Abandon the undo log if it turns out to be unusable. The next superblock records that."""
-        try:
-            with errors_of(self._log.file):
-                yield
-        except UndoLostError as error:
-            self.undo_lost, self.undo = str(error), UndoState.OVERFLOWED
-
-    def _overwrite(self, writes: WriteSet, point: ResumePoint | None) -> None:
-        """Write to the volumes without the journal, and sync them. `point` holds whichever of the writes complete."""
-        self._store_resync_state(point, writes)
-        self._write_volumes(writes)
-        self._sync_volumes()
-        failpoints.point("disk.copy-written")
-        self._samples = self._samples.after(writes)
-
-    def _store_resync_state(self, point: ResumePoint | None, writes: WriteSet) -> None:
-        """Store the state of the resync, in a form that remains valid while `writes` are applied."""
-        self._samples = self._samples.during(writes, self._volumes)
-        self._resume_stored = point
-        self._write_superblock(DiskState.INCONSISTENT, self.synced)
 
     def _end_resync(self, epoch: EpochId, when: float) -> None:
         """Mark the synced volumes as consistent at `epoch`. `when`: see Superblock.time."""
-        self._samples = self._samples.completed(self._volumes)
-        self.undo, self.undo_lost = UndoState.NONE, ""
-        self.resume = self._resume_before = self._resume_stored = None
+        self._volumes.complete_samples()
+        self._resync = None
         self._write_superblock(DiskState.CONSISTENT, epoch, when)
         self.synced = self.committed = epoch
         self.time = self._committed_time = when
 
-    def _reset_content(self, undo: UndoState) -> None:
+    def _reset_content(self) -> None:
         """Reset the description of the volumes' content, before the first superblock of a resync."""
-        self.undo, self._log.end = undo, UndoEnd()
+        self._undo_log.end = UndoEnd()
         self.overlay_log.begin(self._number + 1)  # the next superblock's
         self.synced = self.committed = EpochId(0, 0)
         self.time = self._committed_time = 0.0
-        self._samples = VolumeFingerprint(dict.fromkeys(self._volumes, ()))
+        self._volumes.samples = VolumeFingerprint(dict.fromkeys(self._volumes.files, ()))
 
     # ------------------------------------------------------------ superblocks
 
@@ -750,13 +692,13 @@ class DiskStore:
         slots = read_slots(self._journal)
         valid = [superblock for superblock in slots if superblock is not None]
         if not valid:
-            return Superblock(0, DiskState.UNKNOWN, EpochId(0, 0), _sizes_of(self._volumes), os.urandom(16).hex())
+            return Superblock(0, DiskState.UNKNOWN, EpochId(0, 0), self.sizes, os.urandom(16).hex())
         last = max(valid, key=lambda superblock: superblock.number)
         self._slot = slots.index(last)
-        if last.disks.keys() != self._volumes.keys() and untouched:
+        if last.disks.keys() != self._volumes.files.keys() and untouched:
             raise StateError(
                 f"{self._journal.name} belongs to the disks {', '.join(last.disks)}, but the guest has "
-                f"{', '.join(self._volumes)}. Correct the guest's configuration."
+                f"{', '.join(self._volumes.files)}. Correct the guest's configuration."
             )
         return last
 
@@ -769,14 +711,12 @@ class DiskStore:
             self.state = state if state is DiskState.IN_USE else DiskState.UNKNOWN
         slot = 1 - self._slot
         when = self.time if when is None else when
+        samples, version = self._volumes.samples.pack(), self.overlay_log.version
         superblock = Superblock(
-            self._next_number(), state, epoch, self.sizes, self.name, self._samples.pack(), time=when, undo=self.undo
+            self._next_number(), state, epoch, self.sizes, self.name, samples, time=when, version=version
         )
-        superblock = replace(superblock, version=self.overlay_log.version)
-        if self.undo is UndoState.ACTIVE:
-            superblock = replace(superblock, undo_end=self._log.end)
-        if state is DiskState.INCONSISTENT and self._resume_stored:
-            superblock = replace(superblock, resume=self._resume_stored.pack())
+        if self._resync:
+            superblock = self._resync.describe(superblock)
         with errors_of(self._journal):
             self._journal.write(slot * BLOCK, superblock.render())
             self._sync_journal(superblock.number)
@@ -788,7 +728,7 @@ class DiskStore:
         """Free the space of the undo log unless this superblock, which is on stable storage, depends on it."""
         if not superblock.undo_end.length:
             with suppress(OSError):  # only space is at stake
-                self._log.clear()
+                self._undo_log.clear()
 
     def _next_number(self) -> int:
         self._number += 1
@@ -803,36 +743,26 @@ class DiskStore:
             self._number = last.number
             self.overlay_log.begin(last.number)
         if not untouched:
-            self._reset_content(UndoState.ACTIVE if booted else UndoState.NONE)
-            self._sync_volumes()  # the guest's last writes are part of the state that a rollback restores
-            self._store_resync_state(None, WriteSet())
+            self._reset_content()
+            self._create_resync(UndoState.ACTIVE if booted else UndoState.NONE).begin(None)
             return
         self._free_undo_log(superblock)
-        self._samples = samples_of(superblock, last)
+        self._volumes.samples = samples_of(superblock, last)
         with errors_of(self._spill_log.file or self._journal):
             spill = self._spill_log.recover(last.spilled) if last else Spill()
         if spill is None:
             self.mismatch, self.state = JOURNAL_DAMAGED, DiskState.UNKNOWN
             return
-        self.mismatch = find_mismatch(superblock, last, self._volumes, self._mark, spill)
+        self.mismatch = find_mismatch(superblock, last, self._volumes.files, self._mark, spill)
         if self.mismatch:
             self.state = DiskState.UNKNOWN
         elif superblock.state is DiskState.INCONSISTENT or superblock.undo is UndoState.OVERFLOWED:
-            self._recover_resync(superblock)
+            self._create_resync(superblock.undo).recover(superblock)
         elif superblock.state is DiskState.IN_USE:
             self._write_superblock(DiskState.CONSISTENT, superblock.epoch)
         elif last is not None:  # all earlier batches are on the volumes
             self._batch, self._batch_spill, self._journalled = last, spill, True
             self._finish_batch()
-
-    def _recover_resync(self, superblock: Superblock) -> None:
-        """Continue an interrupted resync, with its undo log and its resume point."""
-        self.undo, self._log.end = superblock.undo, superblock.undo_end
-        self.resume = self._resume_before = ResumePoint.unpack(superblock.resume)
-        with self._using_undo_log():
-            self._log.check_length()
-        self._sync_volumes()  # the last process may have died before a sync, and digests must be of durable data
-        self._store_resync_state(self.resume, WriteSet())
 
     def _finish_batch(self) -> None:
         """Write the pending batch, if any, to the volumes. After an error this resumes at the failed step."""
@@ -840,22 +770,22 @@ class DiskStore:
             return
         if not self._journalled:
             # Not earlier: this may read a volume, and admit() would have to wait for that.
-            samples = self._samples.outside(self._batch_spill.covered_with(self._batch.writes), self._volumes)
+            samples = self._volumes.samples.outside(
+                self._batch_spill.covered_with(self._batch.writes), self._volumes.files
+            )
             self._batch = replace(self._batch, samples=samples)
             self._write_ahead(self._batch)
             self._journalled = True
             failpoints.point("disk.journalled")
         if not self._applied:
-            samples = self._batch.samples
+            self._volumes.samples = self._batch.samples
             for writes in chain(self._read_spilled(self._batch_spill), [self._batch.writes]):
-                self._write_volumes(writes)
-                self._sync_volumes()
-                samples = samples.after(writes)
-            self._samples, self._applied = samples, True
+                self._volumes.write(writes)
+            self._applied = True
         self.synced, self.time = self._batch.epoch, self._batch.time
         self.overlay_log.begin(self._batch.number)
         if spill := self._batch_spill:
-            self._samples = self._samples.completed(self._volumes)
+            self._volumes.complete_samples()
             self._write_superblock(DiskState.CONSISTENT, self.synced)
         with self._memory:
             self._batch, self._batch_spill = None, Spill()
@@ -873,7 +803,7 @@ class DiskStore:
         """Durably write a batch to the journal area that does not hold the previous one."""
         with errors_of(self._journal):
             at = AREAS + batch.number % 2 * self._area
-            for piece in batch.render(self._volumes):
+            for piece in batch.render(self._volumes.files):
                 self._journal.write(at, piece)
                 at += len(piece)
                 self._wrote(len(piece))
@@ -883,27 +813,6 @@ class DiskStore:
         self._journal.sync()
         if self._mark:
             self._mark.write(self.name, number)
-
-    def _write_volumes(self, writes: WriteSet) -> None:
-        if self._snapshot:
-            self._snapshot.preserve(writes)
-        for disk, volume in self._volumes.items():
-            groups = writes.grouped(disk)
-            if (first := next(groups, None)) is None:
-                continue
-            with errors_of(volume):
-                offset, data = next(first.each())
-                volume.write(offset, data)  # separately, so that a crash at the failpoint leaves a mixture
-                self._wrote(len(data))
-                failpoints.point("disk.mid-apply")
-                for runs in chain([first.without_first()], groups):
-                    volume.write_scattered(runs)
-                    self._wrote(len(runs.data))
-
-    def _sync_volumes(self) -> None:
-        for volume in self._volumes.values():
-            with errors_of(volume):
-                volume.sync()
 
     # ------------------------------------------------------------ checks
 
@@ -917,19 +826,3 @@ class DiskStore:
                 f"The disks are {self.state}, but this operation requires them to be {state}. Check `checkpointd "
                 f"status`. {BUG_HINT}"
             )
-
-    def _require_valid(self, writes: WriteSet) -> None:
-        """Raise DiskError unless all writes lie within their disks, aligned to sectors."""
-        for disk, (start, end, _) in writes.last_extents().items():
-            volume = self._volumes.get(disk)
-            if volume is None or end > self.sizes[disk]:
-                raise DiskError(f"Bytes {start} to {end} are outside {disk}. The write is rejected. {BUG_HINT}")
-            if not writes.is_aligned(disk, volume.sector):
-                raise DiskError(
-                    f"{volume.name} has sectors of {volume.sector} bytes, but the guest's disk has smaller ones. Use "
-                    "a volume with the same sector size as on the primary (`blockdev --getss`)."
-                )
-
-
-def _sizes_of(volumes: Mapping[str, File]) -> dict[str, int]:
-    return {disk: volume.size for disk, volume in volumes.items()}

@@ -19,6 +19,7 @@ from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.receive.assembler import PartBuffer
 from checkpointd.wire.frames import BytesLike, Header
 from deploy.demos.replay import _newest, disk_step, replay
@@ -144,10 +145,10 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     guest, secondary, engine = pair.protected(LOAD, disk=SIZE)
     journal, volume = secondary.journal(guest), secondary.volume(guest)
     left = tmp_path / "journal-left", tmp_path / "volume-left"
-    write_volumes = DiskStore._write_volumes
+    write_volumes = ReplicaVolumes.write
     gone = threading.Event()
 
-    def cut(self: DiskStore, writes: WriteSet) -> None:
+    def cut(self: ReplicaVolumes, writes: WriteSet) -> None:
         if writes.count > 2 * lib.DISK_SLOTS and not gone.is_set():
             newest = WriteSet()
             newest.add(*max(writes, key=lambda write: _newest(write[1].data or b"")))
@@ -163,7 +164,7 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
         engine.committed()
         return gone.is_set()
 
-    monkeypatch.setattr(DiskStore, "_write_volumes", cut)
+    monkeypatch.setattr(ReplicaVolumes, "write", cut)
     until(cut_in_a_long_epoch, "a batch of many blocks")
     with closing(DiskStore(DirectFile(left[0]), {DISK: DirectFile(left[1])}, UndoFile(left[0], 0), untouched=True)):
         step = disk_step(guest.logs[:1], left[1])

@@ -12,7 +12,8 @@ import pytest
 from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.devices.block.write_set import WriteSet
-from checkpointd.secondary.disk import DirectFile, DiskStore
+from checkpointd.secondary.disk import DirectFile
+from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.replica import Replica
 from checkpointd.util.domain_info import EndReason
@@ -154,13 +155,14 @@ def test_part_behind_a_large_batch_is_acked_before_that_ends(
     lab.restart_secondary(disk_journal=MIB)
     engine = protected(lab)
     started, writes, flushes = threading.Event(), threading.Event(), threading.Event()
-    write_volumes = DiskStore._write_volumes
+    write_volumes = ReplicaVolumes.write
 
-    def write_slowly(store: DiskStore, batch: WriteSet) -> None:
-        if is_large := store.has_large_batch:
+    def write_slowly(volumes: ReplicaVolumes, batch: WriteSet) -> None:
+        store = lab.secondary.service._guests.drivers[GUEST.uuid].worker.disks.store
+        if is_large := store is not None and store.has_large_batch:
             started.set()
             writes.wait(TIMEOUT)
-        write_volumes(store, batch)
+        write_volumes(volumes, batch)
         if is_large:
             flushes.wait(2 * TIMEOUT)
 
@@ -173,7 +175,7 @@ def test_part_behind_a_large_batch_is_acked_before_that_ends(
         until(lambda: ack in engine.got, str(ack))
 
     monkeypatch.setattr("checkpointd.secondary.disk.store.LARGE_BATCH", MIB // 4)
-    monkeypatch.setattr(DiskStore, "_write_volumes", write_slowly)
+    monkeypatch.setattr(ReplicaVolumes, "write", write_slowly)
     try:
         for part in range(6):
             wait(send(5, part, final=part == 5))

@@ -17,6 +17,7 @@ import pytest
 from checkpointd.devices.block.regions import RegionSet
 from checkpointd.secondary.disk.replica import INLINE_WRITES
 from checkpointd.secondary.disk.store import REFRESH, DiskStore
+from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.guest.driver import MONITOR_NS
 from checkpointd.secondary.guest.monitor import ReplicaChecked
 from checkpointd.secondary.machine import SecondaryState
@@ -190,9 +191,9 @@ def test_lock_that_is_taken_after_the_admission_queues_only_the_commit(guest: Gu
     assert guest.wait() == INLINE[:2]
 
 
-@pytest.mark.parametrize("step", ["_write_ahead", "_write_volumes"])
-def test_hung_journal_or_volume_delays_no_epoch_that_fits_in_memory(guest: Guest, step: str) -> None:
-    with hanging(DiskStore, step) as entered:
+@pytest.mark.parametrize("step", [(DiskStore, "_write_ahead"), (ReplicaVolumes, "write")])
+def test_hung_journal_or_volume_delays_no_epoch_that_fits_in_memory(guest: Guest, step: tuple[type, str]) -> None:
+    with hanging(*step) as entered:
         guest.commit(writes=guest.write())
         guest.between_events(partial(guest.driver._flusher.tick, 0, awaited=False))
         assert entered.wait(LIMIT_S)

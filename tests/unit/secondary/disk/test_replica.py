@@ -20,7 +20,7 @@ from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, 
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.stamps import ReplicaStamps
-from checkpointd.secondary.disk.store import DiskStore
+from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
@@ -437,7 +437,7 @@ def journal_only(host: Host, monkeypatch: pytest.MonkeyPatch, last: int, length:
         host.disks.sync()
     host.epoch(last, written(0, 0, b"x" * length, last))
     with monkeypatch.context() as patch:
-        patch.setattr(DiskStore, "_write_volumes", Mock(side_effect=DiskFailedError("power failure")))
+        patch.setattr(ReplicaVolumes, "write", Mock(side_effect=DiskFailedError("power failure")))
         assert not host.disks.sync()
     host.disks.close()
 

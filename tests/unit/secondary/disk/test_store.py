@@ -32,6 +32,7 @@ from checkpointd.secondary.disk import (
 from checkpointd.secondary.disk.files import File
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Batch
+from checkpointd.secondary.disk.resync import Resync
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.util.domain_info import DISKS_MAX
 from checkpointd.util.errors import StateError
@@ -166,8 +167,8 @@ def test_undo_log_applied_oldest_first_is_found(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.slow
 def test_resume_point_stored_before_its_data_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    overwrite = DiskStore._overwrite
-    monkeypatch.setattr(DiskStore, "_overwrite", lambda store, writes, _: overwrite(store, writes, store.resume))
+    overwrite = Resync._overwrite
+    monkeypatch.setattr(Resync, "_overwrite", lambda resync, writes, _: overwrite(resync, writes, resync.resume))
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
