@@ -409,7 +409,8 @@ def require_acceptable(guest: StoredGuest, run_dir: Path) -> None:
             "first."
         )
     refusal = start_gate.check(guest.records, record, start_rules.StartAttempt(""), run_dir)
-    if refusal and refusal.code not in (RefusalCode.VOLUME_CHANGED, RefusalCode.PEER_UNVERIFIED, RefusalCode.STOPPED):
+    content = (RefusalCode.VOLUME_CHANGED, RefusalCode.VOLUME_UNVERIFIED, RefusalCode.PEER_UNVERIFIED)
+    if refusal and refusal.code not in (*content, RefusalCode.STOPPED):
         raise OwnershipError(f"Nothing was changed, because {guest.quoted} could not boot here anyway. {refusal}")
 
 

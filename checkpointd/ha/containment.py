@@ -5,7 +5,8 @@ result is *contained* only with positive evidence for each of these:
 
     record    this host's last generation is among the source's, and each disk has the same ID there (ownership.py)
     volumes   each volume here still has what its journal or change log describes, so the record applies to it
-    content   the source has each sample of this host's last writes, or its guest has written to that region since
+    content   the source has each sample of this host's last writes, or its guest has written to that region since.
+              If the source has crashed while this host was in sync, only a write after that explains the newest one
 
 A volume needs none of that if it is blank, or still has the data that an operator has discarded (consent.py). The
 functions that destroy a volume require the result as a LossProof, which only this module creates.
@@ -19,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking.write_evidence import (
@@ -30,7 +31,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     Reading,
     VolumeEvidence,
 )
-from checkpointd.ha.ownership import TRACKED, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, origin_of
+from checkpointd.ha.ownership import REPLICAS, TRACKED, WITH_LINEAGE, Copy, Lineage, Ownership, VolumeContent, origin_of
 from checkpointd.util.domain_info import GENERATIONS_MAX, ArbiterKind
 
 
@@ -46,6 +47,7 @@ class Reason(Enum):
     NEWER = Verdict.DIVERGED, "is newer than the primary's"
     BOTH_CHANGED = Verdict.DIVERGED, "and the primary's have both changed since they were last identical"
     WRITES_MISSING = Verdict.DIVERGED, "has writes that are missing from the primary's volume, as after a restore"
+    LAST_WRITE_DIFFERS = Verdict.UNKNOWN, "differs in its last write from the primary's volume, whose host has crashed"
     NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
     UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
     UNBUFFERED = Verdict.UNKNOWN, "may have confirmed writes that were not replicated: its output was not buffered"
@@ -58,6 +60,10 @@ class Reason(Enum):
 
     def __init__(self, verdict: Verdict, text: str) -> None:
         self.verdict, self.text = verdict, text
+
+
+# Writes are or may be missing from the source's volume, although its record descends from this host's.
+CONTENT_REASONS: Final = (Reason.WRITES_MISSING, Reason.LAST_WRITE_DIFFERS)
 
 
 class Comparison(NamedTuple):
@@ -171,6 +177,8 @@ def _compare_volume(
         yield Reason.MODIFIED
     elif volume.evidence.integrity is not Integrity.INTACT:
         yield Reason.UNVERIFIED
+    elif known.content in REPLICAS and record.not_contained_in in source.generations:
+        yield Reason.WRITES_MISSING
     else:
         final = known.content is VolumeContent.FINAL and source.generations[-1] == record.generations[-1]
         yield from _compare_content(volume.evidence, report, final=final)
@@ -187,6 +195,11 @@ def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, 
             yield Reason.SOURCE_UNREADABLE
         elif reading.crc != sample.crc and (final or _is_unwritten(reading, report, evidence.sessions)):
             yield Reason.WRITES_MISSING
+    if report and report.since_crash[0] in evidence.sessions:
+        # A rollback undoes the newest write first. A write in the instant of the crash has the same effect.
+        newest = next((each for each in evidence.samples if each.offset in report.since_crash[1]), None)
+        if newest and (reading := readings.get(newest[:2])) and reading.crc not in (newest.crc, None):
+            yield Reason.LAST_WRITE_DIFFERS
 
 
 def _is_unwritten(reading: Reading, report: ContentReport, sessions: tuple[str, ...]) -> bool:

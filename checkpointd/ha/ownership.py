@@ -216,6 +216,8 @@ class Ownership:
     accepted_volumes: Mapping[str, AcceptedVolume] = field(default_factory=dict)  # by disk, until a boot or a session
     peer: PeerAddress | None = None  # the last one; None: there was none, or an operator has overridden it
     conflict: Problem | None = None  # an unresolved split brain
+    # A generation whose session was refused for its volumes' content. Its guest can overwrite the evidence.
+    not_contained_in: str = ""
     name: str = ""
     last_yield: LastYield | None = None  # None: this host's last claim had another cause
     crashed: bool = False  # `domain` has crashed while it was protected
@@ -433,6 +435,7 @@ class Ownership:
             domain=source.domain,
             peer=PeerAddress(peer),
             conflict=None,
+            not_contained_in="",
             unbuffered=False,
             accepted_volumes={},
         )

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from checkpointd.devices.block.tracking.write_evidence import Integrity
-from checkpointd.ha.containment import Comparison, Reason, Verdict, VolumeProbe
+from checkpointd.ha.containment import CONTENT_REASONS, Comparison, Reason, Verdict, VolumeProbe
 from checkpointd.ha.ownership import Copy, Ownership
 from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.problem import Problem
@@ -24,7 +24,7 @@ class RefusalCode:
     NOT_OWNER: Final = "not-owner"  # the peer has the current disks
     RESTORED: Final = "restored"  # the record may be out of date
     VOLUME_CHANGED: Final = "volume-changed"  # a volume was replaced or overwritten
-    VOLUME_UNVERIFIED: Final = "volume-unverified"  # a volume's change log is missing or damaged
+    VOLUME_UNVERIFIED: Final = "volume-unverified"  # a volume's change log, or the peer, cannot verify it
     MIGRATION: Final = "migration"  # a live migration would leave the disks behind
     PEER_UNREACHABLE: Final = "peer-unreachable"  # the peer may have failed over
     PEER_UNVERIFIED: Final = "peer-unverified"  # the peer's record is an ancestor, but the volumes cannot be compared
@@ -272,7 +272,7 @@ def objection(
     elif in_cluster:
         return Problem(RefusalCode.PEER_UNREACHABLE, "The standby has no current record of the guest.")
     # In a cluster, etcd is the evidence that no other host has run the guest. It has none about the owner's volumes.
-    if disks.reason is None or (in_cluster and disks.reason not in (Reason.WRITES_MISSING, Reason.NOT_COMPARED)):
+    if disks.reason is None or (in_cluster and disks.reason not in (*CONTENT_REASONS, Reason.NOT_COMPARED)):
         return None
     text = f"The secondary's copy ({disks.path}) {disks.reason.text}."
     force = f"If the disks here are the current ones, run `checkpointd standalone {guest} --force`."
@@ -285,6 +285,13 @@ def objection(
         case Reason.WRITES_MISSING:
             hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
             return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
+        case Reason.LAST_WRITE_DIFFERS:
+            keep = f"`checkpointd disk accept {guest}`" if in_cluster else f"`checkpointd standalone {guest} --force`"
+            hint = (
+                f"To boot from the replica, run `checkpointd failover {guest} --force` on its host. If the volume here "
+                f"was not restored, you can instead run {keep}."
+            )
+            return Problem(RefusalCode.VOLUME_UNVERIFIED, f"{text} That volume may have been restored.", hint)
         case Reason.UNRELATED if record.is_owner and 0 < term < record.term:
             # This host has taken the guest over. `disk accept` on the peer would waive SPLIT_BRAIN.
             return replace(split_brain(record.display_name, disks.reason, disks.path), code=RefusalCode.STALE)

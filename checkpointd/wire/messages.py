@@ -68,7 +68,7 @@ STATIC_RECORDS_MAX: Final = 128 << 10  # bytes; a PVH guest has under 4 KiB, mos
 TEXT_MAX: Final = 1024  # characters of a text for the operator
 RANGES_MAX: Final = 4096  # ranges in one Missing; if a part has more gaps, Missing lists coarser ranges
 POINTS_MAX: Final = 16  # ranges of sync points in a baseline; a change log has half as many
-EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a journal or change log has at most 24 samples
+EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a journal has at most 24 samples, a change log 48
 BITMAPS_MAX: Final = 128 << 10  # bytes of all compressed bitmaps in a HELLO_ACK, so that it fits a control frame
 # JSON objects in one message; the largest has 20. Parsing 256 KiB of objects would block the receiver for 65 ms.
 OBJECTS_MAX: Final = 64
@@ -158,13 +158,12 @@ _Extents: TypeAlias = Annotated[
     Mapping[Identifier, Annotated[tuple[tuple[_Offset, _Length], ...], Length(0, EXTENTS_MAX)]], Length(0, DISKS_MAX)
 ]
 _Readings: TypeAlias = Annotated[tuple[tuple[_Offset, _Length, _U32 | None, bool], ...], Length(0, EXTENTS_MAX)]
-_CleanOffsets: TypeAlias = Annotated[
-    tuple[tuple[_SessionId, Annotated[tuple[_Offset, ...], Length(0, EXTENTS_MAX)]], ...], Length(0, PEERS_MAX)
-]
+_Offsets: TypeAlias = Annotated[tuple[_Offset, ...], Length(0, EXTENTS_MAX)]
+_CleanOffsets: TypeAlias = Annotated[tuple[tuple[_SessionId, _Offsets], ...], Length(0, PEERS_MAX)]
 _ContentReport: TypeAlias = Annotated[
     ContentReport,
     EncodedAs(
-        tuple[_Readings, _ShortText, _CleanOffsets],
+        tuple[_Readings, _ShortText, _CleanOffsets, tuple[_ShortText, _Offsets]],
         tuple,
         lambda it: ContentReport(tuple(map(Reading._make, it[0])), *it[1:]),
     ),

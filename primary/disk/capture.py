@@ -58,8 +58,11 @@ class DiskCapture:
         comparer: RegionComparer,
         run: Callable[[Callable[[], None]], None],
         clock: Clock = MONOTONIC,
+        *,
+        compares_output: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`run`: see ChangeTracking."""
+        """`run`: see ChangeTracking. `compares_output` returns whether output leaves before its epoch, as in COLO."""
+        self._compares_output = compares_output
         self._inheritance = InheritanceSender(disks.trackers, run)
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
@@ -201,7 +204,7 @@ class DiskCapture:
         # Without new writes, the mark covers records of an earlier part, which may still be in flight.
         self._parts[arena] = _Part(frames, mark if pieces else 0, epoch)
         self._changed |= bool(pieces)
-        self._tracking.wrote(pieces)
+        self._tracking.wrote(pieces, resyncing=resyncing or not idle)
         if epoch is not None:
             self._first_epoch = self._first_epoch or epoch
             self._tracking.closed(epoch, now / 1e9, changed=self._changed)
@@ -239,6 +242,8 @@ class DiskCapture:
         """Free the records of the acked part in `arena`."""
         part, self._parts[arena] = self._parts[arena], _NO_PART
         self._write_log.reclaim(part.mark)
+        if part.epoch is not None:
+            self._tracking.set_in_sync(in_sync=not self._compares_output())
         # Inconsistent volumes are synced before this ack. If the secondary stopped before its next HEARTBEAT_ACK, the
         # next session would otherwise repeat the entire sync.
         if part.epoch == self._first_epoch and not self._consistent and self._durable is None:
@@ -247,6 +252,8 @@ class DiskCapture:
     def discard(self) -> None:
         """Stop the write log, and discard all parts in flight. Call start_resync() before the next part."""
         self._write_log.stop()
+        if not self._is_closed:
+            self._tracking.set_in_sync(in_sync=False)
         self._parts = [_NO_PART] * len(self._parts)
         self._changed = False
 
@@ -266,6 +273,7 @@ class DiskCapture:
 
     def narrow_change_logs(self) -> None:
         """Clear the regions in the change logs that the write log shows as durable on the secondary."""
+        self._tracking.set_in_sync(in_sync=False)
         synced = self._write_log.synced
         if synced is None:
             return

@@ -3,6 +3,7 @@
 One round has these steps. The guest writes throughout.
 
     1  A new era starts, and the volume is flushed. All earlier writes are recorded, and survive a power failure.
+       Some of them are sampled, which shows after a crash that the volume still has them (samples.py).
     2  An epoch is closed after that, so it contains all of them.
     3  The secondary reports that epoch, or the last one before it that changed a disk, on stable storage.
     4  The change log stores it as its sync point. Only regions of the new era stay dirty.
@@ -14,16 +15,15 @@ Between rounds, up to two eras of replicated writes count as dirty. A dirty regi
 from __future__ import annotations
 
 import logging
-import struct
-from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, difference, region_count
-from checkpointd.devices.block.tracking.change_log import SAMPLES_MAX
-from checkpointd.devices.block.tracking.write_evidence import ExtentSample
+from checkpointd.devices.block.tracking.samples import DatedSamples, RecentWrites
+from checkpointd.native.write_log import extents
 from checkpointd.util.errors import CheckpointdError
 
 if TYPE_CHECKING:
@@ -34,9 +34,11 @@ log = logging.getLogger(__name__)
 # Epochs by which a change log's sync points run ahead of the guest. The log is rewritten after half as many. Without a
 # bound, a host that was rolled back to a snapshot would claim epochs whose writes it never tracked.
 HORIZON: Final = 2000
-_WRITE: Final = struct.Struct("<IIQ")  # disk, flags and offset of struct ck_write (csrc/write_log.h)
+# s between a session's first two rounds. It doubles up to Tracker.period, so that an early crash finds samples too.
+FIRST_PERIOD: Final = 1.0
+WRITES_PER_PIECE: Final = 16  # that can be sampled; each takes the epoch loop a microsecond
 
-_Eras: TypeAlias = "dict[int, tuple[int, list[ExtentSample]]]"  # by disk: the new era, and samples read during it
+_Eras: TypeAlias = "dict[int, tuple[int, DatedSamples]]"  # by disk: the new era, and samples read during it
 
 
 class ChangeTracking:
@@ -49,7 +51,8 @@ class ChangeTracking:
         self._trackers = trackers
         self._run = run
         self._period = max((tracker.period for tracker in trackers.values()), default=0.0)
-        self._offsets = {disk: deque[int](maxlen=SAMPLES_MAX) for disk in trackers}  # of recent writes, newest first
+        self._recent = {disk: RecentWrites() for disk in trackers}
+        self._in_sync: bool | None = None  # as last stored; None: an earlier engine may have stored either
         self._error = ""  # the last error that was logged, so that it is not repeated every round
         self.begin("", {})
 
@@ -59,13 +62,21 @@ class ChangeTracking:
         self._remote = remote  # cleared by the first epoch, after which the write log is more precise
         self._horizon = 0  # the last epoch of this session in the change logs
         self._due = 0.0  # the earliest start of the next round, in s
+        self._delay = min(FIRST_PERIOD, self._period)  # s from then to the one after it
         self._written = True  # set by a write or a new session, cleared when a round starts
         self._changed = self._synced = 0  # the last epoch that changed a disk, and the last one on stable storage
         self._eras: Future[_Eras] | None = None  # step 1 of the current round; None: there is no round
         self._started = False  # step 1 was seen complete, so the next epoch is closed after it
         self._awaited = 0  # the epoch of step 3; 0: not known yet
+        self.set_in_sync(in_sync=False)
         if session and self._trackers:
             self._submit(lambda disk, tracker: tracker.log.follow(tracker.era_file, session, remote.get(disk)))
+
+    def set_in_sync(self, *, in_sync: bool) -> None:
+        """Store in the background whether the secondary has all writes but those whose output is still buffered."""
+        if in_sync != self._in_sync and self._trackers:
+            self._in_sync = in_sync
+            self._submit(lambda _, tracker: tracker.log.set_in_sync(tracker.era_file, in_sync=in_sync))
 
     def dirty(self, disk: int) -> bytes | None:
         """Return the bitmap of the regions in which the secondary's volume can differ from a disk; None: unknown. Call
@@ -86,13 +97,15 @@ class ChangeTracking:
             )
             return None
 
-    def wrote(self, pieces: Iterable[memoryview]) -> None:
-        """Record the writes of a part. Each piece is a run of write log records."""
+    def wrote(self, pieces: Iterable[memoryview], *, resyncing: bool = False) -> None:
+        """Record the writes of a part. Each piece is a run of write log records. `resyncing`: some may be copies of old
+        data, which must not be dated as new.
+        """
         for piece in pieces:
-            disk, zeros, offset = _WRITE.unpack_from(piece)
             self._written = True
-            if disk in self._offsets and not zeros:
-                self._offsets[disk].appendleft(offset)
+            for disk, offset, _ in islice(extents(piece), 0 if resyncing else WRITES_PER_PIECE):
+                if disk in self._recent:
+                    self._recent[disk].add(offset)
 
     def closed(self, epoch: int, now: float, *, changed: bool) -> None:
         """Record a complete epoch, after wrote() for its final part. `changed`: it has writes. `now` is in seconds."""
@@ -106,13 +119,16 @@ class ChangeTracking:
             self._submit(partial(self._extend, SyncPoints(self._session, epoch, self._horizon)))
         if self._eras is None:
             if self._written and now >= self._due:
-                self._written, self._due, self._eras = False, now + self._period, Future()
-                offsets = {disk: [*recent] for disk, recent in self._offsets.items()}
-                self._run(partial(self._next_eras, offsets, self._eras))
+                self._written, self._due, self._eras = False, now + self._delay, Future()
+                self._delay = min(2 * self._delay, self._period)
+                blocks = {disk: recent.take() for disk, recent in self._recent.items()}
+                self._run(partial(self._next_eras, blocks, self._eras))
         elif not self._started:
             self._started = self._eras.done()
         elif not self._awaited:
             self._awaited = self._changed
+            for disk, (era, _) in self._eras.result().items():  # this epoch has all writes that may have preceded it
+                self._recent[disk].era = era
             self.synced(self._synced)
 
     def synced(self, epoch: int) -> None:
@@ -128,14 +144,14 @@ class ChangeTracking:
         """Leave only the regions dirty that were written after an epoch that is durable on the secondary. `written`
         returns their bitmap for a disk, or None if they are not known. It is called on the other thread.
         """
-        offsets = {disk: [*recent] for disk, recent in self._offsets.items()}
+        blocks = {disk: recent.take() for disk, recent in self._recent.items()}
 
         def step(disk: int, tracker: Tracker) -> None:
             try:
                 era = tracker.next_era()  # first, so that each write is in this era or in the result of `written`
             except (OSError, CheckpointdError):
                 return  # the guest has ended, or its disk is not mirrored
-            samples = tracker.log.take_samples(tracker.volume, offsets[disk])
+            samples = tracker.log.take_samples(tracker.volume, blocks[disk])
             if (dirty := written(disk)) is not None:
                 whole = dirty[: tracker.size // REGION_BYTES]  # a short last region is always dirty
                 tracker.log.narrow(tracker.era_file, session, epoch, era, whole, samples)
@@ -161,12 +177,12 @@ class ChangeTracking:
                     )
                 self._error = str(error)
 
-    def _next_eras(self, offsets: Mapping[int, Sequence[int]], result: Future[_Eras]) -> None:
+    def _next_eras(self, blocks: Mapping[int, Mapping[int, int]], result: Future[_Eras]) -> None:
         eras: _Eras = {}
 
         def step(disk: int, tracker: Tracker) -> None:
             era = tracker.next_era()
-            eras[disk] = era, tracker.log.take_samples(tracker.volume, offsets[disk])
+            eras[disk] = era, tracker.log.take_samples(tracker.volume, blocks[disk])
 
         self._for_each_disk(step)
         result.set_result(eras)

@@ -142,6 +142,8 @@ class OverwriteCheck:
             disks.begin(info, hello.term, hello.first_epoch, proof, untouched=untouched, booted=booted, approve=approve)
         except SplitBrainError:
             self._record_volumes(volumes)
+            if comparison.reason in containment.CONTENT_REASONS and before.not_contained_in not in source.generations:
+                self._records.update(self._uuid, lambda old: replace(old, not_contained_in=source.generations[-1]))
             raise
         return None
 

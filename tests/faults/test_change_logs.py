@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import filecmp
 import os
+import shutil
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
@@ -19,11 +20,13 @@ from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.hypervisor.embedded.domain import tracker_of
 from checkpointd.hypervisor.embedded.hypervisor import EmbeddedHypervisor
 from checkpointd.util.domain_info import DomainInfo
+from checkpointd.util.errors import SplitBrainError
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.rig import PATIENCE, Daemon, Rig
 from tests.support.harness.processes import until
 from tests.support.oracles.leaks import nothing_leaks
 from tests.support.rigs.daemon_clocks import ClockedRig, expire
+from tests.support.rigs.host_crash import move_to_earlier_boot
 
 UUID = "3f1c0a52-7a55-4b0e-9d43-6f1f6a0c35aa"
 METER = Path(__file__).parents[1] / "support" / "measurement" / "disk_meter"
@@ -97,11 +100,13 @@ class Hosts:
 
         until(is_clean, "a change log without dirty regions")
 
-    def fail_over(self, size: int) -> None:
+    def fail_over(self, size: int, backup: Path | None = None) -> None:
         """Kill the guest's host after a write that does not reach the secondary, and stop the daemons."""
         guest = self.boot(size, faults=f"disk.written@{SAVES + 1}=kill")
         primary, secondary, traffic = self.protect("primary", "secondary")
         assert traffic["read"] >= DATA, "the meter sees a full sync"
+        if backup:
+            shutil.copyfile(self.volume("primary"), backup)
         self.save("old", SAVES)
         self.client().set("lost", "value")
         self.await_clean_bitmap("primary")
@@ -158,6 +163,31 @@ def test_reverse_resync_onto_a_volume_overwritten_after_the_crash_compares_all_r
     hosts.rig.run("discard", UUID, "--namespace", "primary")
     hosts.protect("secondary", "primary")
     assert hosts.volumes_are_equal()
+
+
+@pytest.mark.slow
+def test_reverse_resync_after_a_host_crash_is_incremental(hosts: Hosts) -> None:
+    hosts.fail_over(SMALL)
+    move_to_earlier_boot(hosts.rig.directory / "state")
+    _, _, traffic = hosts.protect("secondary", "primary")
+    assert hosts.volumes_are_equal()
+    assert traffic["read"] < DATA
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sampled", [False, True])
+def test_former_owner_that_was_restored_while_off_is_repaired_or_refused(hosts: Hosts, sampled: bool) -> None:
+    backup = hosts.rig.directory / "backup"
+    hosts.fail_over(SMALL, backup)
+    move_to_earlier_boot(hosts.rig.directory / "state", sampled=sampled)
+    shutil.copyfile(backup, hosts.volume("primary"))
+    if sampled:
+        hosts.rig.secondary("--namespace", "primary").ready()
+        primary = hosts.rig.primary(hosts.info("secondary").domid, "--namespace", "secondary")
+        assert primary.wait() == SplitBrainError.exit_code
+    else:
+        hosts.protect("secondary", "primary")
+        assert hosts.volumes_are_equal()
 
 
 @pytest.mark.slow

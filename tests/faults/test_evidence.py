@@ -56,6 +56,7 @@ def test_volume_restored_under_the_running_guest_does_not_overwrite_the_replica(
     """All records are in order, and the volume has its identity. Only its content differs."""
     alpha, beta = hosts
     alpha.patch("from checkpointd.hypervisor.embedded import domain; domain.ERA = 3600")  # no era ends after the write
+    alpha.patch("from checkpointd.primary.disk import tracking; tracking.FIRST_PERIOD = 3600")
     alpha.patch("from checkpointd.primary import service; service.FLUSH_TIMEOUT = 60")  # the exit awaits the flush
     _, primary, _ = protected(alpha, beta)
     backup = alpha.volume.read_bytes()

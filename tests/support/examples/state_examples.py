@@ -74,8 +74,11 @@ _CHANGES = change_log.ChangeRecord(
     _STAMP,
     points=(SyncPoints(_SESSION, 1, 70),),
     dirty=b"\0\1",
+    unverified=b"\1\0",
     samples=(ExtentSample(0, 4096, 9),),
+    sample_eras=(1,),
     peers=_PEERS,
+    since_crash=PeerBitmap("c" * 16, (), b"compressed"),
 )
 _SESSIONS = baselines._SessionsFile(
     "store",

@@ -19,6 +19,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import Reason, Verdict, VolumeProbe, ancestry, compare, compare_memory, extents_of
 from checkpointd.ha.ownership import Copy, Lineage, Ownership, PeerAddress, VolumeContent, VolumeRecord
+from checkpointd.util.domain_info import ArbiterKind
 from tests.support.examples.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
@@ -36,6 +37,11 @@ def read(crc: int | None, *, written: bool = False, since: str = "ours-1", at: i
 def after_third_host(since: str, *clean: int) -> dict[str, ContentReport]:
     """The sample differs, and the source has kept a bitmap that begins in the session `since`."""
     return {"xvda": read(8, since="third-1")["xvda"]._replace(peers=((since, clean),))}
+
+
+def after_crash(crc: int, peer: str, *unwritten: int) -> dict[str, ContentReport]:
+    """The sample's region is dirty, and the source has crashed while `peer` was in sync."""
+    return {"xvda": read(crc, written=True)["xvda"]._replace(since_crash=(peer, unwritten))}
 
 
 def labelled(content: VolumeContent) -> Ownership:
@@ -77,6 +83,10 @@ CONTENTS = {
     "overwritten before a third host's sync": (after_third_host("ours-1"), CONTAINED),
     "clean only for a fourth host": (after_third_host("fourth-1", 4096), CONTAINED),
     "stale, and synced with a third host": (after_third_host("ours-1", 4096), DIVERGED),
+    "equal after a crash": (after_crash(7, "ours", 4096), CONTAINED),
+    "overwritten since a crash": (after_crash(8, "ours"), CONTAINED),
+    "overwritten before a crash with another standby": (after_crash(8, "third", 4096), CONTAINED),
+    "different after a crash": (after_crash(8, "ours", 4096), UNKNOWN),
     "missing": ({}, UNKNOWN),
     "of other extents": (read(7, at=0), UNKNOWN),
     "unreadable": (read(None, written=True), UNKNOWN),
@@ -107,6 +117,30 @@ def test_compare_final_replica_needs_equal_content_until_the_next_boot() -> None
     final, rewritten = labelled(VolumeContent.FINAL), read(8, written=True)
     assert compare(final, [DISK], SAME, rewritten).reason is Reason.WRITES_MISSING
     assert compare(final, [DISK], LATER, rewritten).verdict is CONTAINED
+
+
+@pytest.mark.parametrize("undone", range(4))
+@pytest.mark.parametrize("rewritten", range(4))
+def test_compare_after_a_crash_finds_each_undone_write_that_the_guest_has_not_overwritten(
+    undone: int, rewritten: int
+) -> None:
+    """Both count the newest of three samples, whose regions are all dirty."""
+    samples = tuple(ExtentSample(number << 20, 512, 7) for number in range(3))
+    readings = tuple(Reading(*each[:2], 7 + (n < max(undone, rewritten)), True) for n, each in enumerate(samples))
+    report = ContentReport(readings, "ours-1", since_crash=("ours", tuple(each.offset for each in samples[rewritten:])))
+    found = compare(RECORD, [replace(DISK, evidence=DISK.evidence._replace(samples=samples))], LATER, {"xvda": report})
+    assert found.reason is (Reason.LAST_WRITE_DIFFERS if undone > rewritten else None)
+    for arbiter in ArbiterKind:
+        record = replace(RECORD, arbiter=arbiter)
+        objection = start_rules.objection(record, found, running=False, replica=False, arbiter=arbiter, term=2)
+        assert (objection and objection.code) == (found.reason and start_rules.RefusalCode.VOLUME_UNVERIFIED)
+
+
+def test_compare_with_a_source_that_was_refused_for_its_content_needs_a_discard() -> None:
+    record = replace(RECORD, not_contained_in="c")
+    assert compare(record, [DISK], Lineage(("b", "c", "d")), read(8, written=True)).reason is Reason.WRITES_MISSING
+    assert compare(record, [DISK], Lineage(("b", "x")), read(7)).verdict is CONTAINED
+    assert compare(record.discarded(), [DISK], LATER, read(8)).verdict is CONTAINED
 
 
 def test_compare_one_stale_disk_of_two_names_its_volume() -> None:

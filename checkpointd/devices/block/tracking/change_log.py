@@ -11,6 +11,9 @@ All bitmaps share the map, and each has its own first era, so a further peer add
 
 The log is also the evidence that a volume still has what its guest wrote. If it is missing, damaged or outdated, the
 volume's integrity is unknown: the guest does not boot from it, and no resync overwrites it (ha/containment.py).
+
+While a crashed host is down, its volume can be rolled back without a trace in the kernel. So a crash keeps only those
+regions clean that a dated sample proves (samples.py).
 """
 
 from __future__ import annotations
@@ -20,10 +23,10 @@ import logging
 import os
 import time
 import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from itertools import dropwhile
+from itertools import dropwhile, repeat
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
@@ -34,8 +37,8 @@ from checkpointd.devices.block.tracking import era_map, peer_bitmaps, write_evid
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.peer_bitmaps import FORMER_OWNER, SESSIONS_MAX, PeerBitmap, peer_of
+from checkpointd.devices.block.tracking.samples import DatedSamples, first_unverified_era, matching, renewed
 from checkpointd.devices.block.tracking.write_evidence import (
-    SAMPLE_BYTES,
     ContentReport,
     ExtentSample,
     Integrity,
@@ -50,7 +53,6 @@ from checkpointd.util.fs import open_fd
 log = logging.getLogger(__name__)
 
 FINGERPRINT_REGIONS: Final = 8  # most recently written regions in a fingerprint; they are read at each stop and start
-SAMPLES_MAX: Final = 16  # regions with a sample; enough that some are outside the guest's working set
 # s before each read of an era map that is in use. Between two calls of its writer, a flat one counts as overwritten.
 READ_DELAYS: Final = (0, 0.002, 0.02, 0.1)
 
@@ -70,20 +72,34 @@ class ChangeRecord:
     dirty: Annotated[bytes, _COMPRESSED] = (
         b""  # bitmap; regions beyond its end are dirty, as after the volume has grown
     )
+    # Bitmap of further regions that a resync copies after a crash. For containment they count as clean.
+    unverified: Annotated[bytes, _COMPRESSED] = b""
     since: str = ""  # the session in which `dirty` was last cleared; "": it has all writes of the guest's history
     map_name: str = ""  # file name of the era map; "": no guest has run since `dirty` was stored
     map_id: str = ""  # its file_id(), which a copy does not have
     map_format: EraMapFormat = EraMapFormat.FLAT
     era: int = 1  # the first era of the map that counts as dirty
     samples: tuple[ExtentSample, ...] = ()  # newest first; each is valid while its region is clean
-    fingerprint: tuple[ExtentSample, ...] = ()  # of the last clean stop, newest first; valid while `closed`
+    sample_eras: tuple[int, ...] = ()  # of each of `samples` in the map (samples.py); (): all are of earlier runs
+    fingerprint: tuple[ExtentSample, ...] = ()  # of the last stop or crash, newest first; valid while `closed`
     peer: str = FORMER_OWNER  # the standby that `points` and `dirty` follow
     peers: tuple[PeerBitmap, ...] = ()  # newest first
+    in_sync: bool = False  # `peer` has all writes but those whose output is still buffered
+    # The regions written since a crash while `in_sync`, until that peer has accepted a session. It has no sync point.
+    since_crash: PeerBitmap | None = None
+
+    @property
+    def dated_samples(self) -> DatedSamples:
+        return dict(zip(self.samples, self.sample_eras or repeat(0), strict=False))
+
+    def accepted_by(self, peer: str) -> ChangeRecord:
+        """Return the record once `peer` has found its copy contained in this one."""
+        return replace(self, since_crash=None) if self.since_crash and self.since_crash.peer == peer else self
 
     def all_bitmaps(self) -> tuple[PeerBitmap, ...]:
         """Return a copy of the record's own bitmap for its `peer`, followed by `peers`."""
         points = tuple(each for each in self.points if self.peer in (peer_of(each.session), FORMER_OWNER))
-        own = PeerBitmap(self.peer, points, bitmaps.compress(self.dirty), self.since, self.era)
+        own = PeerBitmap(self.peer, points, bitmaps.compress(_with(self.dirty, self.unverified)), self.since, self.era)
         return peer_bitmaps.newest((own, *self.peers))
 
     def bitmaps_except(self, peer: str) -> tuple[PeerBitmap, ...]:
@@ -102,7 +118,11 @@ class Changes(NamedTuple):
         record, eras = self
         if bitmap:
             return bitmap.baseline(None if eras is None else era_map.written_since(eras, bitmap.era))
-        return Baseline(record.points, record.dirty if eras is None else _merged(record, eras))
+        return Baseline(record.points, _with(self.written(), record.unverified))
+
+    def written(self) -> bytes:
+        """Return the bitmap of the regions that the guest may have written since the record's own sync points."""
+        return self.record.dirty if self.eras is None else _merged(self.record, self.eras)
 
     def baseline_for(self, theirs: Baseline) -> Baseline | None:
         """Return the baseline with the most clean regions among those that share a sync point with a peer's."""
@@ -119,8 +139,9 @@ class Changes(NamedTuple):
 
     def without_map(self) -> ChangeRecord:
         """Return the record with the map merged into all of its bitmaps."""
-        peers = self.detached(self.record.peers)
-        return replace(self.record, dirty=self.baseline().dirty, peers=peers, era=1, map_name="", map_id="")
+        record = replace(self.record, dirty=self.written(), peers=self.detached(self.record.peers))
+        since_crash = record.since_crash and self.detached([record.since_crash])[0]
+        return replace(record, since_crash=since_crash, in_sync=False, sample_eras=(), era=1, map_name="", map_id="")
 
 
 @codec.serializable
@@ -171,22 +192,24 @@ class ChangeLog:
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
             found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
-        since, dirty, peers = "", None, []
+        since, dirty, peers, crash = "", None, [], ("", b"")
         with suppress(OSError, ValueError, state_file.NewerStateError):
             if record := self.load():
                 if read is None and self._is_open(record):
                     dirty = b""
                 else:
-                    changes = Changes(record, read()) if read else self._with_map(record)
-                    dirty = changes.baseline().dirty
+                    changes = Changes(record, read()) if read else self._recovered(record, volume)
+                    record, dirty = changes.record, changes.written()
                     peers = [(each.since, changes.baseline(each).dirty) for each in record.peers if each.since]
+                    if record.since_crash:
+                        crash = record.since_crash.peer, changes.baseline(record.since_crash).dirty
                 since = record.since
         readings = (
             Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
             for offset, length in extents
         )
-        clean = ((session, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for session, bitmap in peers)
-        return ContentReport(tuple(readings), since, tuple(clean))
+        clean = [(name, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for name, bitmap in (crash, *peers)]
+        return ContentReport(tuple(readings), since, tuple(clean[1:]), clean[0])
 
     def stored_changes(self, volume: Path) -> Changes | None:
         """Return the log of a volume without a running guest; None: start() and reopen() would drop its sync points.
@@ -194,7 +217,7 @@ class ChangeLog:
         """
         record = self.load()
         if record and not self._is_open(record) and self._is_unchanged(record, volume, self._inspect(record, volume)):
-            return self._with_map(record)
+            return self._recovered(record, volume)
         return None
 
     def _inspect(self, record: ChangeRecord, volume: Path) -> VolumeEvidence:
@@ -289,9 +312,13 @@ class ChangeLog:
 
         def following(record: ChangeRecord) -> ChangeRecord:
             peers = record.peers if peer == record.peer else record.all_bitmaps()
-            return replace(record, peer=peer, peers=peer_bitmaps.confirmed(peers, peer, theirs))
+            return replace(record.accepted_by(peer), peer=peer, peers=peer_bitmaps.confirmed(peers, peer, theirs))
 
         self._update(era_file, following)
+
+    def set_in_sync(self, era_file: Path, *, in_sync: bool) -> None:
+        """Store whether the standby has all writes but those whose output is still buffered."""
+        self._update(era_file, lambda record: replace(record, in_sync=in_sync))
 
     def extend(self, era_file: Path, points: SyncPoints) -> None:
         """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
@@ -299,24 +326,22 @@ class ChangeLog:
         """
         self._update(era_file, lambda record: _extended(record, points))
 
-    def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: Sequence[ExtentSample]) -> None:
+    def advance(self, era_file: Path, points: SyncPoints, era: int, size: int, samples: DatedSamples) -> None:
         """Replace the standby's sync points, and clear all its regions that were not written in `era` or later.
 
         Each earlier write must be on the volume's stable storage, and in the first of these epochs. `size`: of the
-        disk, in bytes. `samples`: read from the volume during `era`.
+        disk, in bytes. `samples`: from take_samples() during `era`.
         """
 
         def advanced(record: ChangeRecord) -> ChangeRecord:
-            cleared = replace(record, dirty=_clean(size), since=points.session, era=era)
+            cleared = _cleared(record, _clean(size), points.session, era, samples)
             peer = peer_of(points.session)
             others = record.bitmaps_except(peer)
-            return replace(cleared, points=(points,), samples=tuple(samples), peer=peer, peers=others)
+            return replace(cleared, points=(points,), peer=peer, peers=others)
 
         self._update(era_file, advanced)
 
-    def narrow(
-        self, era_file: Path, session: str, epoch: int, era: int, dirty: bytes, samples: Sequence[ExtentSample]
-    ) -> None:
+    def narrow(self, era_file: Path, session: str, epoch: int, era: int, dirty: bytes, samples: DatedSamples) -> None:
         """Like advance(), to an epoch that is already among the sync points; otherwise this does nothing. `dirty`: the
         bitmap of the regions that were written after that epoch and before `era`.
         """
@@ -326,17 +351,17 @@ class ChangeLog:
             if not points or not points[0].first <= epoch <= points[0].last:
                 return record
             points[0] = points[0]._replace(first=epoch)
-            return replace(record, points=tuple(points), dirty=dirty, since=session, era=era, samples=tuple(samples))
+            return replace(_cleared(record, dirty, session, era, samples), points=tuple(points))
 
         self._update(era_file, narrowed)
 
-    def take_samples(self, volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
-        """Flush the volume, and sample it at these offsets (bytes, newest first) and at those of the record."""
+    def take_samples(self, volume: Path, written: Mapping[int, int]) -> DatedSamples:
+        """Flush the volume, and return the record's samples, renewed with the blocks from RecentWrites.take()."""
         with self._ignoring_damage():
             if record := self.load():
                 write_evidence.flush(volume)
-                return _sample(volume, [*offsets, *(each.offset for each in record.samples)])
-        return []
+                return renewed(volume, record.dated_samples, written)
+        return {}
 
     # ------------------------------------------------------------ outside the epoch stream
 
@@ -370,7 +395,9 @@ class ChangeLog:
         verified = self._verified(volume)  # takes the stamp, so a concurrent write is found below or later
         if verified is None or self._inspect(record, volume).integrity is not Integrity.INTACT:
             raise ValueError("the volume was modified by another program, or cannot be verified")
-        self._store(replace(verified, closed=True, fingerprint=record.fingerprint if record.closed else ()))
+        # After a crash, the baselines hold for as long as the volume has the samples that have proved them.
+        proof = verified.fingerprint if _has_crashed(record, volume) else ()
+        self._store(replace(verified, closed=True, fingerprint=record.fingerprint if record.closed else proof))
 
     def add_point(self, era_file: Path | None, point: SyncPoints, era: int, size: int, theirs: Baseline | None) -> None:
         """Start a bitmap for the content at the start of `era`, which must be on stable storage. For `era_file` see
@@ -383,9 +410,9 @@ class ChangeLog:
             peers = peer_bitmaps.newest((new, *peer_bitmaps.confirmed(record.peers, peer, theirs)))
             if era_file is None:  # the guest may boot from the copy, and this host then reports its own baseline
                 if not record.points:  # `since` is no host's session, because the peer does not have this content yet
-                    record = replace(record, dirty=_clean(size), since=os.urandom(16).hex(), peer=peer)
+                    record = replace(record, dirty=_clean(size), unverified=b"", since=os.urandom(16).hex(), peer=peer)
                 record = _extended(record, point)
-            return replace(record, peers=peers)
+            return replace(record.accepted_by(peer), peers=peers)
 
         with self._locked():
             self._store(added(self._load_run(era_file)))
@@ -402,8 +429,11 @@ class ChangeLog:
             if record is None or not record.points:
                 self._remove()
                 return None
-            self._store(replace(record, fingerprint=(), peers=()))
-            return Baseline(record.points, record.dirty)
+            baseline = Changes(record, None).baseline()
+            self._store(
+                replace(record, dirty=baseline.dirty, unverified=b"", fingerprint=(), peers=(), since_crash=None)
+            )
+            return baseline
 
     def mark(self, dirty: bytes) -> None:
         """Replace the bitmap that reopen() returned by a superset."""
@@ -505,8 +535,8 @@ class ChangeLog:
         return record
 
     def dirty_regions(self, record: ChangeRecord) -> bytes:
-        """Return the bitmap of a record together with its era map, which is not in use. Raises ValueError."""
-        return self._with_map(record).baseline().dirty
+        """Return Changes.written() for a record whose era map is not in use. Raises ValueError."""
+        return self._with_map(record).written()
 
     def era_file(self, record: ChangeRecord) -> Path | None:
         """Return the era map of a record, if it has one."""
@@ -515,6 +545,23 @@ class ChangeLog:
     def _with_map(self, record: ChangeRecord) -> Changes:
         path = self.era_file(record)
         return Changes(record, era_map.read(path, record.map_format) if path else None)
+
+    def _recovered(self, record: ChangeRecord, volume: Path) -> Changes:
+        """Return the log of a volume that is not in use. After a crash, no baseline has a clean region that the samples
+        do not prove. Raises ValueError.
+        """
+        changes = self._with_map(record)
+        if changes.eras is None or not _has_crashed(record, volume):
+            return changes
+        found = matching(volume, record.dated_samples)
+        whole = replace(changes.without_map(), fingerprint=tuple(found))
+        if record.in_sync:
+            whole = replace(whole, since_crash=PeerBitmap(record.peer, (), bitmaps.compress(bytes(len(changes.eras)))))
+        if not (era := first_unverified_era(found.values())):
+            return Changes(replace(whole, points=(), peers=()), None)
+        later = era_map.written_since(changes.eras, era)
+        peers = tuple(each.including(later) for each in whole.peers)
+        return Changes(replace(whole, unverified=_with(later, record.unverified), peers=peers), None)
 
     def written_since(self, record: ChangeRecord, volume: Path) -> bool:
         """Return whether the kernel shows changes to a volume after the last write that a record has tracked."""
@@ -549,10 +596,12 @@ class ChangeLog:
             record = self.load()
             if record is None:
                 return None
-            whole = self._with_map(record).without_map()
-            merged = replace(_new(volume), dirty=whole.dirty, since=record.since)
+            whole = self._recovered(record, volume).without_map()
+            merged = replace(_new(volume), dirty=whole.dirty, since=record.since, since_crash=whole.since_crash)
             found = self._inspect(record, volume)
             if self._is_unchanged(record, volume, found):
+                if record.points and not whole.points:
+                    log.info("No sample verifies %s after the crash. The next resync compares the entire disk.", volume)
                 return replace(whole, volume=merged.volume, stamp=merged.stamp, closed=False, samples=found.samples)
             log.info("%s has changed outside checkpointd. The next resync compares the entire disk.", volume)
             return merged
@@ -628,6 +677,22 @@ def _new(volume: Path) -> ChangeRecord:
     return ChangeRecord(str(volume), identity(volume), write_evidence.stamp(volume))
 
 
+def _has_crashed(record: ChangeRecord, volume: Path) -> bool:
+    """Return whether a run that has ended was not stopped, and the kernel cannot show a later write to its volume."""
+    is_accounted = record.map_format is EraMapFormat.FLAT and record.stamp.boot == write_evidence.stamp(volume).boot
+    return record.map_name != "" and not record.closed and not is_accounted
+
+
+def _cleared(record: ChangeRecord, dirty: bytes, session: str, era: int, samples: DatedSamples) -> ChangeRecord:
+    sampled = replace(record, samples=tuple(samples), sample_eras=tuple(samples.values()))
+    return replace(sampled, dirty=dirty, unverified=b"", since=session, era=era)
+
+
+def _with(bitmap: bytes, more: bytes) -> bytes:
+    """Return `bitmap` with the regions of another one of any length."""
+    return bitmaps.union(bitmap, more[: len(bitmap)]) if more else bitmap
+
+
 def _extended(record: ChangeRecord, points: SyncPoints) -> ChangeRecord:
     first = next((known.first for known in record.points if known.session == points.session), points.first)
     others = [known for known in record.points if known.session != points.session]
@@ -654,11 +719,3 @@ def _is_clean(dirty: bytes, offset: int) -> bool:
 def clean_samples(samples: Iterable[ExtentSample], dirty: bytes) -> tuple[ExtentSample, ...]:
     """Return the samples whose regions are clean in a bitmap."""
     return tuple(each for each in samples if _is_clean(dirty, each.offset))
-
-
-def _sample(volume: Path, offsets: Iterable[int]) -> list[ExtentSample]:
-    """Sample a volume at the first of these offsets in each region."""
-    by_region: dict[int, int] = {}
-    for offset in offsets:
-        by_region.setdefault(offset // REGION_BYTES, offset // SAMPLE_BYTES * SAMPLE_BYTES)
-    return write_evidence.sample(volume, [(offset, SAMPLE_BYTES) for offset in by_region.values()][:SAMPLES_MAX])

@@ -41,7 +41,7 @@ class VolumeEvidence(NamedTuple):
     """What a host's journal or change log shows about one of its volumes."""
 
     integrity: Integrity
-    samples: tuple[ExtentSample, ...] = ()  # of acknowledged writes, which every later copy has or has overwritten
+    samples: tuple[ExtentSample, ...] = ()  # of acknowledged writes, newest first; later copies have or overwrite them
     sessions: tuple[str, ...] = ()  # in which the volume was synced (baseline.py): identifiers, or prefixes of them
 
 
@@ -68,6 +68,8 @@ class ContentReport(NamedTuple):
     since: str = ""  # see ChangeRecord.since
     # Of the bitmap for each other peer: its `since`, and the offsets of the readings whose regions are clean in it.
     peers: tuple[tuple[str, tuple[int, ...]], ...] = ()
+    # Of ChangeRecord.since_crash: its peer, and the offsets of the readings whose regions are clean in it.
+    since_crash: tuple[str, tuple[int, ...]] = ("", ())
 
 
 class Stamp(NamedTuple):

@@ -68,7 +68,7 @@ def test_reboot_keeps_saved_values_and_sync_point(
     with closing(primary.hypervisor.attach(info.domid)) as domain:
         disks, _, _ = copied(domain, tmp_path / "shadow")
         tracker = disks.trackers[0]
-        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), SIZE, [])
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), SIZE, {})
     client.request("reboot")
     after = client_of(info, transports, "after")
     assert (after.request("get", "saved").value, after.request("get", "lost").version) == ("saved", 0)

@@ -41,12 +41,12 @@ REGIONS = 40_000  # of a sparse volume; the era array and the write sets have se
 POINTS = SyncPoints("a" * 32, 1, 9)
 
 
-def write(device: Path, *regions: int) -> None:
+def write(device: Path, *regions: int, offset: int = 0) -> None:
     fd = os.open(device, os.O_RDWR | os.O_DIRECT * device.is_block_device())
     with mmap.mmap(-1, 4096) as data:
         for region in regions:
             data[:] = os.urandom(4096)
-            os.pwrite(fd, data, region * REGION_BYTES)
+            os.pwrite(fd, data, region * REGION_BYTES + offset)
     os.close(fd)
 
 
@@ -86,7 +86,7 @@ class Dom0:
         """Start the guest, which writes to region 1 before a sync point and to region 2 after it."""
         device, tracker = self.add(), self.tracker()
         write(device, 1)
-        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, [])
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, {})
         write(device, 2)
         return device
 
@@ -127,9 +127,25 @@ def test_writes_without_an_engine_stay_dirty_across_restarts(dom0: Dom0) -> None
     assert dirty(dom0.log.reopen(dom0.volume)) == [2, 33_000, REGIONS - 1]
 
 
-def test_metadata_after_a_power_failure_has_every_completed_write(dom0: Dom0, tmp_path: Path) -> None:
-    """The copy is what the storage has if the kernel never shuts the target down."""
-    device, tracker = dom0.synced(), dom0.tracker()
+@pytest.mark.parametrize(
+    ("undone", "expected"),
+    [((), [2, 3, 4, 35_000]), ((35_000, 4), [2, 3, 4, 35_000]), ((35_000, 4, 3, 2, 1), None)],
+    ids=["intact", "rolled back within the sample's era", "rolled back further"],
+)
+def test_baseline_after_a_power_failure_has_every_region_that_can_differ(
+    dom0: Dom0, tmp_path: Path, undone: tuple[int, ...], expected: list[int] | None
+) -> None:
+    """The copy is what the storage has if the kernel never shuts the target down. Only region 3 has a sample, and it is
+    dirty, so a difference there is no sign of a modification.
+    """
+    device, tracker = dom0.add(), dom0.tracker()
+    write(device, 1)
+    sampled = tracker.next_era()
+    write(device, 2, 3, 4)
+    era = tracker.next_era()
+    samples = tracker.log.take_samples(tracker.volume, {3 * REGION_BYTES: sampled})
+    tracker.log.advance(tracker.era_file, POINTS, era, tracker.size, samples)
+    write(device, 3, offset=8192)
     tracker.next_era()  # leaves an archived write set
     write(device, 35_000)
     era_file, record = tracker.era_file, next(dom0.state_dir.glob("disks/*.changes"))
@@ -138,7 +154,9 @@ def test_metadata_after_a_power_failure_has_every_completed_write(dom0: Dom0, tm
     dom0.remove()
     shutil.copy(tmp_path / "at-power-failure", era_file)
     (tmp_path / "record").replace(record)
-    assert dirty(dom0.log.reopen(dom0.volume)) == [2, 35_000]
+    write(dom0.volume, *undone)
+    assert dom0.log.inspect(dom0.volume).integrity is Integrity.INTACT
+    assert dirty(dom0.log.reopen(dom0.volume)) == expected
 
 
 def test_engine_finds_the_holes_of_a_raw_file_below_the_mirror(dom0: Dom0) -> None:
@@ -156,7 +174,7 @@ def test_engine_starts_an_era_under_the_mirror_and_ends_with_a_fingerprint(dom0:
         write(device, 3)
         assert live(tracker) == [2, 3]
         tracker.log.advance(
-            tracker.era_file, POINTS, tracker.next_era(), tracker.size, tracker.log.take_samples(tracker.volume, [0])
+            tracker.era_file, POINTS, tracker.next_era(), tracker.size, tracker.log.take_samples(tracker.volume, {0: 1})
         )
         closed = disks.write_log.close_epoch()
         write(device, 4)
@@ -183,7 +201,7 @@ def test_learner_gets_every_write_while_the_standby_starts_eras_and_resyncs(dom0
             os.pwrite(learner.fileno(), disk.read(offset, length), offset)
 
     def advance_standby() -> None:
-        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, [])
+        tracker.log.advance(tracker.era_file, POINTS, tracker.next_era(), tracker.size, {})
         tracker.read()
 
     def require_equal() -> None:

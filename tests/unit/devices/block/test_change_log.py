@@ -8,6 +8,7 @@ import time
 import zlib
 from collections.abc import Callable
 from contextlib import nullcontext
+from itertools import count, islice
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -15,7 +16,7 @@ import pytest
 
 from checkpointd.devices.block import loop
 from checkpointd.devices.block.journal_superblock import EpochId
-from checkpointd.devices.block.tracking import dm_era, era_map, write_evidence
+from checkpointd.devices.block.tracking import dm_era, era_map, samples, write_evidence
 from checkpointd.devices.block.tracking.baseline import (
     REGION_BYTES,
     REGIONS_MAX,
@@ -55,7 +56,7 @@ class Host:
         self.start()
         self.write(3)
         era = self.next_era()
-        self.log.advance(self.era_file, POINTS, era, SIZE, self.log.take_samples(self.volume, [3 * REGION_BYTES]))
+        self.log.advance(self.era_file, POINTS, era, SIZE, self.log.take_samples(self.volume, {3 * REGION_BYTES: 1}))
         self.write(5)
 
     def start(self) -> None:
@@ -278,8 +279,10 @@ def test_baseline_after_a_power_failure_does_not_depend_on_the_clock(
     host: Host, monkeypatch: pytest.MonkeyPatch, days: int, writer: str, steps: str
 ) -> None:
     if writer is EraMapFormat.DM_ERA:
-        host.log.start(host.volume, SIZE, EraMapFormat.DM_ERA)
-        monkeypatch.setattr(era_map, "read", lambda *_: [0] * REGIONS)
+        era_file = host.log.start(host.volume, SIZE, EraMapFormat.DM_ERA)
+        eras = [{3: 1, 5: 2}.get(region, 0) for region in range(REGIONS)]
+        monkeypatch.setattr(era_map, "read", lambda *_: eras)
+        host.log.advance(era_file, POINTS, 2, SIZE, {write_evidence.sample(host.volume, [(3 << 20, 4096)])[0]: 1})
     elif writer == "secondary":
         host.log.reopen(host.volume)
     actions: dict[str, Callable[[], None]] = {
@@ -292,7 +295,8 @@ def test_baseline_after_a_power_failure_does_not_depend_on_the_clock(
     for step in steps.split():
         actions[step]()
     assert host.modified() == ("write" in steps)
-    assert dirty(host.log.reopen(host.volume)) == (None if "write" in steps else [5])
+    expected = [5] if writer == "secondary" else [3, 5]  # the sample does not verify its own era
+    assert dirty(host.log.reopen(host.volume)) == (None if "write" in steps else expected)
 
 
 def test_crash_of_a_run_without_writes_keeps_the_baseline_with_the_clock_behind(
@@ -349,7 +353,7 @@ def written(host: Host) -> tuple[str, list[int]]:
 def test_advance_by_an_engine_of_an_earlier_run_is_ignored(host: Host) -> None:
     earlier = host.era_file
     host.start()
-    host.log.advance(earlier, SyncPoints(B, 1, 2), 9, SIZE, [])
+    host.log.advance(earlier, SyncPoints(B, 1, 2), 9, SIZE, {})
     assert dirty(host.baseline()) == [5]
 
 
@@ -384,6 +388,97 @@ def test_inspect_before_the_host_booted_is_modified_if_a_clean_region_has_change
     shutil.copyfile(host.backup, host.volume)
     reboot(monkeypatch)
     assert host.modified()
+
+
+def run_rounds(host: Host, *rounds: list[int], resyncing: bool = False) -> None:
+    """Write to the regions of each round under an engine."""
+    tracking, epochs = ChangeTracking({0: host.tracker()}, lambda call: call()), count(30)
+    tracking.begin(B, {})
+    for regions in ([], *rounds):
+        for region in regions:
+            host.write(region)
+            tracking.wrote([memoryview(HEAD.pack(0, 0, region * REGION_BYTES, 0, 0))], resyncing=resyncing)
+        for epoch in islice(epochs, 3):
+            tracking.closed(epoch, epoch, changed=True)
+            tracking.synced(epoch)
+
+
+def test_baseline_after_a_crash_keeps_old_regions_clean_behind_a_working_set_that_fills_the_samples(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"SAMPLES_MAX": 4, "NEW_MAX": 2, "MATCHES": 1}.items():
+        monkeypatch.setattr(samples, name, value)
+    hot = [7, 8, 9]
+    run_rounds(host, [0], [1, *hot, *hot], *[hot] * 4)
+    for region in hot:
+        host.write(region)
+    reboot(monkeypatch)
+    assert dirty(host.log.reopen(host.volume)) == [1, *hot]
+
+
+def test_baseline_after_a_crash_without_a_matching_sample_is_none(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    host.write(3)
+    reboot(monkeypatch)
+    assert not host.modified()
+    host.start()
+    assert host.baseline() is None
+
+
+def test_copy_of_a_resync_is_not_dated_as_a_new_write(host: Host) -> None:
+    run_rounds(host, [0], resyncing=True)
+    assert (record := host.log.load())
+    assert [each.offset // REGION_BYTES for each in record.samples] == [3]
+
+
+def test_sample_that_is_written_again_with_the_same_data_keeps_its_era(host: Host) -> None:
+    assert [*host.log.take_samples(host.volume, {3 * REGION_BYTES: 9, 10 * REGION_BYTES: 9}).values()] == [1]
+
+
+def test_rollback_after_the_daemon_has_closed_the_log_is_modified(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on a SAN, whose writes the kernel does not count. The only sample is in a dirty region."""
+    overwrite(host.era_file, 4 * 3, host.era.to_bytes(4, "little"))
+    host.write(5)
+    reboot(monkeypatch)
+    close_after_host_crash(host.state)
+    monkeypatch.setattr(write_evidence, "written_since", Mock(return_value=False))
+    assert not host.modified()
+    overwrite(host.volume, 3 * REGION_BYTES, bytes(512))
+    assert host.modified()
+
+
+def test_unverified_regions_stay_dirty_for_each_peer_and_explain_no_difference(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reboot(monkeypatch)
+    host.start()
+    host.log.stop(host.era_file, host.volume)
+    host.start()
+    assert (dirty(host.baseline()), written(host)) == ([3, 5], (A, [5]))
+    host.log.follow(host.era_file, B, None)
+    changes = host.log.changes(host.era_file, host.tracker().read)
+    assert [dirty(changes.baseline(each)) for each in changes.record.peers] == [[3, 5]]
+
+
+@pytest.mark.parametrize("in_sync", [False, True])
+def test_report_after_a_crash_in_sync_has_the_regions_written_since_until_that_peer_accepts_a_session(
+    host: Host, monkeypatch: pytest.MonkeyPatch, in_sync: bool
+) -> None:
+    def unwritten() -> tuple[str, list[int]]:
+        peer, offsets = host.log.report(host.volume, [(n * REGION_BYTES, 512) for n in (5, 6, 7)]).since_crash
+        return peer, [offset // REGION_BYTES for offset in offsets]
+
+    host.log.set_in_sync(host.era_file, in_sync=in_sync)
+    reboot(monkeypatch)
+    found = [unwritten()]
+    for region in (6, 7):
+        host.start()
+        host.write(region)
+        host.log.follow(host.era_file, B, None)
+        found.append(unwritten())
+        reboot(monkeypatch)
+    assert found == ([(A[:16], [5, 6, 7]), (A[:16], [5, 7]), (A[:16], [5])] if in_sync else [("", [])] * 3)
+    host.log.follow(host.era_file, A, None)
+    assert unwritten() == ("", [])
 
 
 def reboot(monkeypatch: pytest.MonkeyPatch) -> None:

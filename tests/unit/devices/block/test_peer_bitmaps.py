@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import os
 import random
+import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from copy import copy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -21,13 +23,14 @@ from unittest.mock import patch
 import pytest
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, UndoState
-from checkpointd.devices.block.tracking import change_log, era_map, peer_bitmaps, write_evidence
+from checkpointd.devices.block.tracking import change_log, era_map, peer_bitmaps, samples, write_evidence
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, SyncPoints, compress, difference, union
 from checkpointd.devices.block.tracking.change_log import ChangeLog, Changes
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.peer_bitmaps import PeerBitmap
 from checkpointd.devices.block.tracking.sync_source import SyncSource
 from checkpointd.devices.block.tracking.tracker import Tracker
+from checkpointd.devices.block.tracking.write_evidence import ExtentSample
 from checkpointd.devices.block.write_set import Write, WriteSet
 from checkpointd.primary.disk.inheritance import POLL_INTERVAL_NS, InheritanceSender
 from checkpointd.primary.disk.tracking import ChangeTracking
@@ -35,6 +38,7 @@ from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.inheritance import Inheritance
 from tests.support.fakes.disks import HEAD
+from tests.support.rigs.host_crash import move_to_earlier_boot
 
 REGIONS = 48  # enough that most are clean, so that a missing bit is not hidden
 SIZE, DISK, ALL = REGIONS * REGION_BYTES, "xvda", b"\1" * REGIONS
@@ -65,6 +69,7 @@ class Host:
     def __init__(self, directory: Path, name: str) -> None:
         (directory / name / "disks").mkdir(parents=True)
         self.volume, self.content = directory / name / "volume", [0] * REGIONS
+        self.snapshots = [self.content[:]]  # the content after each write
         self.volume.touch()
         os.truncate(self.volume, SIZE)
         self.paths = {DISK: self.volume}
@@ -86,6 +91,7 @@ class Host:
         for region, value in writes.items():
             self.content[region] = value
             put(self.volume, region * REGION_BYTES, value)
+            self.snapshots.append(self.content[:])
 
     def begin(self, epoch: int) -> Baseline | None:
         self.baselines.begin(self.store, {DISK: SIZE}, self.paths, EpochId(1, epoch))
@@ -425,6 +431,92 @@ def test_random_schedules_detect_a_planted_bug(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(owner, name, lambda *arguments: planted(original, *arguments))
     with pytest.raises(UncoveredError):
         explore(tmp_path, range(12))
+
+
+def check_rollbacks(cluster: Cluster) -> int:
+    """Check the owner's bitmaps as after a power failure and a rollback to each earlier instant. Changes nothing.
+    Returns how many peers would get an incremental resync without a rollback.
+    """
+
+    def sample(_: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
+        blocks = ((at, size, restored.content[at // REGION_BYTES].to_bytes(4, "little")) for at, size in extents)
+        return [ExtentSample(at, size, zlib.crc32(data.ljust(size, b"\0"))) for at, size, data in blocks]
+
+    owner, restored, incremental = cluster.owner, copy(cluster.owner), 0
+    peers = [(host, theirs) for host in cluster.hosts if host is not owner and (theirs := host.baseline())]
+    with (
+        patch.object(write_evidence, "machine_boot", lambda: "the next boot"),
+        patch.object(write_evidence, "sample", sample),
+        patch.object(owner.log, "load", cache(owner.log.load)),
+    ):
+        for snapshot in owner.snapshots:
+            restored.content = snapshot
+            changes, incremental = owner.log.stored_changes(owner.volume), 0
+            for host, theirs in peers:
+                dirty = difference(changes and changes.baseline_for(theirs), theirs, REGIONS)
+                cluster.require_covered(host, dirty, restored)
+                incremental += dirty is not None and dirty.count(1) < REGIONS // 2
+    return incremental
+
+
+def explore_rollbacks(directory: Path, seeds: Iterable[int]) -> int:
+    """Return the sum of check_rollbacks(). Two regions are written so often that their samples seldom last."""
+    incremental = 0
+    for seed in seeds:
+        cluster, rng = Cluster(directory / f"seed-{seed}"), random.Random(seed)
+        for number in range(1, 61):
+            step(cluster, rng)
+            for region in rng.sample([0, 1], rng.randrange(3)):
+                cluster.write(region)
+            if number % 6 == 0:
+                cluster.drain()
+                incremental += check_rollbacks(cluster)
+            if rng.random() < 0.03:  # later runs build on what this crash has left
+                cluster.stop(clean=False)
+                move_to_earlier_boot(cluster.owner.volume.parent)
+                cluster.boot(cluster.owner)
+    return incremental
+
+
+@pytest.fixture
+def _few_samples(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Most writes of a real guest have no sample."""
+    for name, value in {"SAMPLES_MAX": 2, "NEW_MAX": 1, "MATCHES": 1}.items():
+        monkeypatch.setattr(samples, name, value)
+
+
+@pytest.mark.usefixtures("_few_samples")
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.slow)], ids=["few", "many"])
+def test_bitmaps_after_a_crash_cover_each_difference_of_any_rollback(tmp_path: Path, seeds: range) -> None:
+    assert explore_rollbacks(tmp_path, seeds) >= len(seeds), "most resyncs have compared the entire disk"
+
+
+def dated_too_late(take: Any, recent: samples.RecentWrites) -> dict[int, int]:
+    return {offset: era + 2 for offset, era in take(recent).items()}
+
+
+ROLLBACK_PLANTS: dict[str, tuple[object, str, Callable[..., object]]] = {
+    "crash ignored": (change_log, "_has_crashed", lambda *_: False),
+    "nothing to compare passes": (change_log, "first_unverified_era", lambda real, eras: real(eras) or 1 << 30),
+    "sample verifies its own era": (
+        change_log,
+        "first_unverified_era",
+        lambda real, eras: real(eras) and real(eras) + 1,
+    ),
+    "sample not read": (change_log, "matching", lambda _, __, dated: dated),
+    "write dated too late": (samples.RecentWrites, "take", dated_too_late),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_few_samples")
+@pytest.mark.parametrize("plant", ROLLBACK_PLANTS)
+def test_rollbacks_detect_a_planted_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, plant: str) -> None:
+    owner, name, planted = ROLLBACK_PLANTS[plant]
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: planted(original, *arguments))
+    with pytest.raises(UncoveredError):
+        explore_rollbacks(tmp_path, range(20))
 
 
 @pytest.fixture

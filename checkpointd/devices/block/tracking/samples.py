@@ -1,0 +1,70 @@
+"""Shows how recent a volume is after a host crash, from *dated samples* of its guest's writes.
+
+A dated sample is the checksum of a block, and an era that had begun before the guest wrote that content. A snapshot or
+a backup that has the content was taken later, so it also has every write of all earlier eras. Nothing is known about
+the regions of that era and of later ones, or about any region if no sample matches.
+
+So the choice of the blocks affects the size of a resync, and not its result. That rests on one assumption: a sampled
+write has changed its block.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Mapping
+from itertools import islice
+from pathlib import Path
+from typing import Final, TypeAlias
+
+from checkpointd.devices.block.tracking import write_evidence
+from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ExtentSample
+
+SAMPLES_MAX: Final = 48  # of one disk; all are read in each era, which takes a hard disk half a second
+NEW_MAX: Final = SAMPLES_MAX // 2  # in one era, so that a busy working set does not displace the older ones
+CANDIDATES_MAX: Final = 4096  # blocks among which they are chosen; under 1 MiB of memory
+MATCHES: Final = 4  # samples that a proof rests on, if as many match, because a guest may write the same data again
+
+DatedSamples: TypeAlias = Mapping[ExtentSample, int]  # the era of each, newest first; 0: an earlier run has written it
+
+_ZEROS: Final = zlib.crc32(bytes(SAMPLE_BYTES))
+
+
+class RecentWrites:
+    """The blocks of one disk that its guest has written since they were last sampled. Not thread-safe."""
+
+    def __init__(self) -> None:
+        self.era = 1  # has begun before each write that is added from now on
+        self._blocks: dict[int, tuple[int, int]] = {}  # number of writes and era by offset, oldest first
+
+    def add(self, offset: int) -> None:
+        """Record a write at this offset, in bytes."""
+        block = offset - offset % SAMPLE_BYTES
+        self._blocks[block] = self._blocks.pop(block, (0, 0))[0] + 1, self.era
+        if len(self._blocks) > CANDIDATES_MAX:
+            self._blocks = dict(islice(self._blocks.items(), CANDIDATES_MAX // 2, None))
+
+    def take(self) -> dict[int, int]:
+        """Return the era of up to NEW_MAX blocks by offset, and start again. Those with the fewest writes are the
+        likeliest to keep their content.
+        """
+        blocks, self._blocks = self._blocks, {}
+        newest_first = [*blocks.items()][::-1]
+        return {offset: era for offset, (_, era) in sorted(newest_first, key=lambda each: each[1][0])[:NEW_MAX]}
+
+
+def renewed(volume: Path, old: DatedSamples, written: Mapping[int, int]) -> DatedSamples:
+    """Return samples of the blocks from RecentWrites.take(), and the `old` ones that still match. Raises OSError."""
+    new = write_evidence.sample(volume, ((offset, SAMPLE_BYTES) for offset in written))
+    dated = {each: written[each.offset] for each in new if each.crc != _ZEROS}  # an older volume has zeros too
+    return dict(islice((dated | matching(volume, old)).items(), SAMPLES_MAX))  # unchanged content keeps its era
+
+
+def matching(volume: Path, samples: DatedSamples) -> DatedSamples:
+    """Return the samples that a volume has. Raises OSError."""
+    found = write_evidence.sample(volume, (each[:2] for each in samples))
+    return {each: samples[each] for each in found if each in samples}
+
+
+def first_unverified_era(eras: Collection[int]) -> int:
+    """Return the first era whose writes a volume may lack if it has samples of these eras; 0: it may lack any."""
+    return min(sorted(filter(None, eras))[-MATCHES:], default=0)

@@ -1,0 +1,119 @@
+"""With real daemons: both hosts lose power, and the owner's volume is rolled back while it is off.
+
+Each region that the guest has written is dirty, so the owner's own samples show nothing. test_change_logs.py has the
+restores after a failover.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from deploy.demos.cluster_rig import ClusterRig
+from tests.support.harness.processes import until
+from tests.support.rigs.cluster_clocks import use_skipping_clocks
+from tests.support.rigs.disk_counter import count_on
+from tests.support.rigs.embedded_hosts import NAME, Hosts, assert_refused, assert_split_brain, protected, two_hosts
+from tests.support.rigs.host_crash import is_in_sync, move_to_earlier_boot
+
+pytestmark = pytest.mark.slow
+
+ONE_ROUND = (
+    "from checkpointd.hypervisor.embedded import domain; from checkpointd.primary.disk import tracking\n"
+    "domain.ERA = tracking.FIRST_PERIOD = 3600"
+)
+
+
+@pytest.fixture
+def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
+    with two_hosts(short_tmp_path) as both:
+        yield both
+
+
+def lose_site(hosts: Hosts, *, restore: bool) -> None:
+    alpha, beta = hosts
+    alpha.patch(ONE_ROUND)
+    protected(alpha, beta)
+    backup = alpha.volume.read_bytes()
+    alpha.write("newest")
+    until(lambda: beta.has("newest") and is_in_sync(alpha.state), "the flush")
+    beta.power_off()
+    alpha.power_off()
+    move_to_earlier_boot(alpha.state)
+    if restore:
+        alpha.volume.write_bytes(backup)
+
+
+def test_restored_owner_with_a_reachable_standby_does_not_boot(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    lose_site(hosts, restore=True)
+    beta.start_secondary()
+    assert_refused(alpha.try_boot(), f"checkpointd failover {NAME} --force")
+    beta.run("failover", NAME, "--force")
+    beta.boot()
+    assert beta.read() == "newest"
+
+
+def test_restored_owner_that_has_booted_alone_never_overwrites_the_replica(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    lose_site(hosts, restore=True)
+    alpha.run("standalone", NAME, "--force")
+    alpha.boot()
+    beta.start_secondary()
+    assert_split_brain(alpha, beta, "newest")
+    alpha.write("later")  # overwrites the evidence
+    assert_split_brain(alpha, beta, "newest")
+    beta.run("discard", NAME)
+    alpha.shut_down(alpha.protect(beta))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+@pytest.mark.parametrize("standby", ["first", "after the boot", "after a write"])
+def test_intact_owner_boots_and_is_protected_again(hosts: Hosts, standby: str) -> None:
+    alpha, beta = hosts
+    lose_site(hosts, restore=False)
+    if standby == "first":
+        beta.start_secondary()
+    else:
+        alpha.run("standalone", NAME, "--force")
+    alpha.boot()
+    assert alpha.read() == "newest"
+    if standby == "after a write":
+        alpha.write("later")
+    if standby != "first":
+        beta.start_secondary()
+    alpha.shut_down(alpha.protect(beta))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
+
+
+def test_restored_owner_of_a_cluster_does_not_overwrite_a_standby_that_returns_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_skipping_clocks(tmp_path, monkeypatch)
+    (tmp_path / "sitecustomize.py").write_text(ONE_ROUND)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), ("alpha", "beta"), members=1) as rig:
+        alpha, beta = rig.hosts.values()
+        info = alpha.create_guest("web", "--memory", "8MiB", "--disk", "4MiB")
+        alpha.run("protect", "web", "--standby", "beta")
+        volume, replica = (host.hypervisor.volume_paths(info)["disk"] for host in (alpha, beta))
+        count_on(alpha)
+        backup = volume.read_bytes()
+        count_on(alpha)
+        newest = volume.read_bytes()
+        until(lambda: replica.read_bytes() == newest and is_in_sync(alpha.directory), "the flush")
+        beta.power_off()
+        alpha.power_off()
+        move_to_earlier_boot(alpha.directory)
+        volume.write_bytes(backup)
+        alpha.power_on()
+        until(alpha.hypervisor.domains, "the boot")
+        beta.power_on()
+        alpha.wait_for(
+            lambda status: any(each["split_brain"] or each["state"] == "protected" for each in status["guests"]),
+            "protection or its refusal",
+        )
+        assert replica.read_bytes() == newest
