@@ -14,7 +14,6 @@ import pytest
 
 from deploy.demos.cluster_rig import ClusterRig
 from tests.support.harness.processes import until
-from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.disk_counter import count_on
 from tests.support.rigs.embedded_hosts import NAME, Hosts, assert_refused, assert_split_brain, protected, two_hosts
 from tests.support.rigs.host_crash import is_in_sync, move_to_earlier_boot
@@ -92,7 +91,6 @@ def test_intact_owner_boots_and_is_protected_again(hosts: Hosts, standby: str) -
 def test_restored_owner_of_a_cluster_does_not_overwrite_a_standby_that_returns_later(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    use_skipping_clocks(tmp_path, monkeypatch)
     (tmp_path / "sitecustomize.py").write_text(ONE_ROUND)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     with tempfile.TemporaryDirectory(dir="/tmp") as path, ClusterRig(Path(path), ("alpha", "beta"), members=1) as rig:
