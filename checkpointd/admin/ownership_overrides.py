@@ -15,9 +15,12 @@ from operator import attrgetter
 from pathlib import Path
 
 from checkpointd.daemon.history import utc
+from checkpointd.daemon.units import format_size
 from checkpointd.daemon.waiting import Output
+from checkpointd.devices.block import geometry
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Integrity
+from checkpointd.devices.block.volume import is_blank
 from checkpointd.ha import consent, permits, start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.handovers import HandoverFile
@@ -37,6 +40,8 @@ from checkpointd.util.problem import Problem
 from checkpointd.util.state_file import NewerStateError
 
 NOT_RUN_SINCE_HANDOVER = "that the other host has not run the guest since the switchover. Its writes there are lost"
+# Bytes of the largest block device that assign() reads: three minutes on a hard disk, where 2 TiB would take hours.
+READ_LIMIT = 32 << 30
 
 
 @dataclass(slots=True)
@@ -353,6 +358,7 @@ def losses(guest: StoredGuest) -> list[str]:
         VolumeContent.FINAL: "the replica, as of a clean shutdown of the guest",
         VolumeContent.DETACHED: "a disk that was removed from the guest, of which this may be the only current copy",
         VolumeContent.UNKNOWN: "data of unknown origin",
+        VolumeContent.BLANK: "whatever was written to it since it was assigned as blank",
         VolumeContent.DISCARDED: "data that has changed since it was discarded",
     }
     return [f"{volume.path}: {what[volume.content]}" for volume in record.volumes if not consent.is_valid(volume)]
@@ -476,12 +482,13 @@ def _with_accepted(guest: StoredGuest, record: Ownership, volumes: Mapping[str, 
 
 
 def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
-    """Allow the secondary to keep a replica of a guest's disk on a volume. Returns a sentence for the operator. Raises
-    VolumeError if it is missing, in use or another guest's, and StateError.
+    """Allow the secondary to keep a replica of a guest's disk on a volume. One of unknown content is read, which can
+    take minutes. Returns a sentence for the operator. Raises VolumeError if it is missing, unreadable, in use or
+    another guest's, and StateError.
     """
     if not (path.is_block_device() or path.is_file()):
         raise VolumeError(f"{path} is neither a block device nor a raw file. Create it, as large as the guest's disk.")
-    probe = start_gate.probe("", path)
+    probe, already = start_gate.probe("", path), ""
     for owner in start_gate.owners_of(records, probe.identity):
         if owner.uuid != uuid:
             raise VolumeError(
@@ -489,7 +496,9 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
                 f"needs it, run `checkpointd disk unassign {owner.uuid} {shlex.quote(str(path))}`."
             )
         if (known := owner.volume(str(path))) and known.identity == probe.identity:
-            return f"{path} is already assigned to {owner.display_name}."
+            already = "already "
+            if known.content not in (VolumeContent.UNKNOWN, VolumeContent.BLANK):
+                return f"{path} is already assigned to {owner.display_name}."
     start_gate.require_unused(path)
 
     def assigned(record: Ownership) -> Ownership:
@@ -505,13 +514,39 @@ def assign(records: OwnershipStore, uuid: str, path: Path) -> str:
         return record.with_volumes([VolumeRecord(str(path), probe.identity, VolumeContent.UNKNOWN)])
 
     record = records.update(uuid, assigned)
-    entry = record.volume(str(path))
-    if probe.blank or (entry and entry.content is not VolumeContent.UNKNOWN):
-        return f"{path} is assigned to {record.display_name}."
+    entry, result = record.volume(str(path)), f"{path} is {already}assigned to {record.display_name}"
+    if probe.blank or entry is None or entry.content not in (VolumeContent.UNKNOWN, VolumeContent.BLANK):
+        return f"{result}."
+    finding = "it contains data"
+    if path.is_block_device():
+        if geometry.measure(path).size > READ_LIMIT:
+            finding = f"it is larger than {format_size(READ_LIMIT)} and was not read. It may contain data"
+        elif _record_if_blank(records, uuid, entry):
+            return f"{result}."
     return (
-        f"{path} is assigned to {record.display_name}, but it contains data, so the secondary will not overwrite "
-        f"it. If the data is not needed, run `checkpointd discard {uuid}`."
+        f"{result}, but {finding}, so the secondary will not overwrite it. If the data is not needed, run "
+        f"`checkpointd discard {uuid}`."
     )
+
+
+def _record_if_blank(records: OwnershipStore, uuid: str, entry: VolumeRecord) -> bool:
+    """Read all of an assigned block device, and store and return whether it is blank. Raises VolumeError and
+    StateError.
+    """
+    path = Path(entry.path)
+    content = consent.to_destroy(path, entry.identity, entry.disk).discarded  # first: a write meanwhile voids it
+    try:
+        blank = is_blank(path)
+    except OSError as error:
+        raise VolumeError(
+            f"Cannot read {path}: {error.strerror}. It is assigned, but the secondary will not overwrite it. Check the "
+            "kernel log."
+        ) from error
+    new = replace(entry, content=VolumeContent.UNKNOWN, discarded=None)
+    if blank:
+        new = replace(entry, content=VolumeContent.BLANK, discarded=content)
+    records.update(uuid, lambda record: record.with_volumes([new]) if entry in record.volumes else record)
+    return blank
 
 
 def _require_unprotected(records: OwnershipStore, record: Ownership, path: Path) -> None:

@@ -23,7 +23,8 @@ Manage the volumes that hold the disks of guests on this host.
   checkpointd disk assign GUEST VOLUME...
       On the secondary's host: allow the secondary to keep the guest's replica on these volumes, named as in the guest's
       configuration. It writes to no other volume, and overwrites an assigned one only if it is blank, or after
-      `checkpointd discard`. Embedded guests need no assignment.
+      `checkpointd discard`. The command reads all of a new volume to verify that, which can take minutes. A thick block
+      device above 32 GiB is not read, and needs `discard`. Embedded guests need no assignment.
   checkpointd disk accept GUEST
       On the guest's host, while it is off: let it boot from its volumes as they are, after you have restored, mounted
       or checked one. The other host's copy is kept, and the guest stays unprotected, until `checkpointd discard` there.

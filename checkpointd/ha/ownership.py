@@ -92,6 +92,7 @@ class VolumeContent(StrEnum):
     FINAL = "final-replica"  # a replica with every write up to the guest's clean shutdown
     DETACHED = "detached"  # a disk that was removed from the guest, as this host last had it
     UNKNOWN = "unknown"  # data of unknown ancestry: the secondary overwrites it only if it is blank
+    BLANK = "blank"  # a block device of which `disk assign` has read every byte, and found only zeros
     DISCARDED = "discarded"  # an operator has allowed its data to be destroyed, or it was just created
 
 
@@ -110,7 +111,7 @@ class VolumeRecord:
     disk: str = ""  # the guest's name for it, such as xvda; "": it was assigned and has not been used yet
     disk_id: str = ""  # shared by the copies of one disk; "": it has never been one
     generation: str = ""  # the last one in which the guest had it; "": a replica with only a part of that one
-    discarded: ContentId | None = None  # with DISCARDED: the data that may be destroyed (consent.py)
+    discarded: ContentId | None = None  # with DISCARDED or BLANK: the data that may be destroyed (consent.py)
 
 
 @dataclass(frozen=True, slots=True)
@@ -683,7 +684,7 @@ class Ownership:
 
     def accepted(self) -> Ownership:
         """Return the record of a stopped guest whose disks, except removed ones, begin an unrelated history."""
-        volumes = self._relabel((*TRACKED, VolumeContent.DISCARDED), VolumeContent.UNKNOWN)
+        volumes = self._relabel((*TRACKED, VolumeContent.BLANK, VolumeContent.DISCARDED), VolumeContent.UNKNOWN)
         replicated = self.replicated and self.arbiter is ArbiterKind.CLUSTER
         return replace(self.with_unrelated_history(), domain="", volumes=volumes, replicated=replicated)
 

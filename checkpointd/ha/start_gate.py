@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block import volume as volumes
+from checkpointd.devices.block.sparse import allocated_bytes
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import (
     INTACT,
@@ -329,10 +330,21 @@ def _unreachable(message: str) -> Problem:
 # -------------------------------------------------------------------- volumes
 
 
-def probe(disk: str, path: Path) -> VolumeProbe:
-    """Inspect a volume that no guest is writing to. A missing one counts as blank. Raises VolumeError."""
+def probe(disk: str, path: Path, known: VolumeRecord | None = None) -> VolumeProbe:
+    """Inspect a volume that no guest is writing to. `known`: the record's entry for its path. Raises VolumeError.
+
+    A missing volume counts as blank. No daemon can wait until a block device has been read. So that is blank only if it
+    is thin and has no mapped block, or has not been written to since `disk assign` read all of it.
+    """
     try:
-        return VolumeProbe(disk, str(path), volumes.identity(path), volumes.is_blank(path))
+        identity = volumes.identity(path)
+        if not path.is_block_device():
+            blank = volumes.is_blank(path)
+        elif known and known.discarded and (known.identity, known.content) == (identity, VolumeContent.BLANK):
+            blank = has_content(path, known.discarded)
+        else:
+            blank = allocated_bytes(path) == 0
+        return VolumeProbe(disk, str(path), identity, blank)
     except FileNotFoundError:
         return VolumeProbe(disk, str(path), "", blank=True)
     except OSError as error:

@@ -168,18 +168,17 @@ class OverwriteCheck:
             journal = scan_journal(journal_of(host_dir, self._uuid), record.replicas)
         found = []
         for volume in start_gate.probe_paths(paths):
-            path, content = Path(volume.path), _content(record, volume)
+            path, known, content = Path(volume.path), record.volume(volume.path), _content(record, volume)
             evidence = NO_EVIDENCE
             if content in REPLICAS:
                 evidence = Baselines(host_dir, self._uuid).evidence(journal, volume.disk, path)
             elif content in WITH_LINEAGE:
                 evidence = ChangeLog(host_dir, self._uuid, volume.disk).inspect(path)
-            elif consent.is_valid(record.volume(volume.path)):
+            elif consent.is_valid(known):
                 evidence = INTACT
-            # A file that is not assigned to this guest is not even read. Of a block device only the ends would be.
-            assigned = self._hypervisor.creates_volumes or record.volume(volume.path) is not None
-            scan = assigned and not evidence.samples and not (content in WITH_LINEAGE and path.is_block_device())
-            blank = scan and not (disks and path in disks.paths.values()) and start_gate.probe(volume.disk, path).blank
+            assigned = self._hypervisor.creates_volumes or known is not None  # any other volume is not even read
+            scan = assigned and not evidence.samples and not (disks and path in disks.paths.values())
+            blank = scan and start_gate.probe(volume.disk, path, known).blank
             found.append(replace(volume, blank=blank, evidence=evidence))
         return found
 

@@ -115,7 +115,8 @@ def _occupied(
                     f"no longer needs it, run `checkpointd disk unassign {other.uuid} {shlex.quote(volume.path)}` on "
                     "that host."
                 )
-        if not ((assigned or hypervisor.creates_volumes) and start_gate.probe(volume.disk, Path(volume.path)).blank):
+        is_ours = assigned or hypervisor.creates_volumes
+        if not (is_ours and start_gate.probe(volume.disk, Path(volume.path), known).blank):
             found.append(volume)
     return found
 

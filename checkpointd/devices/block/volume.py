@@ -14,9 +14,6 @@ from typing import Final
 from checkpointd.devices.block.statx import file_id
 from checkpointd.util.fs import open_fd, text_or_empty
 
-# Bytes at each end of a block device that is_blank() reads. Partition tables, file systems, LVM, LUKS and RAID all
-# keep their metadata there, and reading a whole device would take hours.
-BLANK_SPAN: Final = 16 << 20
 _CHUNK: Final = 1 << 20  # bytes in one read; larger reads are no faster
 # Files in a block device's sysfs directory that name it across reboots, best first (Documentation/ABI/*/sysfs-block).
 _NAMES: Final = ("dm/uuid", "md/uuid", "wwid", "device/wwid", "serial", "device/serial", "dm/name")
@@ -65,15 +62,15 @@ def set_label(path: Path, uuid: str) -> None:
 
 
 def is_blank(path: Path) -> bool:
-    """Return whether a volume contains only zeros. All allocated data of a file is read, and BLANK_SPAN at each end of
-    a block device. Raises OSError.
+    """Return whether a volume contains only zeros. This reads all of it up to the first other byte, except the holes
+    of a file, and so can take hours. Raises OSError.
     """
     with open_fd(path, os.O_RDONLY) as fd:
         size = os.lseek(fd, 0, os.SEEK_END)
         extents = data_extents(fd)
         if stat.S_ISBLK(os.fstat(fd).st_mode):
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)  # a guest's writes bypass this cache
-            extents = iter([(0, min(BLANK_SPAN, size)), (max(0, size - BLANK_SPAN), size)])
+            extents = iter([(0, size)])
         chunks = (os.pread(fd, min(_CHUNK, end - at), at) for start, end in extents for at in range(start, end, _CHUNK))
         return all(chunk == bytes(len(chunk)) for chunk in chunks)
 

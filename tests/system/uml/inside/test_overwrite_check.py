@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 from typing import Any, cast
 
 import pytest
 
+from checkpointd.admin import ownership_overrides
 from checkpointd.cli.main import main
 from checkpointd.devices.block import volume
 from checkpointd.ha.ownership import Lineage
@@ -87,6 +88,89 @@ def test_assigned_volume_with_a_file_system_is_a_split_brain(secondary: Secondar
     assert secondary.run("disk", "assign", UUID, str(LV)) == 0
     with pytest.raises(SplitBrainError, match="checkpointd discard"):
         secondary.check(LV)
+
+
+@contextmanager
+def mapped(table: str) -> Iterator[Path]:
+    """Yield a device-mapper device with this table, whose lines are separated by `;`."""
+    sh(f"echo '{table}' | tr ';' '\\n' | dmsetup create large && dmsetup mknodes large")
+    try:
+        yield Path("/dev/mapper/large")
+    finally:
+        sh("dmsetup remove large")
+
+
+def with_volume_inside(before: int, after: int) -> AbstractContextManager[Path]:
+    """Return a device of zeros, with LV between so many MiB."""
+    start, end = before << 11, (before + 4) << 11  # sectors
+    return mapped(f"0 {start} zero;{start} 8192 linear {LV} 0;{end} {after << 11} zero")
+
+
+def write_byte(path: Path, offset: int) -> None:
+    sh(f"printf x | dd of={path} bs=1 seek={offset} conv=notrunc,fsync status=none")
+
+
+@pytest.mark.parametrize("written", ["before the assignment", "during its read", "after it"])
+def test_device_with_one_byte_far_from_its_ends_is_not_blank(
+    secondary: SecondaryHost, written: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_then_write(path: Path) -> bool:
+        blank = volume.is_blank(path)
+        write_byte(path, offset)
+        return blank
+
+    offset = (42 << 20) + 5000  # in no sample
+    with with_volume_inside(40, 40) as device:
+        if written == "before the assignment":
+            write_byte(device, offset)
+        with monkeypatch.context() as patch:
+            if written == "during its read":
+                patch.setattr(ownership_overrides, "is_blank", read_then_write)
+            assert secondary.run("disk", "assign", UUID, str(device)) == 0
+        if written == "after it":
+            secondary.check(device)
+            write_byte(device, offset)
+        for _ in range(2):
+            with pytest.raises(SplitBrainError, match="checkpointd discard"):
+                secondary.check(device)
+            assert secondary.run("disk", "assign", UUID, str(device)) == 0
+        sh(f"dd if=/dev/zero of={device} bs=1M seek=42 count=1 conv=fsync status=none")
+        assert secondary.run("disk", "assign", UUID, str(device)) == 0
+        secondary.check(device)
+
+
+def test_device_with_an_unreadable_sector_is_not_blank(secondary: SecondaryHost) -> None:
+    with mapped("0 81920 zero;81920 8 error;81928 81920 zero") as device:
+        assert secondary.run("disk", "assign", UUID, str(device)) == 1
+        with pytest.raises(SplitBrainError):
+            secondary.check(device)
+
+
+def test_device_of_2_tib_is_not_read_and_needs_discard(
+    secondary: SecondaryHost, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with with_volume_inside(1 << 20, 1 << 20) as device:
+        assert secondary.run("disk", "assign", UUID, str(device)) == 0
+        assert f"checkpointd discard {UUID}" in capsys.readouterr().out
+        with pytest.raises(SplitBrainError):
+            secondary.check(device)
+        ownership_overrides.discard(ownership_overrides.find(secondary.folder / "state", UUID, None, bool))
+        secondary.check(device)
+
+
+def test_thin_volume_of_2_tib_is_blank_until_its_first_write(secondary: SecondaryHost) -> None:
+    sh("lvcreate --size 4m --name data vg")
+    sh(f"dmsetup create pool --table '0 8192 thin-pool {LV} /dev/vg/data 128 0' && dmsetup mknodes pool")
+    try:
+        sh("dmsetup message pool 0 create_thin 0")
+        with mapped(f"0 {1 << 32} thin /dev/mapper/pool 0") as device:
+            assert secondary.run("disk", "assign", UUID, str(device)) == 0
+            secondary.check(device)
+            write_byte(device, (1 << 40) + 5000)
+            with pytest.raises(SplitBrainError):
+                secondary.check(device)
+    finally:
+        sh("dmsetup remove pool")
 
 
 def test_assigned_volume_in_use_is_refused(secondary: SecondaryHost) -> None:
