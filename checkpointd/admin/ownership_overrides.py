@@ -561,8 +561,8 @@ def _require_unprotected(records: OwnershipStore, record: Ownership, path: Path)
 
 
 def unassign(guest: StoredGuest, path: Path) -> bool:
-    """Remove a volume from a guest's record, and leave its content as it is. Returns False if it was not assigned.
-    Raises VolumeError and StateError.
+    """Remove a volume from a guest's record, and leave its content as it is. Its disk then counts as removed. Returns
+    False if it was not assigned. Raises VolumeError and StateError.
     """
     if guest.record.volume(str(path)) is None:
         return False
@@ -571,11 +571,8 @@ def unassign(guest: StoredGuest, path: Path) -> bool:
 
     def without(record: Ownership) -> Ownership:
         _require_unprotected(guest.records, record, path)
-        # The volume may come back with other data, and a replica with a disk missing is of no use.
-        rest = tuple(each for each in record.volumes if each.path != str(path))
-        removed = record.volume(str(path))
-        record = replace(record, volumes=rest)
-        return record.restored() if removed and removed.content in TRACKED else record
+        volume = record.volume(str(path))
+        return record.unassigned(volume) if volume else record
 
     guest.records.update(guest.record.uuid, without)
     return True

@@ -705,12 +705,28 @@ class Ownership:
         return record.with_volumes(each for each in before.volumes if each.disk in disks)
 
     def without_volume(self, identity: str) -> Ownership:
-        """Return the record once this volume is deleted, or another guest uses it. Its disk counts as removed, because
-        the volume may come back with other data.
+        """Return the record once this volume is deleted, or another guest uses it. Its disk counts as removed, whatever
+        the volume has contained. Otherwise any volume would boot as a new disk.
         """
-        lost = (each.disk for each in self.volumes if each.identity == identity and each.content in TRACKED)
+        removed = dict(self.removed_disks)
+        for each in self.volumes:
+            if each.identity == identity and each.disk and (each.content in TRACKED or each.disk not in removed):
+                removed[each.disk] = _NO_GENERATION
         rest = tuple(each for each in self.volumes if each.identity != identity)
-        return replace(self, volumes=rest, removed_disks={**self.removed_disks, **dict.fromkeys(lost, _NO_GENERATION)})
+        return replace(self, volumes=rest, removed_disks=removed)
+
+    def unassigned(self, volume: VolumeRecord) -> Ownership:
+        """Like without_volume(), for a volume that keeps its data. A current copy continues with its other disks. Any
+        other copy is of no use with a disk missing, and becomes unknown, so that the peer cannot take it for contained.
+        All of its disks then count as removed, because a forced start accepts any other volume of an unknown copy.
+        """
+        record = self.without_volume(volume.identity)
+        others = [each.disk for each in record.volumes if each.content in TRACKED]
+        if volume.content not in TRACKED or (others and self.copy is Copy.CURRENT):
+            return record
+        return replace(
+            record.restored(), removed_disks={**record.removed_disks, **dict.fromkeys(others, _NO_GENERATION)}
+        )
 
     def restored(self) -> Ownership:
         """Return what is still true of a record that may be out of date: anything may have happened since."""

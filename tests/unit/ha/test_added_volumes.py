@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -18,7 +18,9 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.volume import identity
 from checkpointd.ha import consent, start_gate
-from checkpointd.ha.ownership import Lineage, PeerAddress
+from checkpointd.ha.containment import Reason, compare
+from checkpointd.ha.ownership import Lineage, Ownership, PeerAddress, VolumeContent
+from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.util.errors import HypervisorError, OwnershipError, VolumeError
 from tests.support.rigs.consent import overwriting
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
@@ -159,6 +161,78 @@ def test_stale_volume_of_a_removed_disk_is_refused_under_another_uuid(host: Host
         host.boot_other_guest()
     ownership_overrides.unassign(host.guest, host.data)
     host.boot_other_guest()
+
+
+def stand_by(host: Host) -> None:
+    replicas = [replace(each, content=VolumeContent.REPLICA) for each in host.record.volumes]
+    host.change(lambda old: old.standing_by("192.0.2.2", old.lineage, replicas).without_replica())
+
+
+COPIES: dict[str, Callable[[Host], object]] = {
+    "current": lambda _: None,
+    "stale": lambda host: host.change(Ownership.superseded),
+    "replica": stand_by,
+    "discarded": lambda host: ownership_overrides.discard(host.guest),
+    "restored": lambda host: host.change(Ownership.restored),
+}
+
+
+def force(host: Host) -> None:
+    with patch.object(ownership_overrides.StoredGuest, "running", return_value=None):
+        ownership_overrides.standalone(host.guest, host.state_dir / "run")
+
+
+@pytest.mark.parametrize("copy", COPIES)
+@pytest.mark.parametrize("volumes", [["data.img"], ["data.img", "web.img"], ["web.img", "data.img"]], ids="+".join)
+@pytest.mark.parametrize("successor", ["same volume", "same volume, assigned again", "other volume"])
+def test_unassigned_disk_boots_only_after_its_acceptance(
+    host: Host, copy: str, volumes: list[str], successor: str
+) -> None:
+    host.attach(host.data)
+    COPIES[copy](host)
+    for name in volumes:
+        assert ownership_overrides.unassign(host.guest, host.state_dir / name)
+    path = host.new if successor == "other volume" else host.data
+    if successor.endswith("assigned again"):
+        ownership_overrides.assign(host.records, WEB, path)
+    force(host)
+    with pytest.raises(OwnershipError, match="--disk xvdb"):
+        host.attach(path)
+    ownership_overrides.accept_disk(
+        host.guest, ownership_overrides.volumes_to_accept(host.guest, {"xvdb": path}, "xvdb")
+    )
+    host.attach(path)
+
+
+@pytest.mark.parametrize("copy", ["current", "stale", "replica"])
+def test_unassign_and_forced_start_boot_no_backup_of_another_disk(host: Host, copy: str) -> None:
+    host.attach(host.data)
+    COPIES[copy](host)
+    ownership_overrides.unassign(host.guest, host.data)
+    host.new.rename(host.image)
+    force(host)
+    with pytest.raises(OwnershipError, match="disk accept"):
+        host.boot()
+
+
+def test_unassign_on_the_owner_keeps_the_lineage_of_the_other_disks(host: Host) -> None:
+    before = host.record.lineage
+    host.attach(host.data)
+    ownership_overrides.unassign(host.guest, host.data)
+    host.attach(host.image, "xvda")
+    assert (host.record.generations, host.record.lineage.disks.attached) == (before.generations, before.disks.attached)
+
+
+@pytest.mark.parametrize("volumes", [["data.img"], ["data.img", "web.img"]], ids="+".join)
+def test_unassign_on_the_owner_lets_no_older_copy_boot(host: Host, volumes: list[str]) -> None:
+    older = host.record.lineage
+    host.boot()
+    host.attach(host.data)
+    for name in volumes:
+        ownership_overrides.unassign(host.guest, host.state_dir / name)
+    host.image.write_bytes(b"w" * SIZE)  # a blank volume has nothing that the older copy lacks
+    found = OverwriteCheck(host.records, Mock(creates_volumes=False), WEB).probe_for_boot(None)
+    assert compare(host.record, found, older, {}).reason in (Reason.NEWER, Reason.NO_RECORD)
 
 
 @pytest.mark.parametrize("assigned", [False, True])
