@@ -69,6 +69,8 @@ log = logging.getLogger(__name__)
 INLINE_WRITES = 512  # in a part that the server thread admits; the time to sort them can grow with their square
 _NO_MEMORY = "The memory for disk writes is in use until the next sync. The epoch is retried automatically."
 
+_Confirm = Callable[[Mapping[str, OpenVolume]], object]  # see GuestDisks.begin()
+
 
 class GuestDisks:
     """The volumes and the journal of one guest. They are open from the start of a session until the guest is started
@@ -415,12 +417,15 @@ class GuestDisks:
         *,
         untouched: bool = True,
         booted: bool = False,
+        confirm: _Confirm = lambda volumes: None,
         approve: Callable[[bool], object] = lambda mismatch: None,
     ) -> None:
         """Open the volumes for a session, unless they are open. `untouched`: only the secondary has written to them
-        since the last session. `booted`: see DiskStore. `approve` is called before any volume changes, with whether one
-        has a mismatch; it raises to refuse the session. Raises VolumeError unless `proof` covers the
-        volumes, and StateError or HypervisorError otherwise.
+        since the last session. `booted`: see DiskStore. Raises VolumeError unless `proof` covers the volumes, and
+        StateError or HypervisorError otherwise.
+
+        Two functions may raise to refuse the session. `confirm` gets the open volumes before the journal is replayed or
+        reset. `approve` is called after that and before any data is overwritten, with whether a volume has a mismatch.
         """
         self._accepting = False
         if self._error:
@@ -435,7 +440,7 @@ class GuestDisks:
             self._disks, self._paths = info.disks, paths
         if reopen and info.disks:
             self._resize_journal()
-            store = self._store = self._open(info, paths, proof, untouched=untouched, booted=booted)
+            store = self._store = self._open(info, paths, proof, confirm, untouched=untouched, booted=booted)
             try:
                 self._log_mismatch(info.name, store.mismatch)
                 approve(store.mismatch is not None)
@@ -448,6 +453,7 @@ class GuestDisks:
         else:
             for opened in self.opened.values():
                 proof.require(opened.path, opened.source)
+            confirm(self.opened)
             approve(False)
         self._term, self._first, self._epoch = term, first_epoch, 0
         self._closed = self._seen = 0
@@ -824,7 +830,14 @@ class GuestDisks:
             )
 
     def _open(
-        self, info: DomainInfo, paths: Mapping[str, Path], proof: LossProof, *, untouched: bool, booted: bool = False
+        self,
+        info: DomainInfo,
+        paths: Mapping[str, Path],
+        proof: LossProof,
+        confirm: _Confirm,
+        *,
+        untouched: bool,
+        booted: bool = False,
     ) -> DiskStore:
         """Open journal and volumes. Raises StateError and VolumeError."""
         with ExitStack() as undo:
@@ -850,6 +863,7 @@ class GuestDisks:
             undo_file = undo.enter_context(closing(UndoFile(self._journal, self._undo_limit, self.calls)))
             overlay_file = undo.enter_context(closing(OverlayFile(self._journal, self.calls)))
             spill_file = undo.enter_context(closing(WriteSpillFile(self._journal, self.calls)))
+            confirm({disk: volume.identify() for disk, volume in volumes.items()})
             if untouched:  # the store may replay its journal
                 ReplicaStamps(self._journal).remove()
             store = DiskStore(

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import journal_of
+from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import (
@@ -93,21 +94,24 @@ class OverwriteCheck:
         nothing.
         """
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
+        opened: list[VolumeProbe] = []
+
+        def confirm(now: Mapping[str, OpenVolume]) -> None:
+            # Since the probe, a volume may have been created or overwritten, and a command or the term may have ended.
+            # That must show before the journal is reset, which destroys the replica and the evidence about it.
+            leased = self._lease.take() if consents else []
+            lapsed = {each.path for each in consents if each not in leased}
+            opened.extend(_probe_again(before, each, now[each.disk], lapsed=each.path in lapsed) for each in volumes)
+            self._as_secondary(self._records.load(self._uuid), hello, address, opened, content, consents)
 
         def approve(exchanged: bool) -> None:
-            # Since the probe, a volume may have been created or overwritten, and a command may have ended.
-            def has_changed(volume: VolumeProbe) -> bool:
-                known, held = before.volume(volume.path), _content(before, volume)
-                if held is VolumeContent.DISCARDED:
-                    return not (known in leased if known in consents else consent.is_valid(known))
-                return exchanged and held in WITH_LINEAGE
-
-            now, leased = disks.opened, self._lease.take() if consents else []
-            opened = [replace(each, identity=now[each.disk].identity) for each in volumes]
-            opened = [replace(each, evidence=MODIFIED) if has_changed(each) else each for each in opened]
+            found = [
+                replace(each, evidence=MODIFIED) if exchanged and _content(before, each) in WITH_LINEAGE else each
+                for each in opened
+            ]
 
             def admitted(record: Ownership) -> Ownership:
-                record = self._as_secondary(record, hello, address, opened, content, consents)
+                record = self._as_secondary(record, hello, address, found, content, consents)
                 # After the last check, because a volume without its change log does not boot.
                 for volume in volumes:
                     if _kept_content(before, volume, source) is VolumeContent.UNKNOWN:
@@ -116,7 +120,7 @@ class OverwriteCheck:
 
             self._records.update(self._uuid, admitted)
             self._detach(leaving)
-            for volume in now.values():
+            for volume in disks.opened.values():
                 set_label(volume.source, self._uuid)
 
         self._records.check_versions(self._uuid)
@@ -139,7 +143,16 @@ class OverwriteCheck:
             contents = {_kept_content(before, volume, source) for volume in volumes}
             untouched = contents <= set(REPLICAS) and len(volumes) == len(before.replicas)
             booted = contents == {VolumeContent.GUEST}
-            disks.begin(info, hello.term, hello.first_epoch, proof, untouched=untouched, booted=booted, approve=approve)
+            disks.begin(
+                info,
+                hello.term,
+                hello.first_epoch,
+                proof,
+                untouched=untouched,
+                booted=booted,
+                confirm=confirm,
+                approve=approve,
+            )
         except SplitBrainError:
             self._record_volumes(volumes)
             if comparison.reason in containment.CONTENT_REASONS and before.not_contained_in not in source.generations:
@@ -255,6 +268,20 @@ def _require_unused(volumes: Sequence[VolumeProbe], disks: GuestDisks | None) ->
     for volume in volumes:
         if volume.identity and Path(volume.path) not in held:
             start_gate.require_unused(Path(volume.path))
+
+
+def _probe_again(record: Ownership, volume: VolumeProbe, opened: OpenVolume, *, lapsed: bool) -> VolumeProbe:
+    """Return a probe for the volume that was opened. If that is to be overwritten because it is blank or discarded,
+    this is verified again. `lapsed`: its consent has ended with its command. Raises VolumeError.
+    """
+    known = record.volume(volume.path)
+    is_void = known is not None and known.content is VolumeContent.DISCARDED and not consent.is_valid(known)
+    return replace(
+        volume,
+        identity=opened.identity,
+        blank=volume.blank and not lapsed and start_gate.probe(volume.disk, opened.source, known).blank,
+        evidence=MODIFIED if lapsed or is_void else volume.evidence,
+    )
 
 
 def _content(record: Ownership, volume: VolumeProbe) -> VolumeContent:

@@ -6,6 +6,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
+from itertools import product
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -13,14 +14,17 @@ import pytest
 
 from checkpointd.admin import ownership_commands, ownership_overrides
 from checkpointd.devices.block import allocation
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.volume import identity
 from checkpointd.ha import consent, containment, start_gate
+from checkpointd.ha.ownership import Ownership
+from checkpointd.secondary.disk import Write
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import ArbiterKind, DiskLineage, DomainInfo, HostIdentity
-from checkpointd.util.errors import OwnershipError, SplitBrainError, VolumeError
+from checkpointd.util.errors import OwnershipError, SplitBrainError, StateError, VolumeError
 from tests.support.rigs.consent import overwriting
 from tests.support.rigs.owned_host import SIZE, WEB, OwnedHost
 
@@ -128,6 +132,74 @@ def test_consent_that_ends_while_the_volumes_are_being_opened_admits_no_session(
 ) -> None:
     monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: event(host))
     with given(host), pytest.raises(SplitBrainError):
+        begin_session(host)
+
+
+def replace_volume(host: OwnedHost) -> None:
+    replace_by_copy(host.image)
+
+
+def end_term(host: OwnedHost) -> None:
+    host.change(lambda old: old.in_term(2))
+
+
+@pytest.fixture
+def standby(tmp_path: Path) -> OwnedHost:
+    made = OwnedHost(tmp_path)
+    made.image.write_bytes(bytes(4 * SIZE))
+    made.stand_by()
+    with made.replica(Write("xvda", 0, 4096, b"r" * 4096)):
+        made.change(Ownership.without_replica)
+    os.utime(made.image, (0, 0))
+    return made
+
+
+@pytest.mark.parametrize(
+    ("given", "event"), [(overwrite, withdraw), *product([overwrite, discard], [write, replace_volume, end_term])]
+)
+def test_session_refused_while_the_volumes_are_being_opened_keeps_the_journal(
+    standby: OwnedHost, given: Consent, event: Callable[[OwnedHost], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = journal_of(standby.state_dir, WEB)
+    before = journal.read_bytes()
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: event(standby))
+    with given(standby), pytest.raises((SplitBrainError, StateError, VolumeError)):
+        begin_session(standby)
+    assert journal.read_bytes() == before
+
+
+def test_withdrawn_overwrite_leaves_the_replica_bootable(standby: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: withdraw(standby))
+    with overwrite(standby), pytest.raises(SplitBrainError):
+        begin_session(standby)
+    assert "the disks of epoch 1" in ownership_overrides.promote_disks(standby.guest, standby.state_dir).data
+    standby.boot()
+
+
+def test_withdrawn_overwrite_leaves_a_modified_replica_refused(
+    standby: OwnedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """There are no stamps, as after a crash, so only the journal's samples show the modification."""
+    standby.image.write_bytes(b"m" * 4 * SIZE)
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: withdraw(standby))
+    with overwrite(standby), pytest.raises(SplitBrainError):
+        begin_session(standby, "first")
+    with pytest.raises(SplitBrainError, match="modified"):
+        begin_session(standby, "first")
+
+
+@pytest.mark.parametrize("discarded", [False, True], ids=["blank", "discarded"])
+def test_assigned_volume_written_while_it_is_being_opened_admits_no_session(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, discarded: bool
+) -> None:
+    host = OwnedHost(tmp_path)
+    host.image.write_bytes((b"d" if discarded else b"\0") * 4 * SIZE)
+    os.utime(host.image, (0, 0))
+    ownership_overrides.assign(host.records, WEB, host.image)
+    if discarded:
+        ownership_overrides.discard(host.guest)
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: write(host))
+    with pytest.raises(SplitBrainError):
         begin_session(host)
 
 
