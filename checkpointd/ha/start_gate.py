@@ -79,15 +79,14 @@ def admit(
     patience: float = 0.0,
     prepare: Callable[[], object] = lambda: None,
     run_dir: Path | None = None,
-    require_alone: Callable[[Ownership], object] = lambda _: None,
 ) -> None:
     """Permit a domain to run with these volumes, by the guest's names for them, and store that it begins a generation.
-    Call it again for each further device of the domain.
+    Call it again for each further device of the domain. The caller has ruled out a second_domain().
 
     `domain`: its identity_of(). `incoming`: see StartAttempt. `exclusive`: refuse a volume that is in use.
     `patience`: s to wait for the secondary to drop the replica of the guest's last domain. `prepare` creates or
     grows the volumes; it is called only if the guest may start. `run_dir`: has the permits; without it a guest of a
-    cluster is refused. `require_alone` raises second_domain() if the record's guest has another domain on this host.
+    cluster is refused.
 
     Raises OwnershipError, VolumeError or StateError, and then no valid record of this guest has changed.
     """
@@ -122,8 +121,7 @@ def admit(
         _take_from_others(records, uuid, probe)
 
     def started(current: Ownership) -> Ownership:
-        # Again under the record's lock: a session of the secondary, or another domain, may have begun since.
-        require_alone(current)
+        # Again under the record's lock: a session of the secondary may have begun since.
         if refusal := _check_locally(records, replace(current, name=name), start, run_dir):
             raise OwnershipError(str(refusal))
         new = _started(current, name, start, trusted=True)
@@ -141,12 +139,14 @@ def admit(
         volumes.set_label(path, uuid)
 
 
-def second_domain(uuid: str, domid: int) -> OwnershipError:
-    """Return the refusal of a guest that already has this domain. The record describes only one, whose primary relies
-    on its generations and on `replicated`. Before that primary has a session, the secondary would not object.
+def second_domain(uuid: str, domid: int | None) -> OwnershipError:
+    """Return the refusal of a guest that already has this domain; None: one that is starting or ending. The record
+    describes only one, whose primary relies on its generations and on `replicated`. Before that primary has a session,
+    the secondary would not object.
     """
+    domain = "a domain" if domid is None else f"domain {domid}"
     return OwnershipError(
-        f"The guest {uuid} still has domain {domid} on this host, so a second one is not started. Shut that domain "
+        f"The guest {uuid} still has {domain} on this host, so a second one is not started. Shut that domain "
         "down first, or destroy it if it has crashed. A copy of a guest needs its own UUID and its own volumes."
     )
 

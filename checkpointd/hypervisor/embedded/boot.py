@@ -99,7 +99,7 @@ def build(guest: BootConfig) -> GuestHost:
             },
             disks={volume.NAME: guest.disk} if guest.disk else {},
         )
-        _require_alone(namespace, info.uuid)
+        _require_alone(domain_dir, info.uuid)
         domain_dir.record(info.uuid)
         _check_start_gate(guest, replace(info, host=domain_dir.identity()))
         memory_fd = syscalls.memfd_create(f"checkpointd-guest-{domain_dir.domid}")
@@ -119,10 +119,12 @@ def build(guest: BootConfig) -> GuestHost:
     return host
 
 
-def _require_alone(namespace: Path, uuid: str) -> None:
-    for other in read_domains(namespace):
-        if other.uuid == uuid:
-            raise start_gate.second_domain(uuid, other.domid)
+def _require_alone(domain_dir: DomainDir, uuid: str) -> None:
+    """Claim the guest, or raise OwnershipError. A domain is published only later, so two boots need the claim."""
+    claimed = domain_dir.claim_guest(uuid)
+    others = [other.domid for other in read_domains(domain_dir.directory.parent) if other.uuid == uuid]
+    if others or not claimed:
+        raise start_gate.second_domain(uuid, min(others, default=None))
 
 
 def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
@@ -144,7 +146,6 @@ def _check_start_gate(guest: BootConfig, info: DomainInfo) -> None:
         disks,
         prepare=lambda: volume.prepare_boot(namespace, info.uuid, guest.disk, guest.disk_data) if prepare else None,
         run_dir=run_dir,
-        require_alone=lambda _: _require_alone(namespace, info.uuid),
     )
 
 

@@ -8,6 +8,7 @@ input.log    the guest's input log (inputlog.py). It is kept for replay; the nex
 The namespace's directory has further files for each guest, because its domid changes:
 
 UUID.last         its last domain (LastDomain)
+UUID.lock         locked (flock) by its host, from before the start gate until its domain has ended
 UUID.TIME.inputs  a second name of the input log of the domain that started at TIME, in ns since 1970
 """
 
@@ -65,7 +66,7 @@ class DomainDir:
         self.control = directory / "control"
         self.domain_json = directory / "domain.json"
         self.input_log = directory / "input.log"
-        self._lock = lock
+        self._locks = [lock]
 
     @classmethod
     def claim(cls, namespace: Path, domid: int) -> DomainDir:
@@ -74,17 +75,11 @@ class DomainDir:
         """
         paths.private(namespace)
         directory = paths.private(namespace / str(domid))
-        lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError as error:
-            os.close(lock)
-            if not isinstance(error, BlockingIOError):
-                raise lock_failed(directory / "lock", error) from error
+        if (lock := _try_lock(directory / "lock")) is None:
             raise DomainBusyError(
                 f"Domain {domid} is already running in {namespace}. Use another --domid, or destroy it with "
                 f"`checkpointd guest destroy {domid} --namespace {namespace.name}`."
-            ) from error
+            )
         domain_dir = cls(directory, lock)
         domain_dir.control.unlink(missing_ok=True)
         domain_dir.domain_json.unlink(missing_ok=True)
@@ -99,6 +94,12 @@ class DomainDir:
             with suppress(DomainBusyError):
                 return cls.claim(namespace, domid)
         raise DomainBusyError(f"No domid from {first} to {DOMID_MAX} is free in {namespace}. Stop a guest.")
+
+    def claim_guest(self, uuid: str) -> bool:
+        """Claim a guest until close(). Returns False if another host has claimed it. Raises StateError and OSError."""
+        if (lock := _try_lock(self.directory.parent / f"{uuid}.lock")) is not None:
+            self._locks.append(lock)
+        return lock is not None
 
     @property
     def domid(self) -> int:
@@ -128,7 +129,21 @@ class DomainDir:
         """Release the directory. The input log is kept."""
         self.domain_json.unlink(missing_ok=True)
         self.control.unlink(missing_ok=True)
-        os.close(self._lock)
+        for lock in self._locks:
+            os.close(lock)
+
+
+def _try_lock(path: Path) -> int | None:
+    """Return a descriptor that locks this file; None: another one does. Raises StateError and OSError."""
+    lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        os.close(lock)
+        if isinstance(error, BlockingIOError):
+            return None
+        raise lock_failed(path, error) from error
+    return lock
 
 
 def read_all(run_dir: Path | None = None) -> list[tuple[str, DomainInfo]]:

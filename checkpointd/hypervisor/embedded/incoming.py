@@ -222,6 +222,8 @@ def build_host(build: HostConfig, namespace: Path) -> GuestHost:
     """Make this process the host of a promoted guest, without starting the guest. Raises CheckpointdError."""
     domain_dir = _claim(namespace, build.info.domid)
     try:
+        # This keeps a boot out. The failover proceeds even without it: a fenced host may still wait for its disk.
+        domain_dir.claim_guest(build.info.uuid)
         domain_dir.record(build.info.uuid)
         # Redirect standard output and error to a file, because they have no reader.
         with (domain_dir.directory / "host.log").open("ab") as file:

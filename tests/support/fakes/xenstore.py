@@ -1,4 +1,4 @@
-"""A fake xenstore in a directory, with the programs `xenstore-read` and `xenstore-write` for PATH."""
+"""A fake xenstore in a directory, with the programs `xenstore-list`, `xenstore-read` and `xenstore-write` for PATH."""
 
 from __future__ import annotations
 
@@ -6,6 +6,9 @@ from pathlib import Path
 
 from tests.support.fakes.scripts import script
 
+LIST = """
+ls "$folder/$1"
+"""
 READ = """
 for node; do
     [ -f "$folder/$node" ] || { echo "xenstore-read: couldn't read path $node" >&2; exit 1; }
@@ -27,7 +30,7 @@ class FakeXenstore:
         self.programs = folder / "bin"
         self._nodes = folder / "nodes"
         self.programs.mkdir(parents=True)
-        for name, body in (("xenstore-read", READ), ("xenstore-write", WRITE)):
+        for name, body in (("xenstore-list", LIST), ("xenstore-read", READ), ("xenstore-write", WRITE)):
             script(self.programs / name, f"folder='{self._nodes}'{body}")
 
     def put(self, **nodes: str) -> None:

@@ -64,23 +64,6 @@ def test_admit_devices_of_one_domain_share_a_generation(host: OwnedHost, peer: M
     assert (host.record.generations[:-1], host.record.replicated, peer.call_count) == (before, False, 1)
 
 
-def test_admit_refuses_a_domain_if_another_has_started_during_its_query(host: OwnedHost, peer: Mock) -> None:
-    host.protect()
-
-    def start_first(*_: object) -> None:
-        peer.side_effect = None
-        start_gate.admit(host.records, WEB, "web", "first", {})
-
-    def require_alone(record: Ownership) -> None:
-        if record.domain == "first":
-            raise start_gate.second_domain(WEB, 4)
-
-    peer.side_effect = start_first
-    with pytest.raises(OwnershipError, match="still has domain"):
-        start_gate.admit(host.records, WEB, "web", "second", {}, require_alone=require_alone)
-    assert host.record.domain == "first"
-
-
 def test_admit_peer_objects_prepares_and_stores_nothing(host: OwnedHost, peer: Mock) -> None:
     host.protect()
     before, prepare, peer.return_value = host.record, Mock(), RUNNING
@@ -239,11 +222,17 @@ def hotplug(
     name: str = "web",
     program: str | None = None,
     vif_script: str = VIF_SCRIPT,
+    neighbour: str = SHOP,
 ) -> tuple[str, str]:
-    """Run the vif script, and return the status and the error that libxl reads. `program`: replaces checkpointd."""
+    """Run the vif script, and return the status and the error that libxl reads. `program`: replaces checkpointd.
+    `neighbour`: the UUID of another domain.
+    """
     store = FakeXenstore(host.state_dir / "xenstore")
     store.write("/local/domain/4/vm", f"/vm/{WEB}")
     store.write("/local/domain/4/name", name)
+    store.write("/local/domain/0/name", "Domain-0")
+    store.write("/local/domain/7/vm", f"/vm/{neighbour}")
+    store.write("/local/domain/7/name", "neighbour")
     store.write(f"{VIF}/hotplug-error", "")
     script(store.programs / "checkpointd", program or f'exec "{sys.executable}" -P -m checkpointd.cli.main "$@"')
     variables = {"XENBUS_PATH": VIF, "CHECKPOINTD_STATE_DIR": str(host.state_dir), "HOOK": str(HOOK)}
@@ -260,6 +249,11 @@ def test_hook_secondary_without_disks_fails_with_the_reason(host: OwnedHost) -> 
     status, error = hotplug(host)
     assert status == "error"
     assert "checkpointd failover web --force" in error
+
+
+def test_hook_second_domain_of_a_guest_without_a_record_is_refused(host: OwnedHost) -> None:
+    status, error = hotplug(host, neighbour=WEB)
+    assert (status, "still has domain 7" in error, host.records.records()) == ("error", True, [])
 
 
 def test_hook_owner_connects_and_begins_a_generation(host: OwnedHost) -> None:

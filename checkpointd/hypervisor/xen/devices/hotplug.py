@@ -26,7 +26,7 @@ from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore, has_primary
-from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM
+from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SECONDARY_VM, SHELLS
 from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
 from checkpointd.util.domain_info import HostIdentity, domain_identity
 from checkpointd.util.errors import HypervisorError, VolumeError
@@ -154,7 +154,9 @@ def admit_vif(backend: str, state_dir: Path, run_dir: Path | None = None) -> Non
     """
     domid = int(backend.split("/")[2])
     vm, name = _run("xenstore-read", f"/local/domain/{domid}/vm", f"/local/domain/{domid}/name")
-    _admit(OwnershipStore(state_dir), run_dir, domid, vm.removeprefix("/vm/"), name, {})
+    records, uuid = OwnershipStore(state_dir), vm.removeprefix("/vm/")
+    _require_alone(records.load(uuid), domid, name)
+    _admit(records, run_dir, domid, uuid, name, {})
 
 
 def _admit(
@@ -178,7 +180,6 @@ def _admit(
         run_dir=run_dir,
         # xl may recreate a rebooting guest before its primary has invalidated the old replica.
         patience=start_gate.REBOOT_TIMEOUT if has_primary(records.state_dir, uuid) else 0.0,
-        require_alone=lambda record: _require_alone(record, domid, name),
     )
 
 
@@ -187,19 +188,25 @@ def _identity(domid: int) -> str:
 
 
 def _require_alone(record: Ownership, domid: int, name: str) -> None:
-    """Raise OwnershipError if the record has another domain, which still exists. At a reboot, libxl first removes the
-    old domain's nodes, or gives it another UUID (`rename-restart`). Raises HypervisorError.
+    """Raise OwnershipError if another domain has the UUID of this new one. Raises HypervisorError.
+
+    libxl writes a domain's nodes before it runs any script. So this needs no lock: of two domains that start together,
+    at least one finds the other. At a reboot, libxl first removes the old domain's nodes, or gives it another UUID
+    (`rename-restart`).
     """
-    last = record.domain.rpartition(" ")[2]
-    is_local = last.isdecimal() and record.domain == _identity(int(last))  # not of another host or boot
-    if not is_local or int(last) == domid or name.endswith(INCOMING):
+    if record.domain == _identity(domid) or name.endswith(INCOMING):
         return
-    try:
-        if _run("xenstore-read", f"/local/domain/{last}/vm") == [f"/vm/{record.uuid}"]:
-            raise start_gate.second_domain(record.uuid, int(last))
-    except HypervisorError as error:
-        if "couldn't read path" not in str(error):
-            raise
+    # A replica is no guest before its promotion. A promoted guest can keep the suffix INCOMING.
+    replicas = (*SHELLS, INCOMING) if record.term and not record.promoted else SHELLS
+    for other in sorted(set(map(int, _run("xenstore-list", "/local/domain"))) - {0, domid}):
+        try:
+            vm, other_name, *_ = _run("xenstore-read", f"/local/domain/{other}/vm", f"/local/domain/{other}/name")
+        except HypervisorError as error:
+            if "couldn't read path" not in str(error):  # otherwise that domain has ended
+                raise
+        else:
+            if vm == f"/vm/{record.uuid}" and not other_name.endswith(replicas):
+                raise start_gate.second_domain(record.uuid, other)
 
 
 def remove(backend: str, state_dir: Path, run_dir: Path) -> None:

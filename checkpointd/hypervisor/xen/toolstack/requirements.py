@@ -52,7 +52,7 @@ _PROGRAMS: Final = {
     "xen-network-common.sh": ("ip",),
     "locking.sh": ("flock",),
     "vif-openvswitch": ("ovs-vsctl",),
-    "block-checkpointd": ("checkpointd",),
+    "block-checkpointd": ("checkpointd", "xenstore-list"),
     "block-iscsi": ("iscsiadm",),
     "block-drbd": ("drbdadm",),
 }

@@ -255,10 +255,8 @@ def test_add_replaces_device_of_earlier_domain(dom0: Dom0) -> None:
 
 
 @pytest.mark.parametrize("device", ["disk", "vif"])
-@pytest.mark.parametrize("end", ["destroy", "rename-restart", "reboot of the host"])
-def test_second_domain_is_refused_until_the_first_has_ended(
-    dom0: Dom0, monkeypatch: pytest.MonkeyPatch, device: str, end: str
-) -> None:
+@pytest.mark.parametrize("end", ["destroy", "rename-restart"])
+def test_second_domain_is_refused_until_the_first_has_ended(dom0: Dom0, device: str, end: str) -> None:
     def start_second() -> None:
         if device == "disk":
             hotplug.attach(5, (f"/vm/{WEB}", "copy"), "xvda", str(dom0.image), dom0.state_dir, dom0.run_dir, dom0.root)
@@ -275,12 +273,47 @@ def test_second_domain_is_refused_until_the_first_has_ended(
 
     if end == "destroy":
         dom0.store.remove("/local/domain/4/vm")
-    elif end == "rename-restart":
-        dom0.store.write("/local/domain/4/vm", "/vm/another")
     else:
-        monkeypatch.setattr(hotplug, "machine_boot", lambda: "another")
+        dom0.store.write("/local/domain/4/vm", "/vm/another")
     start_second()
     assert dom0.records.load(WEB).domain != before.domain
+
+
+RECORDS = {"none": Ownership(WEB), "without a domain": Ownership(WEB, 1), "promoted": Ownership(WEB, 2, promoted=True)}
+
+
+@pytest.mark.parametrize(
+    ("record", "first", "refused"),
+    [
+        *((record, name, True) for record in RECORDS for name in ("web", "web--migratedaway")),
+        ("none", "web--incoming", True),
+        ("promoted", "web--incoming", True),
+        *(("without a domain", f"web--{suffix}", False) for suffix in ("incoming", "replica-shell", "secondary-vm")),
+    ],
+)
+@pytest.mark.parametrize("second", [3, 5])
+def test_second_domain_is_refused_although_the_record_does_not_name_the_first(
+    dom0: Dom0, record: str, first: str, second: int, *, refused: bool
+) -> None:
+    dom0.guest(first)
+    dom0.records.update(WEB, lambda _: RECORDS[record])
+    dom0.store.write(f"/local/domain/{second}/vm", f"/vm/{WEB}")
+    dom0.store.write(f"/local/domain/{second}/name", "copy")
+    with pytest.raises(OwnershipError, match="still has domain 4") if refused else nullcontext():
+        hotplug.admit_vif(f"backend/vif/{second}/0", dom0.state_dir)
+
+
+def test_admitted_domain_gets_further_devices_beside_a_refused_one(dom0: Dom0) -> None:
+    dom0.add()
+    dom0.store.write("/local/domain/5/vm", f"/vm/{WEB}")
+    dom0.store.write("/local/domain/5/name", "copy")
+    hotplug.admit_vif("backend/vif/4/0", dom0.state_dir)
+
+
+def test_domain_is_refused_if_xenstore_cannot_be_listed(dom0: Dom0) -> None:
+    program(dom0.store.programs / "xenstore-list", "exit 1")
+    with pytest.raises(HypervisorError, match="xenstore-list"):
+        dom0.add()
 
 
 def test_second_domain_keeps_the_nbd_server_of_the_first(dom0: Dom0, monkeypatch: pytest.MonkeyPatch) -> None:

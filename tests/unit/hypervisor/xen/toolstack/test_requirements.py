@@ -28,6 +28,7 @@ PROGRAMS = {
     "etc/xen/scripts/xen-hotplug-common.sh": "",
     "usr/libexec/xen-qemu-system-i386": "",
     "bin/checkpointd": "",
+    "bin/xenstore-list": "",
     "bin/xenstore-read": "",
     "bin/xenstore-write": "",
     "bin/ovs-vsctl": '[ "$2 $3" = "br-exists ovs0" ]',
