@@ -433,8 +433,8 @@ class SecondaryOptions(CommonOptions):
     receive_buffer: int | None = setting(
         size("4MiB", "1TiB"),
         "",
-        "memory for the arriving parts of large epochs, shared by all guests; as much again holds data until its "
-        "commit; by default an eighth of the host's memory, from 256MiB to 2GiB",
+        "memory for the arriving parts of large epochs; several guests share this and up to 256MiB more; as much "
+        "again holds data until its commit; by default an eighth of the host's memory, from 256MiB to 2GiB",
         advanced=True,
     )
     sync_rate: int | None = setting(

@@ -33,11 +33,14 @@ class ReceiveBuffer(NamedTuple):
         """`memory_total`: in bytes; on Xen, that of dom0. Allocates nothing."""
         size = options.receive_buffer or min(max(memory_total // HOST_SHARE, DEFAULT_MIN), DEFAULT_MAX)
         allowance = min(size // ALLOWANCE_SHARE, ALLOWANCE_MAX)
-        return cls(Budget(size, allowance), Budget(size // 2), Budget(size // 2, allowance // 2))
+        # A part keeps its memory while its guest's storage hangs. The spare memory holds a part of another guest.
+        parts = Budget(size, allowance, spare=min(size, DEFAULT_MIN))
+        return cls(parts, Budget(size // 2), Budget(size // 2, allowance // 2))
 
     def maximum(self, guests: int) -> int:
         """Return the most bytes that so many guests can reserve. One that fills a limit has no allowance beside it."""
-        return sum(each.limit + max(0, guests - 1) * each.allowance for each in self)
+        others = max(0, guests - 1)
+        return sum(each.limit + (each.spare if others else 0) + others * each.allowance for each in self)
 
     @property
     def used(self) -> int:
@@ -69,16 +72,18 @@ class Budget:
     """One guest's account of a shared limit. Thread-safe.
 
     An account that stays within its allowance is never refused, and is not charged to the limit. So a quiet guest is
-    independent of busy ones. The others are charged in full.
+    independent of busy ones. The others are charged in full. No account can take the spare memory in addition to the
+    entire limit, so one that never releases its memory leaves that much to the others.
 
     A part without memory joins a queue, and releases what it is charged for, so that two parts cannot deadlock. At the
     head of the queue it is reserved in full, so that it is retransmitted only once.
     """
 
-    def __init__(self, limit: int, allowance: int = 0) -> None:
-        """Both are in bytes: `limit` for all accounts together, and `allowance` for each."""
+    def __init__(self, limit: int, allowance: int = 0, *, spare: int = 0) -> None:
+        """All are in bytes: `limit` and `allowance` for each account, and `limit` plus `spare` for all together."""
         self.limit = limit
         self.allowance = allowance
+        self.spare = spare
         self.steps = 0  # calls of progressed()
         # Only for this module:
         self.pool = _Pool()
@@ -104,7 +109,7 @@ class Budget:
 
     def account(self) -> Budget:
         """Return the budget for another guest. It shares the limit and the queue."""
-        account = Budget(self.limit, self.allowance)
+        account = Budget(self.limit, self.allowance, spare=self.spare)
         account.pool = self.pool
         return account
 
@@ -196,7 +201,7 @@ class Reservation:
         budget, pool, charge = self._budget, self._pool, self._charge(size)
         if size <= self.size:
             charge = min(charge, budget.charged)  # the account's other reservations may have another allowance
-        if pool.charged + charge - budget.charged > budget.limit:
+        if charge > budget.limit or pool.charged + charge - budget.charged > budget.limit + budget.spare:
             return False
         pool.used += size - self.size
         budget.reserved += size - self.size

@@ -317,12 +317,14 @@ def test_part_without_memory_from_dead_engine_keeps_replica(lab: SecondaryLab, m
 def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> None:
     lab.restart_secondary(receive_buffer=1 << 20)
     first, second = lab.engine(), lab.engine(session=17, info=OTHER)
-    pages = dict.fromkeys(range(200), 5)  # of the 256 that fit
+    third = lab.engine(session=27, info=replace(OTHER, uuid="3" + OTHER.uuid[1:], domid=6))
+    pages = dict.fromkeys(range(200), 5)  # 256 fit for one guest, and 512 for all
     frames = first.frames(1, pages, final=False)
-    first.wait(m.HelloAck)
-    second.wait(m.HelloAck)
+    for engine in (first, second, third):
+        engine.wait(m.HelloAck)
     first.send(frames[:1])
-    until(lambda: lab.secondary.service.status().receive_buffer_used, "its pages")
+    third.send(third.frames(1, pages, final=False)[:1])
+    until(lambda: lab.secondary.service.status().receive_buffer_used > 1 << 20, "their pages")
     second.send(second.frames(1, pages, final=False))
     assert second.wait(m.Missing).ranges == (), "not now"
     first.send(frames[1:])
@@ -330,6 +332,37 @@ def test_concurrent_syncs_share_receive_buffer_in_order(lab: SecondaryLab) -> No
     assert second.wait(m.Missing, 2).ranges, "requested without a QUERY"
     second.send(second.frames(1, pages, final=False))
     second.wait(m.Ack)
+
+
+@pytest.mark.parametrize("job", ["admit", "commit"])
+def test_hung_job_delays_no_large_part_of_another_guest(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, job: str
+) -> None:
+    lab.restart_secondary(receive_buffer=1 << 20)
+    hung, other = lab.engine().protect(), lab.engine(session=17, info=OTHER).protect()
+    entered, proceed, original = threading.Event(), threading.Event(), getattr(ReplicaWorker, job)
+
+    def hang(worker: ReplicaWorker, part: Part) -> object:
+        if worker._uuid == INFO.uuid:
+            entered.set()
+            assert proceed.wait(LIMIT_S)
+        return original(worker, part)
+
+    monkeypatch.setattr(ReplicaWorker, "may_run_inline", lambda *_: False)
+    monkeypatch.setattr(ReplicaWorker, job, hang)
+    pages = dict.fromkeys(range(250), 5)  # of the 256 that fit
+    try:
+        hung.send(hung.frames(2, pages))
+        assert entered.wait(LIMIT_S)
+        other.send(other.frames(2, pages))
+        until(
+            lambda: any(isinstance(each, m.Missing) for each in other.got) or m.Ack(2, 0, final=True) in other.got,
+            "a reply",
+        )
+        assert m.Ack(2, 0, final=True) in other.got
+    finally:
+        proceed.set()
+    hung.wait_committed(2)
 
 
 def test_replicas_exceeding_memory_are_refused_but_old_guest_by_term(lab: SecondaryLab) -> None:

@@ -282,3 +282,26 @@ def test_default_buffer_holds_largest_default_part_beside_all_retained_data(memo
         assert Reservation(quiet.writes).resize(16 << 20)
     assert Reservation(busy.parts).claim(part_bytes((128 << 20) // 4096, RING_BYTES), urgent=True)
     assert host.used <= host.maximum(10)
+
+
+@pytest.mark.parametrize("memory_total", [512 << 20, 3 << 30, 1 << 40])
+@pytest.mark.parametrize("held", [33 << 20, 100 << 20, 200 << 20, 256 << 20])
+def test_guest_that_never_releases_its_parts_blocks_no_neighbour(memory_total: int, held: int) -> None:
+    host = ReceiveBuffer.of_host(SecondaryOptions(), memory_total)
+    hung, largest = host.account(), part_bytes((128 << 20) // 4096, RING_BYTES)
+    while Reservation(hung.parts).claim(held, urgent=True):  # the last one keeps waiting
+        pass
+    assert hung.parts.used <= hung.parts.limit
+    for urgent in 5 * [True, False]:
+        part = Reservation(host.account().parts)
+        assert part.claim(largest, urgent=urgent)
+        part.release()
+
+
+@pytest.mark.parametrize("guests", [1, 2, 10])
+def test_guests_reserve_at_most_the_maximum(guests: int) -> None:
+    host = ReceiveBuffer.of_host(SecondaryOptions(), 1 << 30)
+    for budget in (budget for _ in range(guests) for budget in host.account()):
+        while Reservation(budget).resize(1 << 20):
+            pass
+    assert host.used <= host.maximum(guests) <= host.used + (32 << 20)
