@@ -58,9 +58,19 @@ class SecondaryPeer:
     """The primary's view of its secondary. Epoch loop thread only, except receive()."""
 
     def __init__(
-        self, domain: Domain, record: Ownership, links: SecondaryLinks, part_bytes: int, settings: messages.Settings
+        self,
+        domain: Domain,
+        record: Ownership,
+        links: SecondaryLinks,
+        part_bytes: int,
+        settings: messages.Settings,
+        *,
+        lossless: bool,
     ) -> None:
-        """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary."""
+        """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary.
+        `lossless`: as in Hello.
+        """
+        self._lossless = lossless
         self._domain = domain
         self._record = record
         self._links = links
@@ -109,6 +119,7 @@ class SecondaryPeer:
             arbiter=self._record.arbiter,
             colo=self.settings.colo,
             network=self.settings.network,
+            lossless=self._lossless,
         )
 
     def receive(self, session: int, message: messages.Message, *, expects_replica: bool) -> SessionMessage | None:

@@ -167,6 +167,7 @@ class PrimaryService:
             on_rtt=metrics.heartbeat_rtt,
             probe_s=_probe_seconds(options),
             fitness=self._fitness.read,
+            storage_responds=self._storage.responds if self._storage else lambda: True,
             clock=clock,
         )
         self._comparer: RegionComparer | None = None
@@ -209,7 +210,8 @@ class PrimaryService:
         largest_part = part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0)
         network = messages.ClientNetwork(None, uplinked_bridges(attachments), options.secondary.addresses)
         settings = _settings(options, self._machine.policy, network)
-        self._peer = SecondaryPeer(domain, stored, links, largest_part, settings)
+        lossless = self._machine.policy.lossless_failover
+        self._peer = SecondaryPeer(domain, stored, links, largest_part, settings, lossless=lossless)
         self._memory = MemoryCapture(
             domain.table,
             info.nr_pfns,
@@ -447,7 +449,17 @@ class PrimaryService:
             self._fencer.check_if_due(self._ticked_ns)
             waiting_ns, lost_ns = self._stats.output_waiting(), self._control.lost_ns
             storage_waiting = self._storage is not None and self._storage.is_waiting
-            event = e.Tick(last_contact_ns, sent, waiting_ns, lost_ns, self._control.round_trip_ns, storage_waiting)
+            ack = self._peer.heartbeat_ack
+            event = e.Tick(
+                last_contact_ns,
+                sent,
+                waiting_ns,
+                lost_ns,
+                self._control.round_trip_ns,
+                storage_waiting,
+                peer_storage_responds=ack is not None and ack.storage_responds,
+                write_window=ack.write_window if ack else None,
+            )
             self._has_changed |= storage_waiting  # the agent acts on `awaits_storage`
         if isinstance(event, BaseException):
             raise event

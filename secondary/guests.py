@@ -22,7 +22,9 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.standby.factory import arbiter_of
 from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
+from checkpointd.secondary.disk.backlog import Backlog
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.drill.results import DrillResults
 from checkpointd.secondary.guest.driver import EVENTS_LOGGED, GuestDriver
@@ -74,6 +76,7 @@ class GuestTable:
         self._snapshots: dict[str, StatusSnapshot[ReplicaStatus]] = {}  # by UUID, of the guests in those two
         self._backoffs: defaultdict[str, Backoff] = defaultdict(Backoff)  # by UUID
         self._internal_errors: dict[str, Problem] = {}  # the last one, by UUID
+        self._backlogs: list[Backlog] = []  # of all guests' disks
 
     # ------------------------------------------------------------ drivers
 
@@ -86,7 +89,7 @@ class GuestTable:
             with self.isolating(uuid):
                 record = self._records.load(uuid)
                 OverwriteCheck(self._records, self._hypervisor, uuid).end()  # memory replicas die with the process
-                if record.promoted or record.failover or record.replicas or record.conflict:
+                if record.promoted or record.failover or record.replicas or record.conflict or _may_boot(record):
                     shown.append(record)
                 else:
                     self._records.end_thread(uuid)
@@ -137,7 +140,7 @@ class GuestTable:
     def _recover_driver(
         self, record: Ownership, name: str, last: StateChange | None = None, worker: ReplicaWorker | None = None
     ) -> GuestDriver:
-        if record.failover:  # the last driver may have ended before its claim was synced
+        if record.failover or _may_boot(record):  # the last driver may have ended before it had synced a write
             self._records.sync()
         name = name or record.name or (record.failover.name if record.failover else "")
         return self._new_driver(record, name, last, worker)
@@ -172,6 +175,7 @@ class GuestTable:
             self._hypervisor.volumes,
             undo_limit=self._options.disk_undo_log,
             progressed=buffer.parts.progressed,
+            backlog=Backlog(self._backlogs),
         )
 
     def tick(self) -> None:
@@ -380,3 +384,8 @@ class GuestTable:
         self.drivers[uuid] = driver
         del self.quarantined[uuid]
         driver.report_restart(quarantine.cause)
+
+
+def _may_boot(record: Ownership) -> bool:
+    """Return whether the record on stable storage may be up to date, whatever has been read."""
+    return record.is_standby and arbiter_of(record).boots_from_disks

@@ -23,7 +23,7 @@ from checkpointd.daemon.sync_queue import SyncQueue
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.containment import VolumeProbe
 from checkpointd.ha.fencing.base import Fence
-from checkpointd.ha.ownership import Lineage
+from checkpointd.ha.ownership import Lineage, Ownership
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
 from checkpointd.ha.standby.factory import arbiter_of
@@ -384,6 +384,8 @@ class SecondaryService:
         )
         if driver and refusal is None:
             driver.handle(ev.BootPermitted(Sender(request.arbiter, peer.key.decode(), request.adopted_term)))
+        if refusal is None and (driver.machine.up_to_date.may_be_set if driver else self._may_be_up_to_date(record)):
+            refusal = start_rules.UP_TO_DATE
         extents = containment.extents_of(volumes) if refusal and refusal.code == RefusalCode.NOT_COMPARED else {}
         reply = messages.StartReply(refusal, extents)
         if request.discarded and record.conflict:
@@ -391,6 +393,11 @@ class SecondaryService:
             jobs.submit(self._clear_conflict, RequestDone(request.uuid, peer, header, reply))
         else:
             respond(reply)
+
+    def _may_be_up_to_date(self, record: Ownership) -> bool:
+        """For a guest without a driver. A quarantined one may be in the middle of storing the flag."""
+        is_quarantined = record.uuid in self._guests.quarantined
+        return record.up_to_date or (is_quarantined and record.is_standby and arbiter_of(record).boots_from_disks)
 
     def _on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> None:
         """Without a reply, the primary keeps its guest paused and repeats the message."""

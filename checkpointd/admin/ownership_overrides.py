@@ -188,7 +188,7 @@ def promote_disks(guest: StoredGuest, run_dir: Path) -> OverrideReport:
             elif final:
                 report.data += "They have every write up to that shutdown of the guest, and none of a later run"
             else:
-                report.data += "Writes after that time are missing, also acknowledged ones"
+                report.data += "If the guest ran unprotected after that time, those writes are missing, also confirmed"
             if found.consistent:
                 report.verified.append("the volumes here are one consistent epoch")
             else:

@@ -169,6 +169,7 @@ class GuestReport:
     permitted: bool = False  # the start gate has a permit, which is lost when the host reboots
     never_ran: bool = False  # the guest has not run here since a failover or switchover made this host the owner
     by_yield: bool = False  # this host's last claim followed the yield of an unfit owner
+    up_to_date: bool = False  # as in Ownership
     has_volumes: bool = False  # volumes here hold a copy of its disks, so a resync would be incremental
     volumes: Mapping[str, VolumeReport] = field(default_factory=dict)  # by disk
     domain: DomainState = DomainState.ABSENT
@@ -195,6 +196,11 @@ class GuestReport:
         is_unreadable = self.restored and self.stored is None
         is_stale = self.problem is not None and self.problem.code == "stale-state"
         return self.overdue or (self.problem if is_unreadable or is_stale else None)
+
+    @property
+    def has_lost_guest(self) -> bool:
+        """Whether the guest of this owner has ended with its host, so that its volumes are in doubt."""
+        return self.domain is DomainState.ABSENT and (not self.permitted or self.end is EndReason.HOST_LOST)
 
     def copy_in(self, record: TermRecord) -> CopyReport | None:
         """Return `copy` if it was verified in the term of `record`."""

@@ -205,6 +205,9 @@ class Ownership:
     # What only this host can determine.
     copy: Copy = Copy.CURRENT
     has_replica: bool = False  # this host may have a replica of the guest's memory
+    # On the standby of a cluster: the disks here have every confirmed write, and the owner confirms no other in this
+    # term. So the guest may boot from them (secondary/machine/up_to_date.py).
+    up_to_date: bool = False
     replicated: bool = False  # the peer may have such a replica, or have started the guest from it
     next_epoch: int = 1  # the first epoch number that is not reserved
     promoted: bool = False  # this host became the owner in this term, by a failover
@@ -509,6 +512,16 @@ class Ownership:
         )
         return replace(self.outdated().in_term(term), standby=self.host, failover=failover, intent=term + 1)
 
+    def claimed_without_memory(self, term: int, boot_id: str = "") -> Ownership:
+        """Like claimed(), for a standby that has only the guest's disks. Raises OwnershipError unless they are
+        up to date, and no session uses them.
+        """
+        if not self.up_to_date or self.has_replica:
+            raise self._not_in_role("up-to-date standby", term)
+        record = self.claimed(term, 0, boot_id)
+        assert record.failover is not None, "a claim has one"
+        return replace(record, failover=replace(record.failover, phase=FailoverPhase.CANCELLED), last_yield=None)
+
     def promotion_cancelled(self) -> Ownership:
         """Return the record of a failover whose guest is never to start from the replica. Raises OwnershipError if the
         guest may have run here.
@@ -573,7 +586,7 @@ class Ownership:
                 "`checkpointd status` shows its result."
             )
         record = replace(self, arbiter=ArbiterKind.PAIR, cluster_uuid="", host=THIS_HOST, previous=None, generation="")
-        return record._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
+        return replace(record, up_to_date=False)._with_roles(THIS_HOST if self.is_owner else self._peer_address, None)
 
     def orphaned(self) -> Ownership:
         """Return the record after leaving a cluster that may have given the guest to another host. The copy boots only
@@ -589,7 +602,8 @@ class Ownership:
         """
         if term <= self.term:
             return self
-        return replace(self, term=term, cause=Cause.STANDBY, previous=None, promoted=False, failover=None)
+        record = replace(self, term=term, cause=Cause.STANDBY, previous=None)
+        return replace(record, promoted=False, failover=None, up_to_date=False)
 
     def _require_later(self, record: TermRecord) -> None:
         if record.term <= self.term:
@@ -613,7 +627,7 @@ class Ownership:
         failover = replace(
             claim,
             term=record.term,
-            phase=FailoverPhase.RESTORING,
+            phase=claim.phase if self.is_promotion_cancelled else FailoverPhase.RESTORING,
             proof=claim.proof or "its claim has won",
             generations=self.generations,
         )
@@ -653,7 +667,7 @@ class Ownership:
 
     def _with_term_record(self, new: TermRecord) -> Ownership:
         record = replace(self, term=new.term, owner=new.owner, standby=new.standby, cause=new.cause, intent=0)
-        return replace(record, previous=new.previous, generation=new.generation)
+        return replace(record, previous=new.previous, generation=new.generation, up_to_date=False)
 
     def _with_roles(self, owner: HostId, standby: HostId | None) -> Ownership:
         """The roles in a pair follow from the sessions and boots on this host. In a cluster, only etcd assigns them."""
@@ -713,7 +727,7 @@ class Ownership:
             if each.identity == identity and each.disk and (each.content in TRACKED or each.disk not in removed):
                 removed[each.disk] = _NO_GENERATION
         rest = tuple(each for each in self.volumes if each.identity != identity)
-        return replace(self, volumes=rest, removed_disks=removed)
+        return replace(self, volumes=rest, removed_disks=removed, up_to_date=self.up_to_date and rest == self.volumes)
 
     def unassigned(self, volume: VolumeRecord) -> Ownership:
         """Like without_volume(), for a volume that keeps its data. A current copy continues with its other disks. Any
@@ -734,6 +748,7 @@ class Ownership:
         return replace(
             self,
             copy=Copy.UNKNOWN,
+            up_to_date=False,
             promoted=False,
             failover=None,
             generations=(),

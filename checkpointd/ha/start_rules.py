@@ -237,6 +237,10 @@ def must_query_peer(record: Ownership, start: StartAttempt) -> bool:
     return record.peer is not None and record.peer.port != 0 and not running and not start.incoming
 
 
+# In place of no objection, until the standby has stored that its disks are outdated.
+UP_TO_DATE: Final = Problem(RefusalCode.REPLICA, "The standby may boot the guest.", "Check `checkpointd status`.")
+
+
 def objection(
     record: Ownership,
     disks: Comparison,

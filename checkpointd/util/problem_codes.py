@@ -154,6 +154,7 @@ ProblemCode: TypeAlias = (
         "storage-stalled", "peer-storage-stalled", "peer-storage-unusable", "volume-check-timeout", "quiesce-timeout",
         "storage", "storage-slow",
     ], "Storage has stalled"]
+    | Annotated[Literal["standby-behind"], "Standby's volumes are behind"]
     | Annotated[Literal["volume-io-error", "volume-full", "volume-read-only"], "Storage returns errors"]
     | Annotated[Literal["state-directory-full", "state-directory-failed"], "State directory has failed"]
     | Annotated[Literal[

@@ -40,7 +40,7 @@ class ControlLink:
 
     If the secondary has several addresses, the thread also probes both ports on each, every `probe_s`. The session uses
     one connection at a time, and a change of the link is a reconnect to it.
-    `fitness` is called for each heartbeat, so that its value is current even while the epoch loop is blocked.
+    `fitness` and `storage_responds` are called for each heartbeat, because the epoch loop may be blocked.
     """
 
     def __init__(
@@ -55,6 +55,7 @@ class ControlLink:
         on_fatal: Callable[[BaseException], None],
         on_rtt: Callable[[int], None] | None = None,
         fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE,
+        storage_responds: Callable[[], bool] = lambda: False,
         probe_s: float = 0.1,
         clock: Callable[[], int] = MONOTONIC,
     ) -> None:
@@ -76,7 +77,7 @@ class ControlLink:
         self._on_rtt = on_rtt
         self._clock = clock
         self._heartbeat_ns = round(heartbeat_s * 1e9)
-        self._session = ControlSession(self._heartbeat_ns, fitness)
+        self._session = ControlSession(self._heartbeat_ns, fitness, storage_responds)
         self._progress = LoopProgress()
         self._queue: deque[tuple[FromPrimary, Hello]] = deque()  # for the thread to send, each with its session
         self._hello: Hello | None = None  # the last one passed to hello(); the thread may not have sent it yet

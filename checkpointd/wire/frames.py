@@ -214,7 +214,7 @@ _SHAPES: Final = {
     Kind.SYNC_POINT: _shape("epoch"),
     Kind.HELLO_ACK: _json(),
     Kind.REFUSED: _json(),
-    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=48, high=CONTROL_PAYLOAD_MAX),
+    Kind.HEARTBEAT_ACK: _shape("epoch flags", low=56, high=CONTROL_PAYLOAD_MAX),
     Kind.ACK: _shape("epoch part flags"),
     Kind.MISSING: _json("epoch part"),
     Kind.RESYNC_REQUEST: _json(),

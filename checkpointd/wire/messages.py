@@ -205,6 +205,7 @@ class Hello:
     colo: bool = False  # the primary has --mode colo
     network: ClientNetwork = ClientNetwork()
     disks: DiskLineage = field(default_factory=DiskLineage)
+    lossless: bool = False  # no --unsafe option lets output or disk writes bypass replication
 
     def __repr__(self) -> str:  # omits the seed, which is secret, and the records, which are long
         return f"Hello({self.info.uuid}, session={self.session:#x}, term={self.term})"
@@ -224,6 +225,7 @@ class Heartbeat:
     _: KW_ONLY
     link_down: bool = False  # one of several links to the secondary has failed
     ready: bool = False  # checkpoints complete and output is released; only for the secondary's status
+    storage_responds: bool = False  # the guest's volumes have just completed a probe, and no request is waiting
 
 
 @dataclass(frozen=True, slots=True)
@@ -480,7 +482,7 @@ class HeartbeatAck:
     count: int  # as in the heartbeat
     sent_ns: int  # as in the heartbeat
     committed_epoch: int | None  # the replica's epoch; None: there is no replica
-    synced_epoch: int = 0  # the last epoch of this session that has changed a disk and is on stable storage; 0: none
+    synced_epoch: int = 0  # the last epoch of this session that has changed a disk and is on the volumes; 0: none
     stalled: bool = False  # I/O to the secondary's volumes or journal hangs
     capacities: tuple[int, ...] = ()  # bytes of each volume, in the order of DomainInfo.disks; empty: they are closed
     ready: bool = False  # the secondary could fail over now; only for the primary's status
@@ -489,6 +491,9 @@ class HeartbeatAck:
     # While there is no replica: the session's last acknowledged epoch, or 0. An Ack of a later epoch is newer than this
     # message, and may have overtaken it. None: there is a replica, or an acknowledged epoch awaits its commit.
     dropped_epoch: int | None = None
+    _: KW_ONLY
+    storage_responds: bool = False  # as in Heartbeat, and including the journal
+    write_window: int | None = None  # the bytes of disk writes per epoch that the volumes keep up with; None: any
 
 
 @dataclass(frozen=True, slots=True)
@@ -780,8 +785,8 @@ _HEADER_FIELDS: Final = {
 }
 _FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
 
-_HEARTBEAT: Final = struct.Struct("<QQQHHI")
-_HEARTBEAT_ACK: Final = struct.Struct("<QQQQqHHI")
+_HEARTBEAT: Final = struct.Struct("<QQQHBBI")
+_HEARTBEAT_ACK: Final = struct.Struct("<QQQQqQBBHI")
 _REGIONS_REQUEST: Final = struct.Struct("<QIIQ")
 _NUMBER: Final = struct.Struct("<Q")
 
@@ -811,12 +816,15 @@ def encode(message: Message, *, session: int, term: int, version: int | None = N
 def _encode_payload(kind: Kind, message: Message, version: int) -> bytes:
     match message:
         case Heartbeat(count, sent_ns, _, progress, phase, round_trip_us):
-            fixed = _HEARTBEAT.pack(count, sent_ns, progress, phase, message.ready, round_trip_us)
+            fixed = _HEARTBEAT.pack(
+                count, sent_ns, progress, phase, message.ready, message.storage_responds, round_trip_us
+            )
             return fixed + _encode_fitness(message.fitness)
         case HeartbeatAck(count, sent_ns, _, synced_epoch, stalled, capacities, ready, _, commit_ns, dropped):
             dropped = -1 if dropped is None else dropped
+            storage = message.write_window or 0, stalled, message.storage_responds
             fixed = _HEARTBEAT_ACK.pack(
-                count, sent_ns, synced_epoch, commit_ns, dropped, stalled, ready, len(capacities)
+                count, sent_ns, synced_epoch, commit_ns, dropped, *storage, ready, len(capacities)
             )
             return fixed + b"".join(map(_NUMBER.pack, capacities)) + _encode_fitness(message.fitness)
         case Ack():
@@ -842,9 +850,9 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
     kind = header.kind
     match kind:
         case Kind.HEARTBEAT:
-            count, sent_ns, progress, phase, ready, round_trip_us = _HEARTBEAT.unpack_from(payload)
-            if ready > 1:
-                raise FrameError("ready", f"is {ready}, not 0 or 1")
+            count, sent_ns, progress, phase, ready, responds, round_trip_us = _HEARTBEAT.unpack_from(payload)
+            if max(ready, responds) > 1:
+                raise FrameError("ready" if ready > 1 else "storage_responds", f"is {max(ready, responds)}, not 0 or 1")
             fitness = _decode_fitness(bytes(payload[_HEARTBEAT.size :]))
             return Heartbeat(
                 count,
@@ -856,13 +864,13 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
                 fitness=fitness,
                 link_down=bool(header.flags),
                 ready=bool(ready),
+                storage_responds=bool(responds),
             )
         case Kind.HEARTBEAT_ACK:
-            count, sent_ns, synced_epoch, commit_ns, dropped, stalled, ready, disks = _HEARTBEAT_ACK.unpack_from(
-                payload
-            )
+            fixed = _HEARTBEAT_ACK.unpack_from(payload)
+            count, sent_ns, synced_epoch, commit_ns, dropped, window, stalled, responds, ready, disks = fixed
             end = _HEARTBEAT_ACK.size + disks * _NUMBER.size
-            if disks > DISKS_MAX or end > len(payload) or stalled > 1 or ready > 1:
+            if disks > DISKS_MAX or end > len(payload) or max(stalled, responds, ready) > 1:
                 raise FrameError("payload", "has a wrong number of disks, or an unknown storage state or readiness")
             if header.epoch and not header.flags:
                 raise FrameError("epoch", "is not 0, but the flag is clear")
@@ -883,6 +891,8 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
                 fitness=fitness,
                 commit_ns=commit_ns,
                 dropped_epoch=dropped,
+                storage_responds=bool(responds),
+                write_window=window or None,
             )
         case Kind.ACK:  # not by the slower codec, because output waits for it
             return Ack(header.epoch, header.part, bool(header.flags))

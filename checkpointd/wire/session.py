@@ -45,9 +45,14 @@ class ControlSession:
     Times are in ns, all by the same monotonic clock.
     """
 
-    def __init__(self, heartbeat_ns: int, fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE) -> None:
-        """`fitness` returns what the next heartbeat reports."""
-        self._fitness = fitness
+    def __init__(
+        self,
+        heartbeat_ns: int,
+        fitness: Callable[[], Fitness] = lambda: NO_EVIDENCE,
+        storage_responds: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """`fitness` and `storage_responds` return what the next heartbeat reports."""
+        self._fitness, self._storage_responds = fitness, storage_responds
         self._heartbeat_ns = heartbeat_ns
         self._hello: Hello | None = None
         self._hello_at: int | None = None  # when HELLO is due; None: it is answered
@@ -142,6 +147,7 @@ class ControlSession:
                 fitness=self._fitness(),
                 link_down=self.link_down,
                 ready=now < progress.ready_until_ns,
+                storage_responds=self._storage_responds(),
             )
         return None
 

@@ -21,9 +21,6 @@ log = logging.getLogger(__name__)
 
 PROBE_INTERVAL: Final = 1.0  # s; each probe reads one block of each volume
 OBSERVE_INTERVAL_NS: Final = 250_000_000  # between two readings of the guest's own I/O
-# s without progress of the guest's I/O, after which the storage explains missing checkpoints: a Xen guest cannot
-# suspend meanwhile. This must be well below --max-output-delay, which would otherwise invalidate the replica.
-WAITING: Final = 1.0
 
 
 class StorageMonitor:
@@ -54,8 +51,12 @@ class StorageMonitor:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether the guest's requests to a volume make no progress."""
-        return self._guest_stall is not None and self._guest_stall.seconds >= WAITING
+        """Whether the guest's requests to a volume make no progress. A Xen guest cannot suspend meanwhile."""
+        return io_stall.is_waiting(self._guest_stall)
+
+    def responds(self) -> bool:
+        """See Heartbeat.storage_responds. Thread-safe."""
+        return self._guest_error is None and self._probe.evidence().ok and not io_stall.is_waiting(self._longest)
 
     @property
     def has_error(self) -> bool:

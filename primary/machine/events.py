@@ -33,6 +33,9 @@ class Tick:
     lost_ns: int | None = None  # when the connection of the last message ended; None: it is open
     round_trip_ns: int = 0  # of the control link
     storage_waiting: bool = False  # requests to a volume of this host make no progress, so the guest may not suspend
+    _: KW_ONLY
+    peer_storage_responds: bool = False  # as in the last HEARTBEAT_ACK
+    write_window: int | None = None  # the same
 
 
 @dataclass(frozen=True, slots=True)

@@ -199,6 +199,9 @@ class FlowControl:
         """Record the backlog: the dirty pages, and the bytes of disk writes. Hot pages do not count: they are dirty
         whether or not the guest has written to them again.
         """
+        self._count(pages, self.window.weighted(writes), now)
+
+    def _count(self, pages: int, writes: int, now: int) -> None:
         if pages != self._policy.nr_pfns or self._policy.checkpoint_bytes == math.inf:  # see _is_log_lost
             pages = max(pages - self.hot.pages, 0)
         if self._thawed is None:
@@ -258,7 +261,7 @@ class FlowControl:
     def overflowed(self, pages: int, now: int) -> None:
         """Record a checkpoint that has found too many pages, and has resumed the guest."""
         self.hot.reset()
-        self.counted(pages, self._writes, now)
+        self._count(pages, self._writes, now)
         if self.is_suspended:
             self.resumed(now)
         self._run_until = now

@@ -395,14 +395,14 @@ class PrimaryMachine:
         if self._yield.damage and not self.keeps_replica:
             self._abort(self._yield.damage)
             return
-        self._yield.storage_polled(waiting=event.storage_waiting)
+        self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
         if self.awaits_storage:
             self._delay_limit.postpone(self._now)
         if self.awaits_storage or self._yield.storage_failed:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
-        self.flow.window.round_trip_ns = event.round_trip_ns
+        self.flow.window.round_trip_ns, self.flow.window.disk_limit = event.round_trip_ns, event.write_window
         self._switchover.tick(self.policy.retry_interval_ns, self._now)
         if self.state is PrimaryState.CONNECTING:
             self._check_connecting(event.last_contact_ns)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from checkpointd.daemon.history import utc
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.daemon.units import format_duration
+from checkpointd.devices.block import io_stall
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine.states import INTERRUPTED
 from checkpointd.util.errors import BUG_HINT
@@ -319,6 +320,9 @@ def _unfit(fault: Fault | None) -> str:
 # ---------------------------------------------------------------- yield
 
 _MOVE_NOW = "To move it now, run `checkpointd switchover GUEST` on its host."
+STORAGE_STALLED = Problem(
+    "storage-stalled", "The guest's disk I/O makes no progress, while the standby's storage responds.", io_stall.HINT
+)
 YIELD_UNCONFIRMED = Problem("yield-delayed", "The guest moves to its standby if the fault persists.")
 YIELD_CANCELLED = Problem("yield-delayed", "The guest stays on this host for now, because the evidence has changed.")
 YIELD_UNSAFE = Problem(

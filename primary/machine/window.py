@@ -39,6 +39,7 @@ class Window:
     def __init__(self, policy: PrimaryPolicy) -> None:
         self.ns_per_byte = INITIAL_NS_PER_BYTE
         self.round_trip_ns = 0  # every part waits for one, whatever its size
+        self.disk_limit: int | None = None  # see HeartbeatAck.write_window
         self.bottleneck = Bottleneck.LINK
         self.parts: deque[int] = deque()  # the size of each part in flight
         self._is_measured = False
@@ -76,6 +77,12 @@ class Window:
                 else Bottleneck.LINK
             )
             self.reconfigure(self._policy)
+
+    def weighted(self, writes: int) -> int:
+        """Return how much of the window these bytes of disk writes fill. An ack waits only for the secondary's journal,
+        so its time does not show how slow the volumes are.
+        """
+        return writes * self.nbytes // min(self.disk_limit or self.nbytes, self.nbytes)
 
     def transfer_ns(self, nbytes: int) -> int:
         """Return the expected time from sending a part of this size until its ack."""

@@ -15,7 +15,8 @@ from checkpointd.util.problem import Problem
 if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
-# A fault must last for this long. By then a standby with the same fault has probed and reported it.
+# A fault must last for this long. By then a standby with the same fault has probed and reported it. For a stall, this
+# follows io_stall.WAITING, so the guest moves after io_stall.CLIENT_WAIT.
 CONFIRMATION_NS: Final = 2_000_000_000
 # After a fault of both hosts, this one gets this long to recover too. The ports of a switch return one by one.
 SHARED_RECOVERY_NS: Final = 30_000_000_000
@@ -31,6 +32,7 @@ class YieldPolicy:
         """`last`: the yield that has brought the guest here since this host's boot."""
         self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
+        self._stall: Fault | None = None  # the storage is waiting, and the standby's is not
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
         self.end_deferred = False  # the last result of defer_end()
         self._resync_fault: Problem | None = None  # like `damage`, but it ends if the guest cannot move
@@ -44,9 +46,9 @@ class YieldPolicy:
 
     @property
     def fault(self) -> Fault | None:
-        """Why this host is unfit."""
+        """Why the guest should leave this host. A yield loses nothing, so a stall needs no diagnosis."""
         past = self.damage or self._resync_fault
-        return Fault(Resource.STORAGE, past) if past else self._own_fault
+        return Fault(Resource.STORAGE, past) if past else self._own_fault or self._stall
 
     @property
     def storage_failed(self) -> bool:
@@ -74,9 +76,10 @@ class YieldPolicy:
         # Each event reads these several times.
         self._own_fault, self._own_ok, self._own_storage_failed = own.fault, own.ok, own.storage.failed
 
-    def storage_polled(self, *, waiting: bool) -> None:
-        """Record whether requests to a volume of this host make no progress."""
+    def storage_polled(self, *, waiting: bool, peer_responds: bool = False) -> None:
+        """Record whether requests to a volume of this host make no progress. `peer_responds`: see Tick."""
         self._storage_waiting = waiting
+        self._stall = Fault(Resource.STORAGE, problems.STORAGE_STALLED) if waiting and peer_responds else None
 
     def volume_failed(self, problem: Problem) -> None:
         """Record that the guest may have received an I/O error."""

@@ -156,7 +156,7 @@ class Baselines:
         point = sync_point(sessions, synced)
         # Pending writes of another session may be another primary's.
         if point is None or (
-            store.has_pending_writes and _session_of(sessions, store.committed) != _session_of(sessions, synced)
+            store.unsynced and _session_of(sessions, store.committed) != _session_of(sessions, synced)
         ):
             return {}
         return {n: Baseline((point,), stored.merged(synced, *disk)) for n, disk in enumerate(self._sizes.items())}
@@ -274,7 +274,7 @@ class Baselines:
             )
 
     def _inherited(self, store: DiskStore, stored: _SessionsFile, disk: str, merged: bytes) -> tuple[PeerBitmap, ...]:
-        if store.has_pending_writes:
+        if store.unsynced:
             return ()
         if stored.inherited is None or stored.inherited.synced != store.synced:
             return self.inheritance.bitmaps(disk)

@@ -1,13 +1,13 @@
 """Recognizes the volumes that belong to a journal by *samples*: checksums of individual sectors.
 
 While the secondary is stopped, a broken disk may be replaced by an empty one with the same name, or a file may be
-restored from a backup. The journal would still describe it as consistent. So superblocks and batches sample sectors:
+restored from a backup. The journal would still describe it as consistent. So the superblock samples sectors:
 
     the most recently written ones      no backup contains them
     older ones, of all ages             a busy guest soon rewrites the recent ones, also on a restored volume
     none that are all zeros             an empty volume has those too. If the head of a disk is all zeros, the head of
                                         its volume must be
-    none that the last batch writes     a power failure may leave them old or new, and recovery rewrites them
+    none that are being written         a power failure may leave them old or new, and recovery rewrites them
 
 The superblocks of a resync do not list its writes. There, a disk without other samples gets a sample of zeros, and a
 disk without any sample is not checked.
@@ -85,7 +85,7 @@ class VolumeFingerprint:
         for disk, samples in self._disks.items():
             found[disk] = kept = _untouched(disk, samples, writes)
             count = max(SAMPLES_PER_BATCH, limit - len(kept))
-            for new in reversed([*islice(_written(writes.backwards(disk)), count)]):
+            for new in reversed([*islice(_written(_candidates(writes, disk)), count)]):
                 kept.insert(0, new)
                 if len(kept) > limit:
                     del kept[_evicted(new, limit)]
@@ -159,6 +159,18 @@ def _untouched(disk: str, samples: Iterable[SectorSample], writes: WriteSet) -> 
 
 def _not_blank(samples: Iterable[SectorSample]) -> list[SectorSample]:
     return [sample for sample in samples if sample.check != _BLANK]
+
+
+def _candidates(writes: WriteSet, disk: str) -> Iterator[Extent]:
+    """Yield each extent of a disk once. The second one depends on the data, because a guest may rewrite the last ones
+    in every batch, and no sample would then get newer.
+    """
+    extents = writes.backwards(disk)
+    if last := next(extents, None):
+        yield last
+        chosen = writes.nth(disk, crc32((last.data or b"")[:SECTOR], writes.size))
+        yield from (extent for extent in [chosen] if extent.start != last.start)
+        yield from (extent for extent in extents if extent.start != chosen.start)
 
 
 def _written(extents: Iterable[Extent]) -> Iterator[SectorSample]:

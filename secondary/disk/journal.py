@@ -1,140 +1,118 @@
-"""The on-disk format of the journal. Pure.
-
-All disks of a guest share one journal, so that they are always at the same epoch:
+"""The journal: a write-ahead log of all disks of a guest, which are therefore always at the same epoch.
 
     0         two slots of 4 KiB for the *superblock*, which has the state of the volumes
               (devices/block/journal_superblock.py)
-    8 KiB     two equal areas, used alternately, for *batches*: the writes of one or more epochs
+    8 KiB     two equal areas for *batches*, each with the writes of one epoch (batch.py)
 
-Superblocks and batches have digests, so a torn one is ignored and its predecessor in the other slot or area applies.
-Both are numbered in one sequence. Only batches with a higher number than the superblock are replayed, because older
-ones must not be written to the volumes again.
+Superblocks and batches have digests, so a torn one is ignored. Both are numbered in one sequence.
 
-A batch consists of a header, a table of extents, their data, padding, and the digest of all that. The table names each
-disk by its index among the sorted names. The digest is that of the replication protocol (csrc/digest.h). Its key is
-random for each batch, so a guest cannot write data for which a torn batch is valid.
-
-Superblocks and batches carry a fingerprint (fingerprint.py) by which the next process recognizes the volumes. A batch
-samples only sectors that it does not write.
+The batches form a chain, in which each names the random seed of its predecessor. So neither the remains of earlier
+batches nor data that the guest has written can continue it. The superblock has the position of the first batch that may
+be missing from the volumes. The next one follows it directly, or is at the start of the other area. The log moves to
+the other area whenever that has nothing left to replay. It thus reuses the same few blocks, whose sync needs no update
+of the file system's metadata.
 """
 
 from __future__ import annotations
 
 import os
-import struct
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from itertools import chain
-from typing import Final, NamedTuple
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING
 
-from checkpointd.devices.block.journal_superblock import BLOCK, EpochId
-from checkpointd.devices.block.write_set import ENTRY, RUN, Extent, WriteSet
-from checkpointd.native.digest import DIGEST_SIZE, SEED_SIZE, DigestKey
-from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
-from checkpointd.wire.frames import BytesLike
+from checkpointd.devices.block.journal_superblock import AREAS, BLOCK, SLOTS, DiskState, Position, Superblock
+from checkpointd.secondary.disk.batch import LINK_SIZE, Batch, length_of
+from checkpointd.secondary.disk.errors import errors_of
 
-# Changes with the format, so that batches of another format are ignored. The superblock's magic must change with it,
-# because the volumes are not consistent without those batches.
-_MAGIC: Final = b"ckptjnl6"
-# Magic, number, term, epoch, time, spill range, extents, total bytes, seed of the digest's key, samples.
-_HEAD: Final = struct.Struct(f"<8sQQQd3QQQ{SEED_SIZE}s{PACKED}s")
-_OVERHEAD: Final = _HEAD.size + DIGEST_SIZE  # bytes of a batch without writes, before its padding
+if TYPE_CHECKING:
+    from checkpointd.secondary.disk.files import File
+    from checkpointd.util.high_water import HighWaterMark
 
 
-class SpillRange(NamedTuple):
-    """Consecutive records of the spill file (spill.py)."""
+class Journal:
+    """Only one thread at a time may use it. The methods raise DiskFailedError, and may then be repeated."""
 
-    salt: int  # the number of a record, minus its offset
-    start: int  # bytes
-    end: int
+    def __init__(self, file: File, mark: HighWaterMark | None = None) -> None:
+        """Read the superblock. `mark` detects a journal that was rolled back. Raises StateError."""
+        self.file = file
+        self.area = (file.size - AREAS) // 2 // BLOCK * BLOCK  # bytes
+        with errors_of(file):
+            slots = [Superblock.parse(file.read(slot * BLOCK, BLOCK), file.name) for slot in range(SLOTS)]
+        self.superblock = max(filter(None, slots), key=lambda each: each.number, default=None)  # the last durable one
+        self.name = self.superblock.store if self.superblock else os.urandom(16).hex()  # identifies this journal
+        self.number = self.superblock.number if self.superblock else 0  # of the last superblock or batch
+        self.head = Position(0, 0, os.urandom(LINK_SIZE))  # after the last batch
+        self.is_damaged = False  # set by read_batches()
+        self._slot = slots.index(self.superblock)
+        self._mark = mark
+        self._append_failed = False  # a batch at `head` may be valid, so the next one must replace it
+
+    def read_batches(self) -> list[tuple[Position, Batch]]:
+        """Return the batches to replay, oldest first. Call this once, before anything is written."""
+        superblock, found = self.superblock, []
+        if superblock is None:
+            return []
+        if superblock.state is DiskState.CONSISTENT:
+            self.head = superblock.replay
+            while entry := self._read(self.head, superblock.disks) or self._read(self._other_area, superblock.disks):
+                found.append(entry)
+                self._advance(*entry)
+            self.is_damaged = superblock.last_batch > (found[-1][1].number if found else 0)
+        self.is_damaged |= self._mark is not None and self._mark.read(self.name) > self.number
+        return found
+
+    def append(self, batch: Batch, disks: Iterable[str], progressed: Callable[[], object]) -> Position | None:
+        """Give a batch the next `number`, write it durably, and return its position. None: there is no space until a
+        superblock ends the replay of all batches. `progressed` is called after each MiB or less.
+        """
+        assert self.superblock is not None, "batches follow a superblock"
+        if self.superblock.replay.area == self.head.area and self.head.offset and not self._append_failed:
+            self.head = self._other_area
+        position = self.head
+        if position.offset + batch.length > self.area:
+            return None
+        self.number += 1
+        batch, at = replace(batch, number=self.number, link=position.link), self.offset_of(position)
+        self._append_failed = True
+        with errors_of(self.file):
+            for piece in batch.render(disks):
+                self.file.write(at, piece)
+                at += len(piece)
+                progressed()
+            self._sync()
+        self._append_failed = False
+        self._advance(position, batch)
+        return position
+
+    def write_superblock(self, superblock: Superblock) -> None:
+        """Give a superblock the next `number`, and write it durably. After an error, it or the last one applies."""
+        self.number += 1
+        superblock, slot = replace(superblock, number=self.number), 1 - self._slot
+        with errors_of(self.file):
+            self.file.write(slot * BLOCK, superblock.render())
+            self._sync()
+        self.superblock, self._slot = superblock, slot
+
+    def offset_of(self, position: Position) -> int:
+        """Return the offset in the file, in bytes."""
+        return AREAS + position.area * self.area + position.offset
 
     @property
-    def size(self) -> int:
-        return self.end - self.start
+    def _other_area(self) -> Position:
+        return Position(1 - self.head.area, 0, self.head.link)
 
+    def _read(self, position: Position, disks: Iterable[str]) -> tuple[Position, Batch] | None:
+        at, rest = self.offset_of(position), self.area - position.offset
+        with errors_of(self.file):
+            length = length_of(self.file.read(at, BLOCK), rest, position.link) if rest > 0 else 0
+            batch = Batch.parse(self.file.read(at, length), disks) if length else None
+        return (position, batch) if batch else None
 
-NO_SPILL: Final = SpillRange(0, 0, 0)
-NO_EPOCH: Final = EpochId(0, 0)
+    def _advance(self, position: Position, batch: Batch) -> None:
+        self.head = Position(position.area, position.offset + batch.length, batch.seed[:LINK_SIZE])
+        self.number = max(self.number, batch.number)
 
-
-@dataclass(frozen=True, slots=True)
-class Batch:
-    """The writes that advance all disks from one complete epoch to a later one."""
-
-    number: int
-    epoch: EpochId
-    writes: WriteSet
-    samples: VolumeFingerprint  # valid before, during and after the writes to the volumes
-    time: float = 0.0  # see Superblock.time. A batch without writes only advances this
-    spilled: SpillRange = NO_SPILL  # further writes, which precede `writes`
-
-    def render(self, disks: Iterable[str]) -> Iterator[bytes]:
-        """Yield the batch as consecutive block-aligned chunks. `disks` names all disks of the guest."""
-        count, seed = self.writes.count, os.urandom(SEED_SIZE)
-        length = batch_bytes(count, self.writes.size)
-        head = _HEAD.pack(
-            _MAGIC, self.number, *self.epoch, self.time, *self.spilled, count, length, seed, self.samples.pack()
-        )
-        padding = bytes(length - _OVERHEAD - count * ENTRY.size - self.writes.size)
-        key, digests = DigestKey(seed), []
-        for chunk in _in_steps(chain([head], self.writes.serialize(sorted(disks)), [padding])):
-            digests.append(key.digest(chunk))
-            yield chunk if len(chunk) == RUN else chunk + key.digest(b"".join(digests))
-
-    @classmethod
-    def parse(cls, content: bytes, disks: Iterable[str]) -> Batch | None:
-        """The inverse of render(). Returns None if the batch is torn."""
-        _, number, term, epoch, time, *spilled, count, _, seed, samples = _HEAD.unpack_from(content)
-        if not is_intact(content, seed):
-            return None
-        names = sorted(disks)
-        writes = WriteSet()
-        at = _HEAD.size + count * ENTRY.size
-        for place, has_data, start, end in ENTRY.iter_unpack(memoryview(content)[_HEAD.size : at]):
-            data = None
-            if has_data:
-                data = content[at : at + end - start]
-                at += end - start
-            writes.add(names[place], Extent(start, end, data))
-        fingerprint = VolumeFingerprint.unpack(samples, names)
-        return cls(number, EpochId(term, epoch), writes, fingerprint, time, SpillRange(*spilled))
-
-
-def batch_bytes(count: int, size: int) -> int:
-    """Return the size in the journal of a batch that has `count` extents with `size` bytes of data."""
-    return -(-(_OVERHEAD + count * ENTRY.size + size) // BLOCK) * BLOCK
-
-
-def batch_capacity(area: int) -> int:
-    """Return the bytes of extent table and data that a batch can have in an area of `area` bytes."""
-    return area - _OVERHEAD
-
-
-def length_of(block: bytes, limit: int) -> int:
-    """Return the size of the batch that starts with `block`; 0: there is none."""
-    magic, *_, length, _, _ = _HEAD.unpack_from(block)
-    return length if magic == _MAGIC and BLOCK <= length <= limit and length % BLOCK == 0 else 0
-
-
-def is_intact(batch: bytes, seed: bytes) -> bool:
-    """Return whether a batch ends with the digest of the digests of its chunks. This detects corruption, and is no
-    protection against tampering.
-    """
-    key, body = DigestKey(seed), memoryview(batch)[:-DIGEST_SIZE]
-    digests = [key.digest(body[at : at + RUN]) for at in range(0, len(body), RUN)]
-    return batch[-DIGEST_SIZE:] == key.digest(b"".join(digests))
-
-
-def _in_steps(pieces: Iterable[BytesLike]) -> Iterator[bytes]:
-    """Regroup consecutive pieces into chunks of RUN bytes, and a last one that is shorter."""
-    waiting: list[BytesLike] = []
-    free = RUN
-    for piece in pieces:
-        rest = piece
-        while len(rest) >= free:
-            view = memoryview(rest)
-            yield b"".join([*waiting, view[:free]])
-            waiting, rest, free = [], view[free:], RUN
-        waiting.append(rest)
-        free -= len(rest)
-    yield b"".join(waiting)
+    def _sync(self) -> None:
+        self.file.sync()
+        if self._mark:
+            self._mark.write(self.name, self.number)

@@ -8,11 +8,12 @@ from typing import Final
 
 from checkpointd.devices.block import io_stall
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.util.fitness import UNKNOWN, Evidence
+from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence
 from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 
-INTERVAL_NS: Final = 2_000_000_000  # between two checks, each of which reads up to 18 sectors of a disk
+INTERVAL_NS: Final = 1_000_000_000  # between two probes; see io_stall.WAITING
+PROBES_PER_CHECK: Final = 2  # a check reads up to 24 sectors of each disk
 # s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.
 FENCE_TIMEOUT: Final = 5.0
 
@@ -39,13 +40,14 @@ class VolumeMonitor:
         self._fence_check.set()
         self._fence_result: Problem | None = None
         self._probed = UNKNOWN  # the last result of the probes
+        self._probes = 0  # since the volumes were opened
 
     def tick(self, now_ns: int) -> None:
         """Start a periodic check if one is due. Call on the server thread."""
         if self._due_ns is None:
             return
         if not self._disks.are_open:
-            self._due_ns, self._probed = 0, UNKNOWN
+            self._due_ns, self._probed, self._probes = 0, UNKNOWN, 0
         elif now_ns >= self._due_ns:
             self._due_ns = None
             self._jobs.submit(lambda: self._check(now_ns))
@@ -54,10 +56,16 @@ class VolumeMonitor:
         """Return what is known about the volumes and the journal of a guest with disks. See EvidenceSource."""
         disks = self._disks
         probed = self._probed if disks.are_open and disks.calls.is_recent else UNKNOWN
-        return Evidence.worst([io_stall.evidence(disks.calls.oldest()), Evidence.of(disks.problem), probed])
+        behind = Evidence(Condition.UNKNOWN, problem) if (problem := disks.backlog.problem) else OK
+        return Evidence.worst([io_stall.evidence(disks.calls.oldest()), Evidence.of(disks.problem), behind, probed])
+
+    def responds(self) -> bool:
+        """See HeartbeatAck.storage_responds."""
+        return self._disks.are_open and self._probed.ok and not io_stall.is_waiting(self._disks.calls.oldest())
 
     def _check(self, started_ns: int) -> VolumesVerified:
-        problem = self._disks.verify()
+        problem = None if self._probes % PROBES_PER_CHECK else self._disks.verify()
+        self._probes += 1
         try:
             self._probed = Evidence.of(self._disks.probe())
         except OSError:

@@ -46,7 +46,6 @@ class OverlayLog:
         self.length = 0  # bytes that append() has written
         self.in_use = False  # the file may have records of this version, also from an earlier process
         self.error = ""  # why an append() has failed
-        self._pending = WriteSet()  # what it has not written; the log must have no gap
         self._origin = self._last = hashlib.sha256(f"{self._store} {version}".encode()).digest()
 
     def detect_records(self) -> None:
@@ -60,13 +59,10 @@ class OverlayLog:
                 file.clear()
 
     def append(self, writes: WriteSet, disks: Iterable[str], when: float) -> None:
-        """Durably add a record, or set `error` and leave the writes to the next call. `disks` names all disks of the
-        guest. `when`: the time at which the VM had completed no other writes, in s since 1970.
+        """Durably add a record, or set `error`. After an error nothing is added, because the log must have no gap.
+        `disks` names all disks of the guest. `when`: when the VM had completed no other writes, in s since 1970.
         """
-        if self._pending.count:
-            self._pending.update(writes)
-            writes = self._pending
-        if self.file is None or not writes.count:
+        if self.file is None or self.error or not writes.count:
             return
         length = -(-(_HEAD.size + writes.count * ENTRY.size + writes.size + _DIGEST) // BLOCK) * BLOCK
         record = bytearray(_HEAD.pack(self._last, length, writes.count, when))
@@ -79,10 +75,9 @@ class OverlayLog:
             self.file.write(self.length, memoryview(record))
             self.file.sync()
         except OSError as error:
-            self._pending = writes
             self.error = f"Cannot write the overlay log {self.file.name}: {error.strerror}. Check its file system."
         else:
-            self.length, self._last, self._pending = self.length + length, digest, WriteSet()
+            self.length, self._last = self.length + length, digest
 
     def read(self, sizes: Mapping[str, int]) -> tuple[WriteSet, float]:
         """Return the logged writes that are within these sizes of all disks, and the time of the last record; 0: there

@@ -69,7 +69,7 @@ class VolumeQuiescer:
         if quiesce is None or quiesce.ended or quiesce.reply.cancelled():
             return False
         if journal_full:
-            quiesce.ended = "the guest wrote more than the journal holds (disk-journal)"
+            quiesce.ended = "the guest wrote more than the journal holds (disk-journal), or a takeover can wait for"
         elif self._clock() >= quiesce.deadline_ns:
             quiesce.ended = "the command exceeded --timeout"
         elif self._clock() >= quiesce.lease_ns:

@@ -1,8 +1,9 @@
 """The replica of one guest's disks on the secondary.
 
 Disks and memory are always at the same epoch, because the replica thread admits and commits the writes of a part
-together with its pages. The disks thread flushes committed writes with sync(), which delays no ack while the volumes
-keep up. An epoch that exceeds the journal or the memory for it goes to the spill file.
+together with its pages. It then writes them ahead to the journal, and the epoch is acknowledged. The disks thread
+applies them to the volumes with sync(), which delays no ack while the volumes keep up (backlog.py). An epoch that
+exceeds the journal or the memory for it goes to the spill file.
 
 A resync that fits the journal leaves the volumes at their old epoch until it is complete. A larger one is written to
 the volumes as it arrives. The memory replica is invalidated first, and an undo log keeps the old epoch bootable.
@@ -33,9 +34,11 @@ from checkpointd.devices.block.open_volume import OpenVolume
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.regions import WINDOW, RegionSet, pack_bits
+from checkpointd.devices.block.shared_storage import physical_devices
 from checkpointd.devices.block.tracking.baseline import region_count
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.native import write_log
+from checkpointd.secondary.disk.backlog import Backlog
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, JournalFullError, TooLargeError
 from checkpointd.secondary.disk.files import (
@@ -48,7 +51,7 @@ from checkpointd.secondary.disk.files import (
     open_exclusively,
     write_journal,
 )
-from checkpointd.secondary.disk.journal import length_of
+from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.regions import ResyncTracker
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER
 from checkpointd.secondary.disk.stamps import ReplicaStamps
@@ -67,6 +70,7 @@ from checkpointd.wire.resync_state import ResumePoint
 log = logging.getLogger(__name__)
 
 INLINE_WRITES = 512  # in a part that the server thread admits; the time to sort them can grow with their square
+_TOO_SLOW = "The volumes are slower than the guest. The epoch is retried automatically."
 _NO_MEMORY = "The memory for disk writes is in use until the next sync. The epoch is retried automatically."
 
 _Confirm = Callable[[Mapping[str, OpenVolume]], object]  # see GuestDisks.begin()
@@ -89,6 +93,7 @@ class GuestDisks:
         *,
         undo_limit: int,
         progressed: Callable[[], object] = lambda: None,
+        backlog: Backlog | None = None,
     ) -> None:
         """`area`: the minimum bytes of writes that the journal holds. `budget`: for writes that wait in memory. `find`
         returns the volumes of the guest's disks on this host, or raises HypervisorError. `undo_limit`: the maximum size
@@ -100,6 +105,7 @@ class GuestDisks:
         self.volume_problem: Problem | None = None  # the result of the last verify(); cleared by close()
         self.calls = PendingCalls()  # times all I/O to the volumes and the journal
         self._on_progress = progressed
+        self.backlog = backlog or Backlog()
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
         self._uuid = uuid
         self._journal = journal_of(state_dir, uuid)
@@ -162,18 +168,26 @@ class GuestDisks:
         if not self.sync_problem:  # each retry repeats the writes before the one that fails
             self._on_progress()
 
-    def retain(self, overlay: DiskOverlay) -> None:
-        """Keep the overlay of a secondary VM before its first output ack, even if that VM ends, and log it at each
-        sync(). Both end with the next commit. The VM's base must be the last acked epoch. Never blocks.
+    @property
+    def ack_needs_journal(self) -> bool:
+        """Whether the admitted epoch may be acknowledged only after its commit and write_ahead(). Never blocks."""
+        store, overlay = self._store, self.retained_overlay
+        # The writes of that overlay may be on their way to the overlay log, which the commit must then discard.
+        return store is not None and (
+            store.commit_needs_journal or not store.is_durable or (overlay is not None and overlay.has_writes)
+        )
+
+    def retain(self, overlay: DiskOverlay) -> bool:
+        """Keep the overlay of a secondary VM from before an output ack until the next commit, even if that VM ends. Its
+        base must be the committed epoch. Returns whether log_overlay() has anything to write. Never blocks.
         """
-        self.retained_overlay = overlay
-        if (store := self._store) is not None and overlay.base is store:
-            store.retained_overlay = overlay
+        self.retained_overlay, store = overlay, self._store
+        return overlay.has_unlogged or store is None or not store.is_durable or bool(store.overlay_log.error)
 
     @property
     def overlay_log_full(self) -> bool:
         store = self._store
-        return store is not None and store.overlay_log_full
+        return store is not None and self.retained_overlay is not None and store.overlay_log_full
 
     @property
     def overlay_log_error(self) -> str:
@@ -341,7 +355,7 @@ class GuestDisks:
 
     @property
     def synced(self) -> EpochId | None:
-        """The epoch that the volumes have on stable storage; None: they are inconsistent or closed."""
+        """The epoch that is synced to the volumes; None: they are inconsistent or closed."""
         store = self._store
         return store.synced if store and store.state is DiskState.CONSISTENT else None
 
@@ -358,7 +372,7 @@ class GuestDisks:
 
     @property
     def synced_epoch(self) -> int:
-        """The last epoch of the session that has changed a disk and is on stable storage; 0: there is none."""
+        """The last epoch of the session that has changed a disk and is synced to the volumes; 0: there is none."""
         left = self._stored  # the primary waits for the flush at the end of the session
         synced = left.epoch if self._epoch and left and left.state is DiskState.CONSISTENT else self.synced
         return synced.number if synced and synced.term == self._term and synced.number >= self._first else 0
@@ -491,7 +505,8 @@ class GuestDisks:
             return store.is_quick_for(0, 0)
         records = chain.from_iterable(write_log.extents(memoryview(frame)) for frame in frames)
         count, size = len([*islice(records, INLINE_WRITES + 1)]), sum(map(len, frames))
-        return count <= INLINE_WRITES and store.is_quick_for(count, size) and self._resize_reservation(store, size)
+        is_quick = count <= INLINE_WRITES and store.is_quick_for(count, size) and not self.backlog.is_behind
+        return is_quick and self._resize_reservation(store, size)
 
     def admit(
         self,
@@ -510,7 +525,7 @@ class GuestDisks:
         `resync`: the regions of a resync that starts with this part. `no_replica`: there is no memory replica whose
         epoch the volumes must keep.
 
-        Raises JournalFullError: retry after `progressed` or a sync().
+        Raises JournalFullError: retry while sync() makes progress.
         TooLargeError: retry once the memory replica is invalidated.
         DiskError: the volumes have failed, the received data is invalid, or a final part leaves a resync incomplete.
         """
@@ -557,7 +572,7 @@ class GuestDisks:
         failpoints.point("disk.admitted")
 
     def commit(self, epoch: int) -> None:
-        """Add the admitted writes to the replica. sync() flushes them to the volumes."""
+        """Add the admitted writes to the replica. They are durable after write_ahead()."""
         if self._store is not None:
             self._store.commit(EpochId(self._term, epoch))
             self.baselines.inheritance.commit()
@@ -565,10 +580,24 @@ class GuestDisks:
             self._committed_point, self.retained_overlay = self._point, None
             self._large_resync = False
 
+    def write_ahead(self) -> bool:
+        """See DiskStore.write_ahead(). False also if the volumes are closed."""
+        return self._store is not None and self._store.write_ahead()
+
+    def log_overlay(self) -> bool:
+        """Make the state of the disks durable that the secondary VM had at the last retain(), or a later epoch. Returns
+        whether that has succeeded. `overlay_log_error` or the next sync() reports an error.
+        """
+        store, overlay = self._store, self.retained_overlay
+        try:
+            return store.log_overlay(overlay) if store and overlay and overlay.base is store else self.write_ahead()
+        except DiskFailedError:
+            return False
+
     def _admit_writes(self, store: DiskStore, frames: Sequence[BytesLike], *, final: bool, no_replica: bool) -> None:
         """Keep the writes of a part in memory, or else in the spill file. Raises as admit() does."""
-        if store.is_behind:
-            raise JournalFullError("The volumes are slower than the guest. The epoch is retried automatically.")
+        if self.backlog.must_wait(final=final):
+            raise JournalFullError(_TOO_SLOW)
         size = sum(map(len, frames))
         # A resync may be as large as the disks, so it is written to the volumes directly.
         may_spill = not no_replica and not (self._large_resync and store.admitted_bytes + size > self._area)
@@ -577,13 +606,15 @@ class GuestDisks:
                 self._reserve(store, size)
                 self._account(store.admit, self._writes(frames), final=final)
             except JournalFullError:
-                if not (may_spill and store.has_large_batch):
+                if not (may_spill and store.has_committed_spill):  # the memory is not freed before that is applied
                     raise
             except TooLargeError:
                 if not may_spill:
                     raise
             else:
                 return
+        if store.has_committed_spill and self.sync_problem:  # the file must not grow behind a volume that has failed
+            raise JournalFullError(_TOO_SLOW)
         self._account(store.spill, self._writes(frames), final=final)
         self._resize_reservation(store)
 
@@ -792,6 +823,7 @@ class GuestDisks:
         if store is not None:
             self._stored = store.stored
             store.close()
+        self.backlog.close()
         with self._sizing:
             self._memory.release()
         self._replica = self.retained_overlay = None
@@ -876,27 +908,32 @@ class GuestDisks:
                 booted=booted,
                 mark=mark_of(self._journal),
                 progressed=self._progressed,
+                backlog=self.backlog,
             )
             undo.pop_all()
         self._volumes = volumes
+        with self.calls.timing("the guest's volumes"), suppress(OSError):  # verify() reports a volume that is gone
+            self.backlog.open(chain.from_iterable(map(physical_devices, paths.values())))
         return store
 
 
 def _resize_journal(path: Path, area: int, calls: PendingCalls) -> None:
     """Atomically replace a closed journal, if there is one, by a copy with areas of at least `area` bytes. Raises
-    OSError, also if stored writes do not fit. A crash leaves a valid journal of either size.
+    StateError and OSError, also if stored writes do not fit. A crash leaves a valid journal of either size.
     """
     area = -(-area // BLOCK) * BLOCK
     if not path.exists() or path.stat().st_size == AREAS + 2 * area:
         return
     with closing(DirectFile(path, calls)) as old:
-        old_area = (old.size - AREAS) // 2 // BLOCK * BLOCK
-        lengths = [length_of(old.read(AREAS + n * old_area, BLOCK), old_area) for n in range(2)]
+        journal = Journal(old)
+        batches = journal.read_batches()
         # The overlay log may become one batch, in which each of its extents can split another.
         overlay_log = path.with_suffix(f".{OverlayFile.kind}")
         logged = 2 * overlay_log.stat().st_size if overlay_log.exists() else 0
-        if area < min(old_area, max(*lengths, logged)):
+        if area < min(journal.area, max(logged, *(at.offset + batch.length for at, batch in batches), 0)):
             raise OSError(errno.EFBIG, "the stored writes do not fit the new size")
-        batches = ((AREAS + n * area, old.read(AREAS + n * old_area, length)) for n, length in enumerate(lengths))
+        moved = (
+            (AREAS + at.area * area + at.offset, old.read(journal.offset_of(at), batch.length)) for at, batch in batches
+        )
         with calls.timing(str(path)):
-            write_journal(path, area, chain([(0, old.read(0, AREAS))], batches))
+            write_journal(path, area, chain([(0, old.read(0, AREAS))], moved))

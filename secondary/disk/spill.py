@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.journal_superblock import BLOCK
 from checkpointd.devices.block.write_set import RUN, Extent, WriteSet
-from checkpointd.secondary.disk.fingerprint import HEAD_BYTES, VolumeFingerprint
-from checkpointd.secondary.disk.journal import NO_EPOCH, NO_SPILL, Batch, SpillRange, batch_bytes, length_of
+from checkpointd.secondary.disk.backlog import cost_of
+from checkpointd.secondary.disk.batch import NO_EPOCH, NO_SPILL, Batch, SpillRange, batch_bytes, length_of
+from checkpointd.secondary.disk.fingerprint import HEAD_BYTES
 
 if TYPE_CHECKING:
     from checkpointd.secondary.disk.files import SparseLogFile
@@ -36,12 +37,14 @@ class Spill:
         # Extents without data that include all writes. Whole MiB bound their number. They are exact in the head of a
         # disk, where the fingerprint needs the sectors that do not change.
         self.covered = WriteSet()
+        self.cost = 0  # see backlog.py
 
     def __bool__(self) -> bool:
         return self.records.size > 0
 
     def cover(self, writes: WriteSet) -> None:
-        """Add writes to `covered`."""
+        """Add writes to `covered` and `cost`."""
+        self.cost += cost_of(writes)
         spans = {
             (disk, start, end) if start < HEAD_BYTES else (disk, start - start % RUN, end + -end % RUN)
             for disk, start, end in writes.spans()
@@ -51,20 +54,12 @@ class Spill:
             added.add(disk, Extent(start, end, None))
         self.covered.update(added)
 
-    def covered_with(self, later: WriteSet) -> WriteSet:
-        """Return extents that include these records' writes and `later`. Only their ranges are meaningful."""
-        if not self:
-            return later
-        both = WriteSet()
-        both.update(self.covered)
-        both.update(later)
-        return both
-
     def extend(self, following: Spill) -> None:
         """Add the records that follow these in the file."""
         if following:
             self.records = self.records._replace(end=following.records.end) if self else following.records
             self.covered.update(following.covered)
+            self.cost += following.cost
 
 
 class SpillLog:
@@ -88,7 +83,7 @@ class SpillLog:
             try:
                 for writes in _in_records(sets):
                     spill.cover(writes)
-                    for piece in Batch(used.salt + at, NO_EPOCH, writes, VolumeFingerprint({})).render(self._disks):
+                    for piece in Batch(used.salt + at, NO_EPOCH, writes).render(self._disks):
                         file.write(at, piece)
                         at += len(piece)
                         progressed()
@@ -112,10 +107,12 @@ class SpillLog:
             at += length
 
     def recover(self, records: SpillRange) -> Spill | None:
-        """Verify the records of an earlier process, and keep them until free(). None: they are damaged. Raises
+        """Verify the next records of an earlier process, and keep them until free(). None: they are damaged. Raises
         OSError.
         """
-        spill, self._used = Spill(records), records
+        spill = Spill(records)
+        if spill:
+            self._used = self._used._replace(end=records.end) if self._used.size else records
         try:
             for writes in self.read(records):
                 spill.cover(writes)

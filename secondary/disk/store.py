@@ -1,44 +1,39 @@
 """Writes a guest's epochs to its volumes on the secondary, so that they can always be recovered to a complete epoch.
 
-Each sync() writes the data committed since the last one, a *batch*, in these steps:
+An epoch with writes is acknowledged after write_ahead(). sync() applies such epochs in the background:
 
-    1  write the batch to the journal      a power failure leaves the previous epoch: the batch has no valid digest
-    2  fdatasync the journal
-    3  write the batch to the volumes      a power failure leaves a mixture; the next process replays the batch
-    4  fdatasync the volumes               before the next batch but one overwrites this one in the journal
+    write_ahead()  1  append a *batch* to the journal    a power failure leaves the previous epoch, or this one
+                   2  fdatasync the journal              from here on, the next process replays the batch
+    sync()         3  write a superblock                 it ends the replay of the batches of the previous sync(), and
+                                                         has samples of the volumes that step 4 does not change
+                   4  write the batches to the volumes   a power failure leaves a mixture, which the replay repairs
+                   5  fdatasync the volumes
 
 Writes that exceed the journal are synced to the spill file before their ack, and the batch names them (spill.py).
-Step 3 applies them first. After step 4, a superblock ends the replay of that batch, and their space is freed.
+Step 4 applies them first. After step 5, a superblock ends the replay of that batch, and their space is freed.
 
 A resync bypasses the journal (resync.py).
 """
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import replace
-from itertools import chain
+from dataclasses import dataclass
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.devices.block.geometry import Geometry
-from checkpointd.devices.block.journal_superblock import (
-    AREAS,
-    BLOCK,
-    DiskState,
-    EpochId,
-    Superblock,
-    UndoEnd,
-    UndoState,
-)
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Position, Superblock, UndoEnd, UndoState
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import WriteSet, apply_extents
-from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, JournalFullError, TooLargeError, errors_of
+from checkpointd.secondary.disk.backlog import Backlog, cost_of
+from checkpointd.secondary.disk.batch import NO_EPOCH, Batch, batch_bytes, batch_capacity
+from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, TooLargeError, errors_of
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
-from checkpointd.secondary.disk.journal import Batch, batch_bytes, batch_capacity
+from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
 from checkpointd.secondary.disk.snapshot import DiskSnapshot
@@ -46,13 +41,10 @@ from checkpointd.secondary.disk.spill import Spill, SpillLog
 from checkpointd.secondary.disk.stored_state import (
     JOURNAL_DAMAGED,
     StoredDiskState,
-    area_of,
     check_sizes,
     find_mismatch,
     invalidated,
-    last_batch,
     overwritten,
-    read_slots,
     samples_of,
 )
 from checkpointd.secondary.disk.undo import UndoLog
@@ -70,21 +62,30 @@ if TYPE_CHECKING:
 # s; while the guest writes nothing, the journal records this often that the volumes are still current. After a crash
 # the reported age of the data is too high by this much at most.
 REFRESH: Final = 10.0
-# Bytes. A batch of this size shows that the volumes are slower than the guest: see DiskStore.is_behind. Smaller ones
-# would cost throughput, because each needs two syncs.
-LARGE_BATCH: Final = 16 << 20
-# Each commit with writes copies the table of the extents that wait for a batch. This many take about 0.1 ms.
+# Each admission copies the table of the extents that are already admitted. This many take about 0.1 ms.
 SHORT_TABLE: Final = 16384
 
 
+@dataclass(slots=True)
+class _Commit:
+    """A batch that is not on the volumes yet."""
+
+    batch: Batch
+    spill: Spill
+    cost: int  # see backlog.py
+    position: Position | None = None  # in the journal; None: it is not durable yet
+    may_be_durable: bool = False  # a write to the journal has begun
+
+
 class DiskStore:
-    """The disks of one guest: one complete epoch on stable storage, and later ones in memory.
+    """The disks of one guest: a complete epoch on the volumes, and later ones in the journal and in memory.
 
-    One thread adds data, with admit(), spill(), commit(), discard_admitted() and the resync methods. Another may call
-    sync() concurrently, which blocks on I/O. Memory: at most three times the size of a journal area.
+    One thread adds data, with admit(), spill(), commit(), write_ahead(), discard_admitted() and the resync methods.
+    Another may call sync() concurrently. Memory: at most three times the size of a journal area, if no epoch is
+    admitted before the previous one is durable.
 
-    An error in sync() loses nothing: call it again once the disk is fixed. After an I/O error in a resync or a
-    rollback, close the store and open another. The journal and its superblock always describe the volumes correctly.
+    An error in write_ahead() or sync() loses nothing: call it again once the disk is fixed. After an I/O error in a
+    resync or a rollback, close the store and open another. The journal always describes the volumes correctly.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class DiskStore:
         mark: HighWaterMark | None = None,
         clock: Callable[[], float] = time.time,
         progressed: Callable[[], object] = lambda: None,
+        backlog: Backlog | None = None,
     ) -> None:
         """Open the volumes as the last process or a power failure left them, and replay the journal. If they were
         replaced since, `mismatch` is set and they need a resync. Raises StateError, and then closes no file.
@@ -109,57 +111,54 @@ class DiskStore:
         crash-consistent and the resync keeps an undo log; ignored if `untouched`. `clock` returns s since 1970, for the
         time of each commit.
         `mark` detects a journal that was rolled back, whose replay would overwrite later writes. `progressed` is called
-        on the writing thread, after each MiB or less of data.
+        on the writing thread, after each MiB or less of data. `backlog` is kept up to date.
         """
-        self._clock, self._mark, self._progressed = clock, mark, progressed
-        self._journal = journal
-        self._volumes = ReplicaVolumes(volumes, lambda _, nbytes: self._wrote(nbytes))
-        self._area = area_of(journal)
-        self._files = threading.Lock()  # held while files are read or written, and taken before `_memory`
-        self._memory = threading.RLock()  # guards the next three
-        self._admitted = WriteSet()  # of the uncommitted epoch
-        self._committed = WriteSet()  # since the last batch
-        self.committed = EpochId(0, 0)  # the last epoch that was committed
-        self._advanced = False  # there was a commit or a merge since the last batch; guarded by `_memory`
-        # The overlay of the secondary VM whose output was acknowledged since the last commit, which sync() logs. Any
-        # thread sets it.
-        self.retained_overlay: DiskOverlay | None = None
-        self._batch: Batch | None = None  # being written to the volumes; kept after an error
-        self._batch_written = 0  # its bytes that are in the journal or on the volumes
+        self._clock, self._progressed, self._backlog = clock, progressed, backlog or Backlog()
+        with errors_of(journal):
+            # The last process may have been killed before a sync, and what is read here must survive a power failure.
+            journal.sync()
+        self._journal = Journal(journal, mark)
+        self._volumes = ReplicaVolumes(volumes, self._wrote)
         self._spill_log = SpillLog(spill_file, volumes)
-        # The spilled writes that precede `_batch`, `_committed` and `_admitted`. Guarded by `_memory`.
-        self._batch_spill, self._committed_spill, self._admitted_spill = Spill(), Spill(), Spill()
-        self._journalled = False  # `_batch` is durable in the journal, and must not be rewritten there
-        # `_batch` is durable on the volumes, and must not be rewritten there: its older writes would return, while a
-        # superblock may have ended its replay.
-        self._applied = False
         self._undo_log = UndoLog(undo_file, volumes)
+        # The locks are taken in this order. An ack waits for the second, so the volumes are never used under it.
+        self._files = threading.Lock()  # held while the volumes or the undo log are used
+        self._log = threading.RLock()  # held while the journal or the overlay log is used
+        self._memory = threading.RLock()  # guards the next five
+        self._admitted, self._admitted_spill = WriteSet(), Spill()  # of the uncommitted epoch; the spill is older
+        self._commits: list[_Commit] = []  # oldest first. The durable ones precede the others
+        self._commits_size = 0  # bytes of their data in memory
+        self.committed = NO_EPOCH  # the last epoch that was committed
+        self._is_applying = False  # the volumes may have a part of `_commits`; also after an error
+        self._applied_spill = Spill()  # is on the volumes, but the superblock may still have it replayed
         self._resync: Resync | None = None  # from its start until it completes, or is rolled back
-        self._slot = 0  # of the last superblock
         self._closed = False  # set by close()
         # Set if the volumes do not belong to the journal. Nothing is written to them or to the journal until
         # begin_resync() clears this, because the right volumes may come back.
         self.mismatch: Problem | None = None
         self._error: DiskError | None = None  # why nothing is written to the volumes until they are opened again
-        with self._files:
-            superblock = self._read_superblock(untouched=untouched)
-            self.state = superblock.state
-            if superblock.disks.keys() == volumes.keys():
-                self._volumes.sizes = superblock.disks
-            self.name = superblock.store  # random; identifies this journal
-            self._number = superblock.number  # of the last superblock or batch
-            self.synced = superblock.epoch  # the last epoch that changed a disk and is complete on the volumes
-            self.time = superblock.time  # s since 1970; when the guest's disks were last known to equal `synced`
-            self.overlay_log = OverlayLog(overlay_file, self.name, superblock.version)
-            if superblock.state is not DiskState.UNKNOWN or not untouched:
-                self._recover(superblock, untouched=untouched, booted=booted)
-            else:
-                self.mismatch = invalidated(superblock)
-            if not self.mismatch:
-                self._spill_log.clear()
-            self.overlay_log.detect_records()
-            self.committed = self.synced
-            self._committed_time = self.time  # when `committed` was current
+        self.name = self._journal.name  # random; identifies this journal
+        superblock = self._journal.superblock or Superblock(0, DiskState.UNKNOWN, NO_EPOCH, self.sizes, self.name)
+        if superblock.disks.keys() == volumes.keys():
+            self._volumes.sizes = superblock.disks
+        elif untouched:
+            raise StateError(
+                f"{journal.name} belongs to the disks {', '.join(superblock.disks)}, but the guest has "
+                f"{', '.join(volumes)}. Correct the guest's configuration."
+            )
+        self.state = superblock.state
+        self.synced = superblock.epoch  # the last epoch that changed a disk and is complete on the volumes
+        self.time = superblock.time  # s since 1970; when the guest's disks were last known to equal `synced`
+        self.overlay_log = OverlayLog(overlay_file, self.name, superblock.version)
+        if superblock.state is not DiskState.UNKNOWN or not untouched:
+            self._recover(superblock, untouched=untouched, booted=booted)
+        else:
+            self.mismatch = invalidated(superblock)
+        if not self.mismatch:
+            self._spill_log.clear()
+        self.overlay_log.detect_records()
+        self.committed = self.synced
+        self._committed_time = self.time  # when `committed` was current
 
     @property
     def sizes(self) -> Mapping[str, int]:
@@ -170,50 +169,52 @@ class DiskStore:
 
     @property
     def lock(self) -> threading.RLock:
-        """The only lock that admit() and commit() take. While it is held, no batch starts or ends."""
+        """The only lock that admit() and commit() take. It is never held during I/O."""
         return self._memory
 
     @property
     def is_synced(self) -> bool:
         """Whether sync() has nothing to write. Never blocks. Only valid while no sync() is in progress."""
-        pending = self.unsynced or self._committed_spill or self.retained_overlay or self.overlay_log.in_use
-        return self.state is DiskState.CONSISTENT and not pending and abs(self._committed_time - self.time) <= REFRESH
+        pending = self._commits or self._applied_spill or abs(self._committed_time - self.time) > REFRESH
+        return self.state is DiskState.CONSISTENT and not pending
+
+    @property
+    def is_durable(self) -> bool:
+        """Whether every committed epoch is on stable storage. Never blocks."""
+        return all(commit.position for commit in self._commits[-1:])
+
+    @property
+    def commit_needs_journal(self) -> bool:
+        """Whether the next commit() has to be written ahead. Without writes, it must still discard the overlay log."""
+        return self._admitted.count > 0 or bool(self._admitted_spill) or self.overlay_log.in_use
 
     def is_quick_for(self, count: int, size: int) -> bool:
-        """Return whether admit() accepts `count` more writes with `size` bytes, and commit() then has little to merge.
-        The caller holds `lock`.
+        """Return whether admit() accepts `count` more writes with `size` bytes, and has little to merge. The caller
+        holds `lock`.
         """
         if self.state is not DiskState.CONSISTENT or self._admitted_spill:
             return False
-        if not (count or self._admitted.count):
-            return True
-        # Each of three merges can split an extent for each one that it adds: see admit().
-        extents = self._committed.count + 2 * self._admitted.count + 8 * count
-        size += self._committed.size + self._admitted.size
-        return extents <= SHORT_TABLE and batch_bytes(extents, size) <= min(self._area, LARGE_BATCH)
+        extents = self._admitted.count + 2 * count  # see admit()
+        return extents <= SHORT_TABLE and batch_bytes(extents, self._admitted.size + size) <= self._journal.area
 
     @property
     def waiting(self) -> int:
         """The bytes of data in memory that are not on the volumes yet."""
         with self._memory:
-            return sum(writes.size for writes in self._in_memory()) + self._resync_writing
-
-    @property
-    def _resync_writing(self) -> int:
-        return resync.writing_bytes if (resync := self._resync) else 0
+            resyncing = resync.queued.size + resync.writing_bytes if (resync := self._resync) else 0
+            return self._admitted.size + self._commits_size + resyncing
 
     @property
     def unsynced(self) -> bool:
-        """Whether a sync() would free memory."""
+        """Whether committed writes, or those of a resync, may be missing from the volumes."""
         if resync := self._resync:
             return resync.queued.count > 0 or resync.writing_bytes > 0
-        return self._committed.count > 0 or self._batch is not None
+        return bool(self._commits)
 
     @property
-    def has_pending_writes(self) -> bool:
-        """Whether committed writes, in memory or spilled, may be missing from the volumes."""
-        with self._memory:
-            return self.unsynced or bool(self._committed_spill)
+    def has_committed_spill(self) -> bool:
+        """Whether some of those are in the spill file."""
+        return any(commit.spill for commit in [*self._commits])
 
     @property
     def admitted(self) -> list[tuple[str, int, int]]:
@@ -227,27 +228,6 @@ class DiskStore:
         return self._admitted_spill.records.size + self._admitted.size
 
     @property
-    def has_large_batch(self) -> bool:
-        """Whether a sync() is in progress that may take long."""
-        batch = self._batch
-        return batch is not None and batch.spilled.size + batch.writes.size >= LARGE_BATCH
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether further writes should wait for the batch in progress.
-
-        If they arrived at full speed until the journal is full, the acks would then stop for an entire batch. So they
-        get half of the storage's speed, and the batches shrink to a few times LARGE_BATCH.
-        """
-        with self._memory:
-            if (batch := self._batch) is None or not self.has_large_batch:
-                return self._committed_spill.records.size >= LARGE_BATCH  # a large batch has yet to start
-            size = batch.spilled.size + batch.writes.size
-            done = min(1.0, self._batch_written / (size + batch.writes.size))  # unless spilled, it is written twice
-            later = self._committed_spill.records.size + self._committed.size + self.admitted_bytes
-            return later > LARGE_BATCH + done * size / 2
-
-    @property
     def stored(self) -> StoredDiskState:
         """What stored_state() would return without the pending writes."""
         return StoredDiskState(
@@ -257,29 +237,21 @@ class DiskStore:
     @property
     def fill(self) -> float:
         """The fraction of a journal area that the writes in memory would occupy."""
-        with self._memory:
-            waiting = self._in_memory()
-            count, size = sum(writes.count for writes in waiting), sum(writes.size for writes in waiting)
-        return batch_bytes(count, size) / self._area if count else 0.0
+        return min(self.waiting / self._journal.area, 1.0)
 
     def admit(self, new: WriteSet) -> None:
         """Accept writes of an epoch before it is acknowledged, so that its commit cannot fail. An epoch may arrive in
         parts. If it is aborted, its admitted writes become part of the next one.
 
-        Raises JournalFullError, TooLargeError, or DiskError for a write outside its disk. Nothing is admitted then.
+        Raises TooLargeError, or DiskError for a write outside its disk. Nothing is admitted then.
         """
         self._require_state(DiskState.CONSISTENT)
         self._volumes.require_valid(new)
         with self._memory:
             # An extent in the middle of another one splits it, which adds two extents.
             count, size = self._admitted.count + 2 * new.count, self._admitted.size + new.size
-            if batch_bytes(count, size) > self._area:
+            if batch_bytes(count, size) > self._journal.area:
                 raise TooLargeError("The disks have changed more in one epoch than the journal holds (disk-journal).")
-            if (
-                self._committed.count
-                and batch_bytes(self._committed.count + 2 * count, self._committed.size + size) > self._area
-            ):
-                raise JournalFullError("The journal is full until the next sync. The epoch is retried automatically.")
             self._admitted.update(new)
 
     def spill(self, new: WriteSet) -> None:
@@ -288,17 +260,12 @@ class DiskStore:
         """
         self._require_state(DiskState.CONSISTENT)
         self._volumes.require_valid(new)
-        # A batch applies its spilled writes first, so these must include all earlier ones that may share the batch.
-        earlier = WriteSet()
-        with self._memory:
-            if not self._admitted_spill:
-                earlier.update(self._committed)
         try:
-            spill = self._spill_log.append([earlier, self._admitted, new], self._progressed)
+            spill = self._spill_log.append([self._admitted, new], self._progressed)
         except OSError as error:
             raise TooLargeError(
-                f"Cannot store the disk writes of a large epoch beside {self._journal.name}: {error.strerror}. Check "
-                "that file system and its free space."
+                f"Cannot store the disk writes of a large epoch beside {self._journal.file.name}: {error.strerror}. "
+                "Check that file system and its free space."
             ) from error
         with self._memory:
             self._admitted_spill.extend(spill)
@@ -310,17 +277,22 @@ class DiskStore:
         return bool(self._admitted_spill)
 
     def commit(self, epoch: EpochId) -> None:
-        """Add the admitted writes to the replica. sync() flushes them to stable storage."""
+        """Add the admitted writes to the replica. They are durable after write_ahead()."""
         self._require_state(DiskState.CONSISTENT)
         with self._memory:
-            if self._admitted_spill:  # which includes `_committed`
-                self._committed_spill.extend(self._admitted_spill)
-                self._committed, self._admitted_spill = WriteSet(), Spill()
-            if self._admitted.count:
-                self._committed.update(self._admitted)
-                self._admitted = WriteSet()
             self.committed, self._committed_time = epoch, self._clock()
-            self._advanced, self.retained_overlay = True, None
+            if self.commit_needs_journal:
+                if not (self._admitted.count or self._admitted_spill):  # no disk has changed
+                    epoch = self._commits[-1].batch.epoch if self._commits else self.synced
+                batch = Batch(0, epoch, self._admitted, self._committed_time, self._admitted_spill.records)
+                self._add_commit(batch, self._admitted_spill)
+                self._admitted, self._admitted_spill = WriteSet(), Spill()
+
+    def _add_commit(self, batch: Batch, spill: Spill) -> None:
+        """The caller holds `_memory`."""
+        self._commits.append(commit := _Commit(batch, spill, spill.cost + cost_of(batch.writes)))
+        self._commits_size += batch.writes.size
+        self._backlog.cost += commit.cost
 
     def discard_admitted(self) -> None:
         """Drop the uncommitted writes, because the primary will send them again."""
@@ -328,12 +300,39 @@ class DiskStore:
             spill, self._admitted_spill, self._admitted = self._admitted_spill, Spill(), WriteSet()
         self._spill_log.free(spill)
 
+    def write_ahead(self) -> bool:
+        """Make the committed epochs durable. Waits only for the journal. Returns False if that is full until the next
+        sync(), or if the volumes are no longer a replica. Raises DiskFailedError.
+        """
+        with self._log:
+            if self.state is not DiskState.CONSISTENT:
+                return False
+            with self._memory:
+                waiting = [*takewhile(lambda commit: commit.position is None, reversed(self._commits))]
+            for commit in reversed(waiting):
+                commit.may_be_durable = True
+                if (position := self._journal.append(commit.batch, self._volumes.files, self._progressed)) is None:
+                    return False
+                self.overlay_log.begin(self._journal.number)
+                commit.position = position
+                failpoints.point("disk.journalled")
+            return True
+
+    def log_overlay(self, overlay: DiskOverlay) -> bool:
+        """Make the writes of a secondary VM durable, whose base is the committed epoch. Returns False if
+        write_ahead() does, or if `overlay_log` has an error. Raises DiskFailedError.
+        """
+        with self._log:
+            if not self.write_ahead():
+                return False
+            self.overlay_log.append(overlay.take_unlogged(), self._volumes.files, self._clock())
+            return not self.overlay_log.error
+
     def sync(self, *, final: bool = False) -> EpochId:
         """Flush the committed writes, or the queued writes of a resync, to the volumes and to stable storage.
 
-        Also appends the retained overlay's new writes to `overlay_log`, which keeps its errors instead of raising them.
         Without writes, the time of the last commit is stored only every REFRESH, or if this sync is `final`.
-        Returns the last epoch that is recorded on the storage. Raises DiskFailedError.
+        Returns the last epoch that is on the volumes. Raises DiskFailedError.
         """
         with self._files:
             if self.state is DiskState.INCONSISTENT:
@@ -341,33 +340,15 @@ class DiskStore:
                     resync.flush()
             if self.state is not DiskState.CONSISTENT:
                 return self.synced
-            self._finish_batch()  # if an error has left one
+            while not self.write_ahead():
+                self._apply()
+                self._write_superblock(DiskState.CONSISTENT, self.synced)
+            self._apply()
             with self._memory:
-                outdated = abs(self._committed_time - self.time) > (0 if final else REFRESH)
-                changed = self._committed.count or self._committed_spill
-                # Any batch discards the overlay log. Only a later epoch may do so, and it must, even without writes.
-                if changed or (self._advanced if self.overlay_log.in_use else outdated):
-                    epoch, spill = self.committed if changed else self.synced, self._committed_spill
-                    self._batch = Batch(
-                        self._next_number(),
-                        epoch,
-                        self._committed,
-                        self._volumes.samples,
-                        self._committed_time,
-                        spill.records,
-                    )
-                    self._batch_spill, self._committed_spill = spill, Spill()
-                    self._journalled, self._applied, self._batch_written = False, False, 0
-                    self._committed = WriteSet()
-                self._advanced = False
-            self._finish_batch()
-            with self._memory:  # which defers the next commit, and so the VM's rollback
-                writes = (
-                    self.retained_overlay.take_unlogged()
-                    if self.retained_overlay and not self._advanced
-                    else WriteSet()
-                )
-            self.overlay_log.append(writes, self._volumes.files, self._clock())
+                when = self.time if self._commits else self._committed_time
+            if abs(when - self.time) > (0 if final else REFRESH):
+                self._write_superblock(DiskState.CONSISTENT, self.synced, when)
+                self.time = when
             return self.synced
 
     def read(self, disk: str, offset: int, length: int) -> bytes | None:
@@ -390,14 +371,9 @@ class DiskStore:
         return [(max(a, start), min(b, end)) for name, a, b in spans if name == disk and a < end and start < b]
 
     def _pending(self) -> list[WriteSet]:
-        spills = self._batch_spill, self._committed_spill, self._admitted_spill
-        return [*self._in_memory(), *(spill.covered for spill in spills)]
-
-    def _in_memory(self) -> list[WriteSet]:
-        """Return all writes that are neither on the volumes nor spilled. The caller holds `_memory`."""
-        if resync := self._resync:
-            return [self._admitted, resync.queued]
-        return [self._admitted, self._committed, *([self._batch.writes] if self._batch else [])]
+        """Return sets that cover all writes which may not be on the volumes. The caller holds `_memory`."""
+        queued = [self._resync.queued] if self._resync else []
+        return [*_covering(self._commits), *queued, self._admitted_spill.covered, self._admitted]
 
     def hand_over(self) -> EpochId:
         """Sync, and mark the volumes as in use by a guest. The caller then closes them and starts the guest.
@@ -408,9 +384,9 @@ class DiskStore:
             self._require_state(DiskState.CONSISTENT)
             self.sync()
         failpoints.point("disk.before-open")
-        with self._files:
-            self.time, self.retained_overlay = self._committed_time, None
-            self.overlay_log.begin(self._number + 1)  # the next superblock's
+        with self._files, self._log:
+            self.time = self._committed_time
+            self._discard_overlay_log()
             self._write_superblock(DiskState.IN_USE, self.synced)
         failpoints.point("disk.after-open")
         self.discard_admitted()
@@ -418,31 +394,27 @@ class DiskStore:
 
     def close(self) -> None:
         """Close all files, after waiting for a running sync(). A later sync() does nothing."""
-        with self._files:
+        with self._files, self._log:
             self.state = DiskState.UNKNOWN
             self._closed = True
             self.overlay_log.close()
             self.discard_admitted()
-            self._spill_log.free(self._committed_spill)
-            self._committed_spill = Spill()
+            while self._commits and not (self._commits[-1].position or self._commits[-1].may_be_durable):
+                self._spill_log.free(self._commits.pop().spill)
             logs = self._undo_log.file, self._spill_log.file
-            for file in filter(None, (self._journal, *logs, *self._volumes.files.values())):
+            for file in filter(None, (self._journal.file, *logs, *self._volumes.files.values())):
                 file.close()
 
     # ------------------------------------------------------------ the secondary VM
 
     def overlay(self) -> DiskOverlay:
         """Return an empty disk overlay over the committed epoch. Each of its layers fits the journal."""
-        return DiskOverlay(self, batch_capacity(self._area))
+        return DiskOverlay(self, batch_capacity(self._journal.area))
 
     @property
     def overlay_log_full(self) -> bool:
         """Whether a checkpoint is due. Unlike the overlay, its log also grows if the VM rewrites the same sectors."""
-        return (
-            self.retained_overlay is not None
-            and not (self._advanced or self._batch)
-            and self.overlay_log.length > self._area
-        )
+        return self.is_durable and self.overlay_log.length > self._journal.area
 
     def geometry(self, disk: str) -> Geometry:
         """Return the size of a disk and the sector size of its volume. Raises KeyError."""
@@ -452,13 +424,11 @@ class DiskStore:
         """Read whole sectors of the committed epoch. Waits for a sync() only if that epoch has spilled writes. Any
         thread may call this. A commit during the call may be visible in part. Raises DiskError.
         """
-        if self._committed_spill or self._batch_spill:  # in this order, because sync() moves one to the other
+        if self.has_committed_spill:
             self.sync()
         self._require_state(DiskState.CONSISTENT)
-        with self._memory:  # first: a concurrent sync() then changes the volume only where these writes cover it
-            batch = self._batch
-            pending = [*([batch.writes] if batch else []), self._committed]
-            written = [extent for writes in pending for extent in writes.within(disk, offset, offset + length)]
+        pending = [commit.batch.writes for commit in [*self._commits]]  # first: a sync() changes nothing else
+        written = [extent for writes in pending for extent in writes.within(disk, offset, offset + length)]
         with errors_of(self._volumes.files[disk]):
             return apply_extents(bytearray(self._volumes.files[disk].read(offset, length)), offset, written)
 
@@ -469,9 +439,9 @@ class DiskStore:
     def take_snapshot(self, snapshot: DiskSnapshot) -> None:
         """Keep the committed epoch in `snapshot` until that is closed, or the next one is taken. Thread-safe."""
         with self._memory:  # as in read_committed()
-            if self._committed_spill or self._batch_spill:
+            if self.has_committed_spill:
                 snapshot.overflow()
-            snapshot.take([*([batch.writes] if (batch := self._batch) else []), self._committed])
+            snapshot.take([WriteSet.merged([commit.batch.writes for commit in self._commits])])
             self._volumes.snapshot = snapshot
 
     def merge(self, overlay: DiskOverlay, will_merge: Callable[[list[WriteSet]], None]) -> None:
@@ -498,7 +468,7 @@ class DiskStore:
     def merge_log(self, will_merge: Callable[[list[WriteSet]], None]) -> bool:
         """Like merge(), for the overlay log that an earlier store has left. Returns whether it had any writes."""
         self._require_state(DiskState.CONSISTENT)
-        with self._files, errors_of(self.overlay_log.file or self._journal):
+        with self._log, errors_of(self.overlay_log.file or self._journal.file):
             writes, when = self.overlay_log.read(self.sizes)
         if found := writes.count > 0:
             will_merge([writes])
@@ -508,20 +478,18 @@ class DiskStore:
 
     def _commit_layer(self, layer: WriteSet, when: float) -> None:
         with self._memory:
-            self._committed.update(layer)
             self.committed, self._committed_time = self.synced, when
-            self._advanced, self.retained_overlay = True, None
+            self._add_commit(Batch(0, self.synced, layer, when), Spill())
 
     # ------------------------------------------------------------ administration
 
     def resize(self, sizes: Mapping[str, int]) -> None:
-        """Set the size of each disk, in bytes, before a session. The volumes must be at least as large. They keep their
-        epoch; the primary compares the added regions. Raises DiskFailedError.
+        """Set the size of each disk, in bytes, before the first commit. The volumes must be at least as large. They
+        keep their epoch; the primary compares the added regions. Raises DiskFailedError.
         """
         with self._files:
             if sizes == self.sizes:
                 return
-            self._finish_batch()
             self._volumes.sizes = dict(sizes)
             self._volumes.samples = self._volumes.samples.within(sizes)
             if self.state is DiskState.CONSISTENT:
@@ -532,7 +500,7 @@ class DiskStore:
                     resync.begin(None)  # the resume point does not cover the added regions
 
     def verify(self, inspect: Callable[[], Problem | None]) -> Problem | None:
-        """Check between two batches that no other program has shrunk or overwritten a volume. A problem invalidates the
+        """Check between two syncs that no other program has shrunk or overwritten a volume. A problem invalidates the
         replica. `inspect` is called first, while no I/O is in progress. It updates the sizes of the volumes, and
         returns any problem that it finds. Raises DiskFailedError.
         """
@@ -540,7 +508,7 @@ class DiskStore:
             if self._closed or self._error:
                 return None if self._closed else self.mismatch
             problem = inspect() or check_sizes(self.sizes, self._volumes.files)
-            if not problem and self.state is DiskState.CONSISTENT and self._batch is None:
+            if not problem and self.state is DiskState.CONSISTENT and not self._is_applying:
                 problem = overwritten(self._volumes.samples.find_mismatch(self._volumes.files, WriteSet()))
             if problem:
                 self._invalidate(problem)
@@ -595,7 +563,6 @@ class DiskStore:
                 self._reset_content()
                 self._create_resync(UndoState.NONE)
             with self._resync_step() as resync:
-                self.retained_overlay = None
                 resync.begin(point)
                 self.mismatch = None
                 for writes in self._read_spilled(self._admitted_spill):
@@ -603,7 +570,7 @@ class DiskStore:
                 self._spill_log.clear()
                 with self._memory:
                     resync.queued.update(self._admitted)
-                    self._admitted, self._admitted_spill, self._committed_spill = WriteSet(), Spill(), Spill()
+                    self._admitted, self._admitted_spill = WriteSet(), Spill()
 
     def queue_resync(self, new: WriteSet, point: ResumePoint | None = None) -> None:
         """Queue writes for sync() and finish_resync(). See Resync.queue()."""
@@ -611,7 +578,7 @@ class DiskStore:
         self._require_state(DiskState.INCONSISTENT)
         self._volumes.require_valid(new)
         assert resync is not None, "the volumes are inconsistent"
-        resync.queue(new, point, min(self._area, RESYNC_BUFFER))
+        resync.queue(new, point, min(self._journal.area, RESYNC_BUFFER))
 
     def finish_resync(self, epoch: EpochId) -> None:
         """Write the queued data, and mark the volumes as consistent at `epoch`. Raises DiskFailedError."""
@@ -620,7 +587,7 @@ class DiskStore:
             with self._resync_step() as resync:
                 resync.flush()
                 failpoints.point("disk.copy-complete")
-                self.overlay_log.begin(self._number + 1)  # the next superblock's
+                self._discard_overlay_log()
                 self._end_resync(epoch, self._clock())
 
     def roll_back(self) -> bool:
@@ -677,52 +644,42 @@ class DiskStore:
     def _reset_content(self) -> None:
         """Reset the description of the volumes' content, before the first superblock of a resync."""
         self._undo_log.end = UndoEnd()
-        self.overlay_log.begin(self._number + 1)  # the next superblock's
-        self.synced = self.committed = EpochId(0, 0)
+        self._discard_overlay_log()
+        self.synced = self.committed = NO_EPOCH
         self.time = self._committed_time = 0.0
         self._volumes.samples = VolumeFingerprint(dict.fromkeys(self._volumes.files, ()))
 
     # ------------------------------------------------------------ superblocks
 
-    def _read_superblock(self, *, untouched: bool) -> Superblock:
-        """Return the newest valid superblock. Raises StateError if `untouched` and it lists other disks."""
-        with errors_of(self._journal):
-            # The last process may have been killed before a sync, and what is read here must survive a power failure.
-            self._journal.sync()
-        slots = read_slots(self._journal)
-        valid = [superblock for superblock in slots if superblock is not None]
-        if not valid:
-            return Superblock(0, DiskState.UNKNOWN, EpochId(0, 0), self.sizes, os.urandom(16).hex())
-        last = max(valid, key=lambda superblock: superblock.number)
-        self._slot = slots.index(last)
-        if last.disks.keys() != self._volumes.files.keys() and untouched:
-            raise StateError(
-                f"{self._journal.name} belongs to the disks {', '.join(last.disks)}, but the guest has "
-                f"{', '.join(self._volumes.files)}. Correct the guest's configuration."
-            )
-        return last
-
     def _write_superblock(self, state: DiskState, epoch: EpochId, when: float | None = None) -> None:
-        """Durably write a superblock to the slot that does not hold the previous one. `when`: see Superblock.time;
-        None: `epoch` is `synced`.
-        """
-        # After an error either superblock may be the valid one. A guest may be given the volumes in both cases.
-        if state is not self.state:
-            self.state = state if state is DiskState.IN_USE else DiskState.UNKNOWN
-        slot = 1 - self._slot
-        when = self.time if when is None else when
-        samples, version = self._volumes.samples.pack(), self.overlay_log.version
-        superblock = Superblock(
-            self._next_number(), state, epoch, self.sizes, self.name, samples, time=when, version=version
-        )
-        if self._resync:
-            superblock = self._resync.describe(superblock)
-        with errors_of(self._journal):
-            self._journal.write(slot * BLOCK, superblock.render())
-            self._sync_journal(superblock.number)
-        self._slot = slot
-        self.state = state
+        """Durably write a superblock. `when`: see Superblock.time; None: `epoch` is `synced`."""
+        with self._log:
+            # After an error either superblock may be the valid one. A guest may be given the volumes in both cases.
+            if state is not self.state:
+                self.state = state if state is DiskState.IN_USE else DiskState.UNKNOWN
+            replay = self._commits[0].position if self._commits else None
+            superblock = Superblock(
+                0,
+                state,
+                epoch,
+                self.sizes,
+                self.name,
+                self._volumes.samples.pack(),
+                time=self.time if when is None else when,
+                version=self.overlay_log.version,
+                replay=replay or self._journal.head,
+                last_batch=self.overlay_log.version if replay else 0,
+            )
+            if self._resync:
+                superblock = self._resync.describe(superblock)
+            self._journal.write_superblock(superblock)
+            self.state = state
         self._free_undo_log(superblock)
+
+    def _discard_overlay_log(self) -> None:
+        """Begin another version of the volumes, with the next superblock."""
+        with self._log:
+            self.overlay_log.begin(self._journal.number + 1)
 
     def _free_undo_log(self, superblock: Superblock) -> None:
         """Free the space of the undo log unless this superblock, which is on stable storage, depends on it."""
@@ -730,89 +687,86 @@ class DiskStore:
             with suppress(OSError):  # only space is at stake
                 self._undo_log.clear()
 
-    def _next_number(self) -> int:
-        self._number += 1
-        return self._number
-
     # ------------------------------------------------------------ batches
 
     def _recover(self, superblock: Superblock, *, untouched: bool, booted: bool) -> None:
         """Decide whether the volumes can be trusted, and replay the journal or reopen the interrupted resync."""
-        last = last_batch(self._journal, superblock) if superblock.state is DiskState.CONSISTENT else None
-        if last is not None:
-            self._number = last.number
-            self.overlay_log.begin(last.number)
+        batches = self._journal.read_batches()
         if not untouched:
             self._reset_content()
             self._create_resync(UndoState.ACTIVE if booted else UndoState.NONE).begin(None)
             return
         self._free_undo_log(superblock)
-        self._volumes.samples = samples_of(superblock, last)
-        with errors_of(self._spill_log.file or self._journal):
-            spill = self._spill_log.recover(last.spilled) if last else Spill()
-        if spill is None:
-            self.mismatch, self.state = JOURNAL_DAMAGED, DiskState.UNKNOWN
-            return
-        self.mismatch = find_mismatch(superblock, last, self._volumes.files, self._mark, spill)
+        self._volumes.samples = samples_of(superblock)
+        with errors_of(self._spill_log.file or self._journal.file):
+            commits = [
+                _Commit(batch, spill, 0, position)
+                for position, batch in batches
+                if (spill := self._spill_log.recover(batch.spilled)) is not None
+            ]
+        if len(commits) < len(batches):
+            self.mismatch = JOURNAL_DAMAGED
+        else:
+            self.mismatch = find_mismatch(self._journal, self._volumes.files, WriteSet.merged(_covering(commits)))
         if self.mismatch:
             self.state = DiskState.UNKNOWN
         elif superblock.state is DiskState.INCONSISTENT or superblock.undo is UndoState.OVERFLOWED:
             self._create_resync(superblock.undo).recover(superblock)
         elif superblock.state is DiskState.IN_USE:
             self._write_superblock(DiskState.CONSISTENT, superblock.epoch)
-        elif last is not None:  # all earlier batches are on the volumes
-            self._batch, self._batch_spill, self._journalled = last, spill, True
-            self._finish_batch()
+        elif commits:
+            self._commits, self._commits_size = commits, sum(commit.batch.writes.size for commit in commits)
+            self.overlay_log.begin(commits[-1].batch.number)
+            self._apply()
 
-    def _finish_batch(self) -> None:
-        """Write the pending batch, if any, to the volumes. After an error this resumes at the failed step."""
-        if self._batch is None:
-            return
-        if not self._journalled:
-            # Not earlier: this may read a volume, and admit() would have to wait for that.
-            samples = self._volumes.samples.outside(
-                self._batch_spill.covered_with(self._batch.writes), self._volumes.files
-            )
-            self._batch = replace(self._batch, samples=samples)
-            self._write_ahead(self._batch)
-            self._journalled = True
-            failpoints.point("disk.journalled")
-        if not self._applied:
-            self._volumes.samples = self._batch.samples
-            for writes in chain(self._read_spilled(self._batch_spill), [self._batch.writes]):
-                self._volumes.write(writes)
-            self._applied = True
-        self.synced, self.time = self._batch.epoch, self._batch.time
-        self.overlay_log.begin(self._batch.number)
-        if spill := self._batch_spill:
+    def _apply(self) -> None:
+        """Perform steps 3 to 5 for the batches that are durable. After an error, the next call repeats them."""
+        with self._memory:
+            commits = [*takewhile(lambda commit: commit.position, self._commits)]
+        if commits:
+            volumes = self._volumes
+            volumes.samples = volumes.samples.outside(WriteSet.merged(_covering(commits)), volumes.files)
+            self._write_superblock(DiskState.CONSISTENT, self.synced)
+            self._is_applying = True
+            self._backlog.start()
+            try:
+                for writes in self._writes_of(commits):
+                    volumes.write(writes)
+                self._is_applying = False
+            finally:
+                self._backlog.stop(synced=not self._is_applying)
+            with self._memory:
+                self.synced, self.time = commits[-1].batch.epoch, commits[-1].batch.time
+                del self._commits[: len(commits)]
+                for commit in commits:
+                    self._commits_size -= commit.batch.writes.size
+                    self._backlog.cost -= commit.cost
+                    self._applied_spill.extend(commit.spill)
+        if self._applied_spill:
             self._volumes.complete_samples()
             self._write_superblock(DiskState.CONSISTENT, self.synced)
-        with self._memory:
-            self._batch, self._batch_spill = None, Spill()
-        self._spill_log.free(spill)
+            self._spill_log.free(self._applied_spill)
+            self._applied_spill = Spill()
+
+    def _writes_of(self, commits: Sequence[_Commit]) -> Iterator[WriteSet]:
+        """Yield their writes in order, merged as far as they are in memory."""
+        merging: list[WriteSet] = []
+        for commit in commits:
+            if commit.spill:
+                if merging:
+                    yield WriteSet.merged(merging)
+                yield from self._read_spilled(commit.spill)
+                merging = []
+            merging.append(commit.batch.writes)
+        yield WriteSet.merged(merging)
 
     def _read_spilled(self, spill: Spill) -> Iterator[WriteSet]:
-        with errors_of(self._spill_log.file or self._journal):
+        with errors_of(self._spill_log.file or self._journal.file):
             yield from self._spill_log.read(spill.records)
 
-    def _wrote(self, nbytes: int) -> None:
-        self._batch_written += nbytes
+    def _wrote(self, ranges: int, nbytes: int) -> None:
+        self._backlog.wrote(ranges, nbytes)
         self._progressed()
-
-    def _write_ahead(self, batch: Batch) -> None:
-        """Durably write a batch to the journal area that does not hold the previous one."""
-        with errors_of(self._journal):
-            at = AREAS + batch.number % 2 * self._area
-            for piece in batch.render(self._volumes.files):
-                self._journal.write(at, piece)
-                at += len(piece)
-                self._wrote(len(piece))
-            self._sync_journal(batch.number)
-
-    def _sync_journal(self, number: int) -> None:
-        self._journal.sync()
-        if self._mark:
-            self._mark.write(self.name, number)
 
     # ------------------------------------------------------------ checks
 
@@ -826,3 +780,8 @@ class DiskStore:
                 f"The disks are {self.state}, but this operation requires them to be {state}. Check `checkpointd "
                 f"status`. {BUG_HINT}"
             )
+
+
+def _covering(commits: Sequence[_Commit]) -> list[WriteSet]:
+    """Return sets that cover all writes of these batches. Only their ranges are meaningful."""
+    return [writes for commit in commits for writes in (commit.spill.covered, commit.batch.writes) if writes.count]

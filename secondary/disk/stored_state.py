@@ -7,22 +7,11 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.devices.block.journal_superblock import (
-    AREAS,
-    BLOCK,
-    SLOTS,
-    DiskState,
-    EpochId,
-    Superblock,
-    UndoState,
-    mark_of,
-)
+from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoState, mark_of
 from checkpointd.devices.block.write_set import WriteSet
-from checkpointd.secondary.disk.errors import errors_of
 from checkpointd.secondary.disk.files import DirectFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
-from checkpointd.secondary.disk.journal import Batch, length_of
-from checkpointd.secondary.disk.spill import Spill
+from checkpointd.secondary.disk.journal import Journal
 from checkpointd.util.errors import StateError
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
@@ -48,18 +37,18 @@ class StoredDiskState(NamedTuple):
     name: str = ""  # see DiskStore.name
 
 
-def stored_state(
-    journal: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None
-) -> StoredDiskState | None:
+def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None) -> StoredDiskState | None:
     """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError."""
-    superblock = max(filter(None, read_slots(journal)), key=lambda each: each.number, default=None)
-    if superblock is None:
+    journal = Journal(file, mark)
+    if (superblock := journal.superblock) is None:
         return None
-    last = last_batch(journal, superblock) if superblock.state is DiskState.CONSISTENT else None
-    mismatch = invalidated(superblock) or find_mismatch(superblock, last, volumes, mark)
-    newest = last or superblock
+    batches = [batch for _, batch in journal.read_batches()]
+    writes = WriteSet.merged([batch.writes for batch in batches])
+    is_spilled = any(batch.spilled.size for batch in batches)
+    mismatch = invalidated(superblock) or find_mismatch(journal, volumes, None if is_spilled else writes)
+    newest = batches[-1] if batches else superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
-    samples = samples_of(superblock, last).after(last.writes if last else WriteSet())
+    samples = samples_of(superblock).after(writes)
     return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store)
 
 
@@ -79,29 +68,20 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
         return None
 
 
-def samples_of(superblock: Superblock, last: Batch | None) -> VolumeFingerprint:
-    """Return the samples that the volumes have, whether or not the last batch is on them."""
-    return last.samples if last else VolumeFingerprint.unpack(superblock.samples, superblock.disks)
+def samples_of(superblock: Superblock) -> VolumeFingerprint:
+    """Return the samples that the volumes have, however much of the replay has reached them."""
+    return VolumeFingerprint.unpack(superblock.samples, superblock.disks)
 
 
-def find_mismatch(
-    superblock: Superblock,
-    last: Batch | None,
-    volumes: Mapping[str, File],
-    mark: HighWaterMark | None,
-    spill: Spill | None = None,
-) -> Problem | None:
-    """Check that the volumes belong to the journal that has this superblock and batch. `spill`: the batch's; None: it
-    was not read, so a disk without samples cannot be checked.
+def find_mismatch(journal: Journal, volumes: Mapping[str, File], replayed: WriteSet | None) -> Problem | None:
+    """Check that the volumes belong to a journal, whose batches have been read. `replayed` covers their writes; None:
+    some are not known, so a disk without samples cannot be checked.
     """
-    if mark and mark.read(superblock.store) > (last or superblock).number:
+    superblock = journal.superblock
+    if superblock is None or journal.is_damaged:
         return JOURNAL_DAMAGED
-    writes = None if superblock.state is DiskState.INCONSISTENT else last.writes if last else WriteSet()
-    if last and last.spilled.size:
-        writes = spill.covered_with(last.writes) if spill else None
-    return check_sizes(superblock.disks, volumes) or overwritten(
-        samples_of(superblock, last).find_mismatch(volumes, writes)
-    )
+    writes = None if superblock.state is DiskState.INCONSISTENT else replayed
+    return check_sizes(superblock.disks, volumes) or overwritten(samples_of(superblock).find_mismatch(volumes, writes))
 
 
 def check_sizes(sizes: Mapping[str, int], volumes: Mapping[str, File]) -> Problem | None:
@@ -133,26 +113,3 @@ def overwritten(name: str) -> Problem | None:
         f"{name} does not contain what was written to it here: it was replaced, restored or modified by another "
         "program.",
     )
-
-
-def area_of(journal: File) -> int:
-    """Return the size of each area of a journal, in bytes."""
-    return (journal.size - AREAS) // 2 // BLOCK * BLOCK
-
-
-def read_slots(journal: File) -> list[Superblock | None]:
-    """Return the superblock in each slot; None: that slot has no valid one."""
-    with errors_of(journal):
-        return [Superblock.parse(journal.read(slot * BLOCK, BLOCK), journal.name) for slot in range(SLOTS)]
-
-
-def last_batch(journal: File, superblock: Superblock) -> Batch | None:
-    """Return the newest valid batch after this superblock, if any."""
-    area = area_of(journal)
-    found: list[Batch | None] = []
-    with errors_of(journal):
-        for at in (AREAS, AREAS + area):
-            length = length_of(journal.read(at, BLOCK), area)
-            found.append(Batch.parse(journal.read(at, length), superblock.disks) if length else None)
-    after = [batch for batch in found if batch and batch.number > superblock.number]
-    return max(after, key=lambda batch: batch.number, default=None)

@@ -57,7 +57,15 @@ class TurnDue:
     """The comparator's last turn has left work, and the other guests have been served since."""
 
 
-ColoEvent = colo.VmEvent | VmCreated | VmReadable | TurnDue
+@dataclass(frozen=True, slots=True)
+class OverlayLogged:
+    """The disk writes that precede the first `count` of the waiting output acks are durable, if `ok`."""
+
+    count: int
+    ok: bool
+
+
+ColoEvent = colo.VmEvent | VmCreated | VmReadable | TurnDue | OverlayLogged
 NextEvent = ColoEvent | ev.OutputMatched | ev.SecondaryVmEnded | None
 
 
@@ -125,6 +133,7 @@ class SecondaryVmDriver:
         self._watched_fd: int | None = None  # the VM's, while it is compared and the comparator can take its output
         self._mirror: tuple[Peer, Header] | None = None  # the last MIRROR, to whose connection an OUTPUT_ACK goes
         self._acked_frames = 0  # the count of this comparison's last OUTPUT_ACK
+        self._waiting_acks: list[tuple[tuple[Peer, Header], ev.SendOutputAck]] = []  # for the overlay log
         self._interval_ns = 0  # see on_request()
         self._rollback_started_ns = 0
         self.report = self.machine.report()  # the current state
@@ -180,11 +189,35 @@ class SecondaryVmDriver:
         return self._take_turn(add_records)
 
     def send_output_ack(self, step: ev.SendOutputAck) -> None:
-        """Send an OUTPUT_ACK. If it is lost, the next one or a checkpoint releases its frames."""
+        """Send an OUTPUT_ACK once the VM's disk writes are durable. If it is lost, or that fails, the next one or a
+        checkpoint releases its frames.
+        """
         assert self._mirror is not None, "frames have been compared"
-        peer, header = self._mirror
-        if self._instance is not None and (overlay := self._instance.overlay) is not None:
-            self._worker.disks.retain(overlay)
+        overlay = self._instance.overlay if self._instance else None
+        needs_log = overlay is not None and self._worker.disks.retain(overlay)
+        if not (needs_log or self._waiting_acks):
+            self._send_output_ack(self._mirror, step)
+            return
+        self._waiting_acks.append((self._mirror, step))
+        if len(self._waiting_acks) == 1:
+            self._log_overlay()
+
+    def _log_overlay(self) -> None:
+        """Start one sync for all waiting acks."""
+        count = len(self._waiting_acks)
+        self._replica_jobs.submit(lambda: OverlayLogged(count, self._worker.disks.log_overlay()))
+
+    def on_overlay_logged(self, event: OverlayLogged) -> NextEvent:
+        logged, self._waiting_acks = self._waiting_acks[: event.count], self._waiting_acks[event.count :]
+        if event.ok and not self._replica.is_past_claim:
+            for mirror, step in logged:
+                self._send_output_ack(mirror, step)
+        if self._waiting_acks:
+            self._log_overlay()
+        return self._next_result()
+
+    def _send_output_ack(self, mirror: tuple[Peer, Header], step: ev.SendOutputAck) -> None:
+        peer, header = mirror
         failpoints.point("secondary.before-output-ack")
         output_ack = OutputAck(step.base, step.output_epoch, step.count)
         self._server.send_bulk(peer, *output_ack.frame(header.session, header.term))

@@ -21,6 +21,7 @@ from checkpointd.daemon.fitness_monitor import FitnessMonitor
 from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import aged
+from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
@@ -30,7 +31,7 @@ from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
 from checkpointd.secondary.disk.monitor import VolumeMonitor, VolumesVerified
 from checkpointd.secondary.disk.quiesce import Quiesced, VolumeQuiescer
-from checkpointd.secondary.guest.colo_driver import SecondaryVmDriver, TurnDue, VmCreated, VmReadable
+from checkpointd.secondary.guest.colo_driver import OverlayLogged, SecondaryVmDriver, TurnDue, VmCreated, VmReadable
 from checkpointd.secondary.guest.engine_connections import Connections
 from checkpointd.secondary.guest.event_queue import EventQueue, GuestJobs
 from checkpointd.secondary.guest.events import ConflictStored, GuestEvent, JobsDone, PollDone, ReplyReady
@@ -45,7 +46,7 @@ from checkpointd.secondary.guest.monitor import (
     ReplicaChecked,
     SwitchoverChecked,
 )
-from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, PartCommitted, PartRejected
+from checkpointd.secondary.guest.receiver import AdmissionDone, EpochReceiver, PartCommitted, PartRejected, WrittenAhead
 from checkpointd.secondary.guest.record_writer import store_conflict, store_mode
 from checkpointd.secondary.guest.snapshot import ReplicaSnapshot
 from checkpointd.secondary.guest.status import GuestReporter, primary_stuck
@@ -81,7 +82,15 @@ EVENTS_LOGGED = 20  # with an alarm that indicates a bug
 # ns between two runs of the monitors, each of which publishes the status. With the tick, that is four times a second.
 MONITOR_NS = 200_000_000
 # In READY_STATES, these frequent events are published only if they change the guest's _condition().
-ROUTINE_EVENTS = {ev.Tick, ev.MessageReceived, ev.HeartbeatReceived, ev.PartComplete, ev.CommitDone, ev.OutputMatched}
+ROUTINE_EVENTS = {
+    ev.Tick,
+    ev.MessageReceived,
+    ev.HeartbeatReceived,
+    ev.PartComplete,
+    ev.CommitDone,
+    ev.EpochDurable,
+    ev.OutputMatched,
+}
 
 
 class GuestDriver:
@@ -332,8 +341,7 @@ class GuestDriver:
         self._handle(contact)
         self._handle(self._receiver.request_space())
         self._handle(self._receiver.retry_blocked())
-        if stall := self._worker.disks.stall:
-            self._handle(ev.StorageStalled(session, str(stall), self._receiver.waits_for_sync))
+        self._handle(self._storage_stalled(message))
         self._handle(translation.to_event(message, session))
         match message:
             case messages.Heartbeat():
@@ -362,6 +370,20 @@ class GuestDriver:
             case messages.SwitchoverRequest() if not self._colo.delays_switchover:  # the primary repeats it
                 self._check_replica(at_once=True)
                 self._monitor.check_switchover(self._hello.info)
+
+    def _storage_stalled(self, message: messages.Message) -> ev.StorageStalled | None:
+        """Report storage that hangs, and sooner if clients are waiting for it. Those count only while the owner's
+        storage responds, because the replica may otherwise be the better copy.
+        """
+        stall, since_ns = self._worker.disks.calls.oldest(), self._receiver.waiting_since_ns
+        if stall is None:
+            return None
+        owner_responds = isinstance(message, messages.Heartbeat) and message.storage_responds
+        if owner_responds and since_ns is not None and self.state is SecondaryState.STANDBY:
+            waited = min(stall.seconds, (self._clock() - since_ns) / 1e9)
+            if waited >= io_stall.CLIENT_WAIT or (stall.hung and self._receiver.waits_for_sync):
+                return ev.StorageStalled(self._session, str(stall), delays_ack=True)
+        return ev.StorageStalled(self._session, str(stall), delays_ack=False) if stall.hung else None
 
     def on_handover(self, peer: Peer, header: Header, fault: Fault | None) -> bool:
         """Handle a HANDOVER of any session. Return False if it is unanswered, and the ownership record decides."""
@@ -426,7 +448,7 @@ class GuestDriver:
 
     def _tick(self, now_ns: int) -> None:
         unreachable_ns = self._tick_liveness(now_ns)
-        self._receiver.tick()
+        self._receiver.tick(now_ns)
         self._handle(self._colo.tick())
         journal_full = self._receiver.waits_for_sync
         if not self.quiescer.holds(journal_full=journal_full):
@@ -526,6 +548,10 @@ class GuestDriver:
             case _ if isinstance(event, ev.SecondaryEvent):
                 self._run_machine(event)
                 result = self._colo.follow()
+            case WrittenAhead():
+                result = self._receiver.on_written_ahead(event)
+            case OverlayLogged():
+                result = self._colo.on_overlay_logged(event)
             case PartRejected(problem):
                 self._raise_new_alarm(problem)
             case VmReadable():
@@ -547,7 +573,7 @@ class GuestDriver:
                 self._on_reply_ready(event)
             case SwitchoverChecked(problem):
                 self._tick_fitness()
-                result = ev.SwitchoverRequested(problem or self._agent_problem())
+                result = ev.SwitchoverRequested(problem or self._agent_problem() or self._worker.disks.backlog.problem)
             case FenceChecked() | HostChecked():
                 self._on_checked(event)
             case ReplicaChecked(damage):
@@ -629,8 +655,8 @@ class GuestDriver:
                 if final:
                     self._reporter.acked_ns = self._clock()
                 failpoints.point("secondary.after-ack")
-            case ev.Commit(epoch):
-                self._receiver.commit(epoch)
+            case ev.Commit(epoch, write_ahead):
+                self._receiver.commit(epoch, write_ahead=write_ahead)
             case ev.SendHeartbeatAck():
                 self._send_heartbeat_ack(step)
             case ev.SendOutputAck():
@@ -705,9 +731,21 @@ class GuestDriver:
 
     def _send_heartbeat_ack(self, step: ev.SendHeartbeatAck) -> None:
         disks = self._worker.disks
-        facts = (disks.synced_epoch, disks.stall is not None, disks.capacities, self._ready, self._fitness.read())
-        replica = (self._receiver.commit_ns, self.machine.session.dropped_epoch)
-        self._send(messages.HeartbeatAck(step.count, step.sent_ns, self.machine.committed, *facts, *replica))
+        ack = messages.HeartbeatAck(
+            step.count,
+            step.sent_ns,
+            self.machine.committed,
+            synced_epoch=disks.synced_epoch,
+            stalled=disks.stall is not None,
+            capacities=disks.capacities,
+            ready=self._ready,
+            fitness=self._fitness.read(),
+            commit_ns=self._receiver.commit_ns,
+            dropped_epoch=self.machine.session.dropped_epoch,
+            storage_responds=self._volume_monitor.responds(),
+            write_window=disks.backlog.write_window,
+        )
+        self._send(ack)
 
     def _log_start(self, step: ev.StartGuest) -> None:
         level = logging.DEBUG if self._reporter.retrying else logging.INFO

@@ -75,6 +75,7 @@ class Connections:
             split_brain=split_brain,
             stored_term=record.term,
             needs_setup=bool(info.disks) or info.host.is_machine,
+            lossless=hello.lossless,
             arbiter=hello.arbiter,
             key=peer.key.decode(),
             request=(peer, hello),

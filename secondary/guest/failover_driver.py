@@ -87,7 +87,7 @@ class FailoverDriver:
                 jobs.replica.submit(self._prepare_claim, step)
             case ev.CancelPromotion():
                 jobs.replica.submit(self._prepare_cancellation, step)
-            case ev.AdoptTerm() | ev.AdoptRecord():
+            case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord():
                 jobs.record.submit(self._store, machine.record, step)
             case ev.StartGuest(_, secondary_vm=secondary_vm, may_boot=may_boot):
                 jobs.replica.submit(self._worker.start, machine.term, secondary_vm=secondary_vm, may_boot=may_boot)

@@ -234,7 +234,7 @@ class OverwriteCheck:
         consents: Sequence[VolumeRecord],
     ) -> Ownership:
         info, source = hello.info, Lineage(hello.generations, identity_of(hello.info), hello.disks)
-        if record.is_past(hello.arbiter, hello.term):
+        if record.is_past(hello.arbiter, hello.term) or (record.has_claim and record.is_promotion_cancelled):
             raise StateError(f"The ownership of {info.name} has changed since the session began. Nothing is written.")
         if record.copy is Copy.CURRENT and record.domain == source.domain:
             return record  # an embedded guest in this secondary's own namespace: its primary keeps the record

@@ -62,7 +62,14 @@ class PartCommitted:
     result: ev.CommitDone | ev.CommitFailed
 
 
-ReceiverEvent = AdmissionDone | PartRejected | PartCommitted
+@dataclass(frozen=True, slots=True)
+class WrittenAhead:
+    epoch: int
+    is_durable: bool  # otherwise the journal is full or has failed
+    error: DiskError | None = None
+
+
+ReceiverEvent = AdmissionDone | PartRejected | PartCommitted | WrittenAhead
 
 
 class BlockedPart(NamedTuple):
@@ -109,7 +116,10 @@ class EpochReceiver:
         # Waits for a disk sync if the journal is full. Otherwise it waits for the primary's next message, because the
         # replica may be dropped only while the primary is alive.
         self._blocked: BlockedPart | None = None
+        self._unjournalled: int | None = None  # an epoch whose write_ahead() has to be repeated after a disk sync
+        self._admitting: Part | None = None  # from its first admission until one that does not have to be retried
         self._disk_steps = 0  # Budget.steps at the last tick
+        self.waiting_since_ns: int | None = None  # since when a part has waited for storage that makes no progress
 
     # ------------------------------------------------------------ from the driver
 
@@ -155,7 +165,7 @@ class EpochReceiver:
         """Return the event that drops the replica because of a blocked part. Call this only after a message of the
         primary, whose guest is then alive. Then call retry_blocked().
         """
-        if self._blocked is None or self.waits_for_sync:
+        if self._blocked is None or self._is_blocked_by_disks:
             return None
         session, part, error = self._blocked
         event = ev.MemoryUnavailable if isinstance(error, NoSpaceError) else ev.OutOfSpace
@@ -163,7 +173,7 @@ class EpochReceiver:
 
     def retry_blocked(self) -> PartRejected | None:
         """Admit a blocked part if the replica has been dropped for it, and otherwise reject it."""
-        if self._blocked is None or self.waits_for_sync:
+        if self._blocked is None or self._is_blocked_by_disks:
             return None
         session, part, error = self._blocked
         self._blocked = None
@@ -174,12 +184,19 @@ class EpochReceiver:
 
     @property
     def waits_for_sync(self) -> bool:
-        """Whether a part cannot be acked until there is space in the disk journal."""
+        """Whether a part cannot be acked until the volumes have caught up."""
+        return self._unjournalled is not None or self._is_blocked_by_disks
+
+    @property
+    def _is_blocked_by_disks(self) -> bool:
         return self._blocked is not None and isinstance(self._blocked.error, JournalFullError)
 
     def on_disks_synced(self) -> None:
-        """Admit the part that waits for space in the disk journal, if any."""
-        if self._blocked is None or not self.waits_for_sync:
+        """Continue with the part that waits for the volumes, if any."""
+        if (epoch := self._unjournalled) is not None:
+            self._unjournalled = None
+            self._jobs.submit(self._write_ahead, epoch)
+        if self._blocked is None or not self._is_blocked_by_disks:
             return
         session, part, _ = self._blocked
         self._blocked = None
@@ -188,11 +205,16 @@ class EpochReceiver:
         else:
             part.memory.release()
 
-    def tick(self) -> None:
+    def tick(self, now_ns: int) -> None:
         if self._machine.accepts_epochs and self.assembler:
             self._reply(self.assembler.tick())
-        if self._disk_steps != self._budget.steps:  # a large batch makes space before it is complete
-            self._disk_steps = self._budget.steps
+        session, steps = self._machine.session, self._budget.steps
+        if steps != self._disk_steps or not (self._admitting or (session.unsent_ack and session.awaits_journal)):
+            self.waiting_since_ns = None
+        elif self.waiting_since_ns is None:
+            self.waiting_since_ns = now_ns
+        self._disk_steps = steps
+        if self._is_blocked_by_disks:  # the backlog shrinks during a sync, and the delay has a limit
             self.on_disks_synced()
 
     def yield_memory(self) -> None:
@@ -203,18 +225,20 @@ class EpochReceiver:
     def suspend(self) -> None:
         """Drop the part that is arriving, because the session is suspended until its next HELLO."""
         self._release_blocked()
-        if self.assembler:
+        if self.assembler and self._machine.session.unsent_ack is None:  # otherwise that part is committed
             self.assembler.restart_part()
 
     def acked(self, epoch: int, part: int, *, final: bool) -> None:
         if self.assembler:
             self.assembler.acked(epoch, part, final=final)
 
-    def commit(self, epoch: int) -> None:
-        """Commit an acked epoch."""
+    def commit(self, epoch: int, *, write_ahead: bool) -> None:
+        """See ev.Commit."""
         part = self._final.pop(epoch)
         if not (part is self._inline_part and self._try_inline(part, partial(self._commit, part))):
             self._jobs.submit(self._commit, part)
+        if write_ahead:
+            self._jobs.submit(self._write_ahead, epoch)
 
     @property
     def has_inline_result(self) -> bool:
@@ -255,6 +279,7 @@ class EpochReceiver:
         session = self._machine.session.number
         assert session is not None, "frames belong to a session"
         self.has_pages = True  # early, because a new session may start before the job is done
+        self._admitting = part
         job = partial(self._try_admission, session, part)
         if not self._try_inline(part, job):
             self._jobs.submit(job)
@@ -289,6 +314,8 @@ class EpochReceiver:
 
     def on_admission_done(self, event: AdmissionDone) -> ev.PartComplete | ev.ReplicaDamaged | PartRejected | None:
         session, part, error = event.session, event.part, event.error
+        if part is self._admitting and not (isinstance(error, JournalFullError) and self._awaits(session, part)):
+            self._admitting = None
         if error is not None:
             return self._on_not_admitted(session, part, error)
         if not self._awaits(session, part):
@@ -302,7 +329,8 @@ class EpochReceiver:
             self._final[part.epoch] = part
         else:
             part.memory.release()
-        return ev.PartComplete(session, part.epoch, part.number, part.final)
+        needs_journal = part.final and self._worker.disks.ack_needs_journal
+        return ev.PartComplete(session, part.epoch, part.number, part.final, needs_journal=needs_journal)
 
     def _on_not_admitted(
         self, session: int, part: Part, error: CheckpointdError
@@ -359,6 +387,20 @@ class EpochReceiver:
             self._metrics.audited(result.audited, len(result.mismatches))
         return result
 
+    def _write_ahead(self, epoch: int) -> WrittenAhead:
+        try:
+            return WrittenAhead(epoch, self._worker.disks.write_ahead())
+        except DiskError as error:
+            return WrittenAhead(epoch, False, error)
+
+    def on_written_ahead(self, event: WrittenAhead) -> ev.EpochDurable | ev.ReplicaDamaged | None:
+        if event.is_durable:
+            return ev.EpochDurable(event.epoch)
+        if (ack := self._machine.session.unsent_ack) is None or ack.epoch != event.epoch:
+            return None
+        self._unjournalled = event.epoch
+        return ev.ReplicaDamaged(Problem("disk-write-failed", str(event.error))) if event.error else None
+
     def _reply(self, message: messages.Missing | messages.Ack | None) -> None:
         if message is not None:
             self._connections.send(message)
@@ -366,6 +408,7 @@ class EpochReceiver:
     # ------------------------------------------------------------ memory
 
     def _discard(self) -> None:
+        self._unjournalled = None
         self._release_parts()
         if self.assembler:
             self.assembler.discard()
@@ -379,6 +422,7 @@ class EpochReceiver:
         self._release_blocked()
 
     def _release_blocked(self) -> None:
+        self._admitting = None
         if self._blocked is not None:
             self._blocked.part.memory.release()
             self._blocked = None

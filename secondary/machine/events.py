@@ -25,6 +25,7 @@ from checkpointd.ha.standby.record_writes import CancelPromotion as CancelPromot
 from checkpointd.ha.standby.record_writes import RecordFailed as RecordFailed
 from checkpointd.ha.standby.record_writes import RecordStored as RecordStored
 from checkpointd.ha.standby.record_writes import RecordWrite as RecordWrite
+from checkpointd.ha.standby.record_writes import SetUpToDate as SetUpToDate
 from checkpointd.ha.standby.record_writes import StoreClaim as StoreClaim
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.util.domain_info import ArbiterKind
@@ -65,6 +66,7 @@ class HelloReceived:
     split_brain: Problem | None = None  # the engine's data neither descends from this host's nor was superseded by it
     stored_term: int = 0  # in the ownership record, where a local primary or an operator may have raised it
     needs_setup: bool = False  # of disks or a domain, so the reply has to wait for SessionOpened
+    lossless: bool = False  # as in the message
     storage_stall: str | None = None  # describes hung I/O to the guest's volumes
     shortage: Problem | None = None  # this host has no memory for a new replica at present
     arbiter: ArbiterKind = ArbiterKind.PAIR  # the engine's
@@ -103,6 +105,15 @@ class PartComplete(SessionEvent):
     epoch: int
     part: int
     final: bool
+    _: KW_ONLY
+    needs_journal: bool = False  # a final part whose epoch changes a disk
+
+
+@dataclass(frozen=True, slots=True)
+class EpochDurable:
+    """The disk writes of this epoch and of all earlier ones are on stable storage."""
+
+    epoch: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +181,7 @@ class StorageStalled(SessionEvent):
     """I/O to a volume hangs. Reported only after a message from the primary, because it may invalidate the replica."""
 
     text: str
-    journal_full: bool  # a part is waiting for space in the disk journal
+    delays_ack: bool  # a part is waiting for that storage
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,8 +326,8 @@ class SecondaryVmEnded:
 
 # The frequent ones first, because isinstance() tests them in order.
 SecondaryEvent = (
-    PartComplete | CommitDone | MessageReceived | HeartbeatReceived | DriverEvent | SessionOpened | QueryReceived
-    | ProtocolFault | DisksUnusable | ContextRejected | MemoryUnavailable | StorageStalled | OutOfSpace
+    PartComplete | CommitDone | EpochDurable | MessageReceived | HeartbeatReceived | DriverEvent | SessionOpened
+    | QueryReceived | ProtocolFault | DisksUnusable | ContextRejected | MemoryUnavailable | StorageStalled | OutOfSpace
     | InvalidateReceived | EndReceived | EngineLostReceived | OutputMatched | HelloReceived | EpochAborted
     | CommitFailed | ReplicaDamaged | SwitchoverRequested | HandoverReceived | DisksFlushed | GuestStarted | StartFailed
     | GuestPolled | BootPermitted | EvictionRequested | OverrideRequested | ExitRequested | FitnessChanged
@@ -369,6 +380,8 @@ class SendAck:
 
 @dataclass(frozen=True, slots=True)
 class SendOutputAck:
+    """Sync the secondary VM's disk writes to the overlay log, and then send the message."""
+
     base: int
     output_epoch: int
     count: int
@@ -402,6 +415,7 @@ class SendShutdownRequest:
 @dataclass(frozen=True, slots=True)
 class Commit:
     epoch: int
+    write_ahead: bool = False  # then write its disk writes to the journal, and report EpochDurable
 
 
 @dataclass(frozen=True, slots=True)

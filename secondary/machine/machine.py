@@ -57,6 +57,7 @@ from checkpointd.secondary.machine.states import (
     MachineState,
     SessionState,
 )
+from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util import failpoints
 from checkpointd.util.problem import Problem, ProblemCode
 
@@ -73,10 +74,11 @@ class SecondaryMachine(MachineState):
 
     Invariants enforced here (see docs/design/invariants.md):
 
-    1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit.
-       No guest is started before every acked epoch is committed. *So is an output ack* (COLO): from SendOutputAck until
-       the next ack, the secondary VM is promoted in place of its base. If it ends, the guest boots from the VM's disks.
-       Without disks, promoting the base needs an override.
+    1. *An ack is a promise.* SendAck is issued only for a complete, verified part with memory reserved for its commit,
+       and for an epoch only once its disk writes are durable. No guest is started before every acked epoch is
+       committed. *So is an output ack* (COLO): from SendOutputAck until the next ack, the secondary VM is promoted in
+       place of its base. If it ends, the guest boots from the VM's disks. Without disks, promoting the base needs an
+       override.
     2. *Complete epochs.* Only an epoch that this process has committed is promoted. (The restorer completes an
        interrupted failover only if the failover record proves that the Xen domain has the last acked epoch.)
     4. *One running guest.* A claim is stored only when every acked epoch is committed and audited, and nothing is acked
@@ -113,6 +115,7 @@ class SecondaryMachine(MachineState):
         """
         old = failed.session
         self.session = replace(old, committed=old.replica_epoch, pending=[], abandoned=[], delayed_replies=None)
+        self.session.unsent_ack = None
         self._suspend_epochs()
         self.term, self.next_epoch = max(self.term, failed.term), max(self.next_epoch, failed.next_epoch)
         self.peer, self.suspect = failed.peer, failed.suspect
@@ -139,7 +142,13 @@ class SecondaryMachine(MachineState):
         self._execute(self.arbiter.advance(self.report))
         if self.state is SecondaryState.CLAIMING and self.settled:
             self._store_claim()
-        return self._out
+        if self.session.replica_epoch is None and any(isinstance(step, ev.Reply) for step in self._out):
+            self.up_to_date.clear()  # many of these replies let the owner release its output
+        if self.writing is None and (write := self.up_to_date.next_write(self.term)):
+            self._write(write)
+        if self.muted:
+            self.up_to_date.discard_replies()
+        return self.up_to_date.filter(self._out)
 
     def _dispatch(self, event: ev.SecondaryEvent) -> None:
         """Handle a new or deferred event."""
@@ -150,6 +159,9 @@ class SecondaryMachine(MachineState):
                 self._on_part_complete(event)
             case ev.CommitDone():
                 self._on_commit_done(event)
+            case ev.EpochDurable(epoch):
+                self.session.awaits_journal &= epoch != self.session.acked
+                self._send_ack()
             case ev.Tick():
                 self._on_tick(event)
             case ev.MessageReceived(session):
@@ -328,6 +340,10 @@ class SecondaryMachine(MachineState):
         self._report(a.SessionStarted())
         session.number, session.first_epoch, session.acked = hello.session, hello.first_epoch, 0
         session.handover = None  # the new engine repeats it, unless it was lost with the run directory
+        session.unsent_ack, session.lossless = None, hello.lossless
+        self.up_to_date.discard_replies()
+        if not hello.lossless:
+            self.up_to_date.clear()
         if (self.state is SecondaryState.STANDBY or self.pending) and not hello.same_guest:
             self._invalidate(problems.GUEST_RESTARTED)
         session.epochs, session.resync_reason = EpochAcceptance.ACCEPTED, None
@@ -366,14 +382,26 @@ class SecondaryMachine(MachineState):
             self._request_resync()
         elif self.state is SecondaryState.PEER_LOST:
             self._defer(part)  # a stream of epochs must not postpone the failover indefinitely
+        elif not part.final:
+            self._emit(ev.SendAck(part.epoch, part.part, final=False))
         else:
-            self._emit(ev.SendAck(part.epoch, part.part, part.final))
-            if part.final:
-                self.session.acked = part.epoch
-                self.session.supersede_vm()  # this epoch covers all acknowledged output of the VM
-                self.pending.append(part.epoch)
-                self.next_epoch = max(self.next_epoch, part.epoch + 1)
-                self._emit(ev.Commit(part.epoch))
+            session = self.session
+            session.acked = part.epoch
+            session.unsent_ack, session.awaits_journal = ev.SendAck(part.epoch, part.part, True), part.needs_journal
+            self._send_ack()  # first, because clients are waiting
+            session.supersede_vm()  # this epoch covers all acknowledged output of the VM
+            self.pending.append(part.epoch)
+            self.next_epoch = max(self.next_epoch, part.epoch + 1)
+            self._emit(ev.Commit(part.epoch, write_ahead=part.needs_journal))
+
+    def _send_ack(self) -> None:
+        """Send the last epoch's ack once a power failure of both hosts can no longer revoke it."""
+        session = self.session
+        if session.unsent_ack is None or session.awaits_journal or self.is_past_claim:
+            return
+        if not (session.lossless and self.arbiter.boots_from_disks) or self.up_to_date.set():
+            self._emit(session.unsent_ack)
+            session.unsent_ack = None
 
     def _on_vm_lost(self, problem: Problem) -> None:
         self.session.output_acked, self.session.vm_lost = False, problem
@@ -401,6 +429,7 @@ class SecondaryMachine(MachineState):
         if self.state is SecondaryState.STANDBY and self.accepts_epochs:
             self.pending.clear()
             self.session.clear_replica()
+            self.up_to_date.clear()
             self.session.disks_unflushed = False
             reason = problems.out_of_space(error)
             self._enter(SecondaryState.SYNCING, reason)
@@ -428,6 +457,7 @@ class SecondaryMachine(MachineState):
         self.pending.clear()
         self.session.abandoned.clear()
         self.session.clear_replica()
+        self.up_to_date.clear()
         self.session.disks_unflushed = ended is not None
         self.deferred = []
         self._enter(SecondaryState.INVALIDATED, reason)
@@ -435,8 +465,10 @@ class SecondaryMachine(MachineState):
 
     def _on_boot_permitted(self, sender: a.Sender) -> None:
         """Frames of the old domain may still be in flight, and must not complete a replica."""
-        if self.state is SecondaryState.SYNCING and self.arbiter.admits(self.record, sender):
-            self._invalidate(problems.GUEST_RESTARTED)
+        if self.arbiter.admits(self.record, sender):
+            self.up_to_date.clear()
+            if self.state is SecondaryState.SYNCING:
+                self._invalidate(problems.GUEST_RESTARTED)
 
     def _reject_replica(self, reason: Problem) -> None:
         """Invalidate a replica that may be corrupt, and request a resync."""
@@ -475,7 +507,7 @@ class SecondaryMachine(MachineState):
     def _on_storage_stalled(self, event: ev.StorageStalled) -> None:
         """End a session that hung storage blocks, so that the guest's output does not wait for it."""
         # The primary has no timeout for HELLO_ACK. Unless its storage works, the replica may be the better copy.
-        blocks = event.journal_full or (self.is_opening and self.peer_fitness.storage.ok)
+        blocks = event.delays_ack or (self.is_opening and self.peer_fitness.storage.ok)
         if self.state is SecondaryState.SYNCING or (self.state is SecondaryState.STANDBY and blocks):
             self._on_disks_unusable(ev.DisksUnusable(event.session, event.text, temporary=True))
 
@@ -603,6 +635,8 @@ class SecondaryMachine(MachineState):
         self.peer.tick(tick.now_ns, tick.unreachable_ns)
         if self.retry_ns is not None and tick.now_ns >= self.retry_ns:
             self.retry_ns = None
+        if (retry_ns := self.up_to_date.retry_ns) is not None and tick.now_ns >= retry_ns:
+            self.up_to_date.retry_ns = None
         recovering, self._recovering = self._recovering, False
         if recovering and self.reason and self.state in (SecondaryState.PROMOTING, SecondaryState.FAILOVER_INTERRUPTED):
             self._emit(ev.Alarm(self.reason))
@@ -741,6 +775,10 @@ class SecondaryMachine(MachineState):
         elif isinstance(write, ev.AdoptTerm):
             self.record = record
             self._on_term_adopted(write.term)
+        elif isinstance(write, ev.SetUpToDate):
+            self.up_to_date.stored(write)
+            self._obey(record)  # the agent may have stored a claim first
+            self._send_ack()
         elif isinstance(write, ev.CancelPromotion):
             self._on_cancelled(record)
         elif record.term > self.term or self.claim is None:
@@ -764,6 +802,9 @@ class SecondaryMachine(MachineState):
                 if event.record and event.record.term > self.term and self.has_replica:
                     # The write has replaced the record, so no claim could follow a fence.
                     self._invalidate(problems.superseded(event.record.term))
+            case ev.SetUpToDate():
+                self.up_to_date.retry_ns = event.now_ns + RETRY_NS
+                self._emit(ev.Alarm(problems.up_to_date_not_stored(event.text)))
             case ev.StoreClaim():
                 self._fail(problems.claim_failed(event.text), event.now_ns + RETRY_NS)
             case ev.AdoptRecord(_, successor):
@@ -803,6 +844,7 @@ class SecondaryMachine(MachineState):
     def _enter_term(self, record: Ownership) -> None:
         self.record, self.term, self.next_epoch = record, record.term, max(self.next_epoch, record.next_epoch)
         self.writing = self.override = self.failure = self.retry_ns = None
+        self.up_to_date = UpToDateFlag(is_set=record.up_to_date)
 
     def _close_session(self, reason: Problem) -> None:
         """End the session without a message, and drop the replica and any incomplete claim or promotion."""

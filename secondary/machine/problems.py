@@ -103,6 +103,13 @@ def session_suspended(error: str) -> Problem:
     return Problem("protocol-error", text, "If this recurs, run `checkpointd check` on the primary.")
 
 
+def up_to_date_not_stored(error: str) -> Problem:
+    return Problem(
+        "state-directory-failed",
+        f"Cannot store whether the disks here are up to date, so the primary gets no reply. It is retried. {error}",
+    )
+
+
 def term_not_stored(error: str) -> Problem:
     return Problem("term-not-stored", f"Cannot store the primary's term: {sentence(error)} The primary is refused.")
 

@@ -31,8 +31,11 @@ def may_be_failing_over(failed: MachineState) -> bool:
 
 def may_report_no_replica(record: Ownership, key: str, hello: Hello) -> bool:
     """Return whether the primary with this public key may release its output, provided that the replica is dropped. No
-    fence, claim or promotion may have begun in its term.
+    fence, claim or promotion may have begun in its term. In a cluster, the disks may count as up to date, so the owner
+    has to time out and begin another term.
     """
+    if arbiter_of(record).boots_from_disks:
+        return False
     admitted = arbiter_of(record).admits(record, Sender(hello.arbiter, key, hello.term))
     first_free_term = record.term + 1 if record.promoted else record.term
     return admitted and record.failover is None and hello.term >= first_free_term

@@ -15,11 +15,12 @@ from checkpointd.ha.standby.problems import OVERRIDE_EXPIRED
 from checkpointd.ha.standby.record_writes import RecordWrite
 from checkpointd.secondary.machine import problems
 from checkpointd.secondary.machine.peer_state import PeerState
+from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util.fitness import NO_EVIDENCE, Fault
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.machine.events import Instruction, SecondaryEvent
+    from checkpointd.secondary.machine.events import Instruction, SecondaryEvent, SendAck
 
 # ns; retry interval for an interrupted failover. It exceeds RETRY_NS, because an operator has to fix the cause.
 RESUME_RETRY_NS = 10_000_000_000
@@ -45,7 +46,10 @@ class EpochAcceptance(Enum):
 
 @dataclass(slots=True)
 class SessionState:
-    """The current session and its epochs. The previous session's replica is kept until this one commits an epoch."""
+    """The current session and its epochs. The previous session's replica is kept until this one commits an epoch.
+
+    An epoch counts as acked from its Commit on. Its ack may leave later, which is the same as a delay in the network.
+    """
 
     number: int | None = None  # None: no session has started in this process
     first_epoch: int = 0  # higher than the epochs of all earlier engines
@@ -54,6 +58,7 @@ class SessionState:
     acked: int = 0  # the session's last acked epoch; 0: none
     pending: list[int] = field(default_factory=list)  # acked and not committed, including the previous session's
     committed: int | None = None  # the replica's epoch; None: there is no replica
+    unsent_ack: SendAck | None = None  # of `acked`; it waits for the journal, or for the up-to-date flag
     handover: int | None = None  # the epoch of an accepted HANDOVER; ends with the session or the replica
     handover_fault: Fault | None = None  # as in that HANDOVER
     # Epochs that were pending when an invariant failed. Their commit is not awaited, but a failed audit still counts.
@@ -61,6 +66,8 @@ class SessionState:
     # Replies that wait until the disks of a new session are open, by type. None: replies are sent immediately.
     delayed_replies: dict[type[Instruction], Instruction] | None = None
     _: KW_ONLY
+    awaits_journal: bool = False  # EpochDurable has not arrived for `unsent_ack`
+    lossless: bool = False  # as in the session's HELLO
     # The guest has shut down cleanly, and its last writes may not be on the volumes yet. INVALIDATED waits for them.
     disks_unflushed: bool = False
     # COLO. These apply to the secondary VM whose base is `committed`, and end with the next ack or with the replica.
@@ -98,7 +105,7 @@ class SessionState:
         self.output_acked, self.vm_lost, self.boots = False, None, False
 
     def clear_replica(self) -> None:
-        self.committed = self.handover = None
+        self.committed = self.handover = self.unsent_ack = None
         self.supersede_vm()
 
 
@@ -125,6 +132,7 @@ class MachineState:
         self.exit = ExitProgress()
         self.record = record  # the last one that was stored or obeyed
         self.arbiter = arbiter_of(record)(policy)
+        self.up_to_date = UpToDateFlag(is_set=record.up_to_date)
         self.held = False  # from the arbiter's Hold until its Resume or Claim
         self.claim: Claim | None = None  # in `claiming` and `claimed`
         self.override: tuple[Problem, ...] | None = None  # the defects that `failover --force` has accepted

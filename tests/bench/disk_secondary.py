@@ -1,7 +1,7 @@
 """A complete secondary in a process on one core, and a primary that sends it prepared disk writes over CURVE.
 
-`python -m tests.bench.disk_secondary DIRECTORY JOURNAL_BYTES` runs the secondary, and prints its ports. For each line
-of its input it then prints its CPU time in s.
+`python -m tests.bench.disk_secondary DIRECTORY JOURNAL_BYTES FLUSH` runs the secondary, and prints its ports. For each
+line of its input it then prints its CPU time in s.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from tests.support.rigs.secondary import INFO, KEY, SEED, TAIL, SecondaryRig
 TIMEOUT = 60.0  # s; for any reply
 HEARTBEAT = 0.02  # s; the end of a measurement is seen this much later at most
 SESSION, TERM = 7, 1
+TIMER_SLACK = 50e-6  # s by which Linux extends a sleep
 
 
 class Cost(NamedTuple):
@@ -63,15 +64,15 @@ class Part(NamedTuple):
 
 def payloads(records: Sequence[bytes]) -> list[bytes]:
     """Group records of one size into WRITES payloads, as the write log does."""
-    step = FRAME_BYTES // len(records[0])
+    step = FRAME_BYTES // len(records[0]) if records else 1
     return [b"".join(records[at : at + step]) for at in range(0, len(records), step)]
 
 
 class Session(Closing):
     """Starts the secondary in `directory`, with a sparse volume of `size` bytes, and connects to it."""
 
-    def __init__(self, directory: Path, size: int, area: int) -> None:
-        """`area`: the secondary's --disk-journal in bytes."""
+    def __init__(self, directory: Path, size: int, area: int, flush: float = 0.0) -> None:
+        """`area`: the secondary's --disk-journal in bytes. `flush`: the s that are added to each of its flushes."""
         (directory / "xvda").touch()
         os.truncate(directory / "xvda", size)
         keys = KeyStore(directory / "keys")  # of both sides
@@ -79,7 +80,7 @@ class Session(Closing):
         self._received: queue.Queue[m.Message | BaseException] = queue.Queue()
         self._last: dict[type, Any] = {}  # the last message of each class
         with ExitStack() as stack:
-            command = module_command("tests.bench.disk_secondary", str(directory), str(area))
+            command = module_command("tests.bench.disk_secondary", str(directory), str(area), str(flush))
             self._process = stack.enter_context(
                 subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1)
             )
@@ -116,22 +117,23 @@ class Session(Closing):
                 request(number)
             for number, part in enumerate(parts):
                 self._wait(m.RegionsReply, partial(is_compared, number))
-                self._send(part)
+                self.send(part)
                 request(number + AHEAD // BATCH)
 
         return self._cost(send)
 
     def replicate(self, epochs: Sequence[Part]) -> Cost:
-        """Send epochs, and wait until the last one is on stable storage."""
+        """Send epochs, and wait until the last one is on the volume."""
 
         def send() -> None:
             for epoch in epochs:
-                self._send(epoch)
+                self.send(epoch)
             self._wait(m.HeartbeatAck, lambda ack: ack.synced_epoch == epochs[-1].frames[0][0].epoch)
 
         return self._cost(send)
 
-    def _send(self, part: Part) -> None:
+    def send(self, part: Part) -> None:
+        """Send a part, and wait for its ack."""
         for header, payload in part.frames:
             assert self._bulk.send(header, payload, timeout_s=TIMEOUT)
         assert self._bulk.wait(lambda _: self._acks, TIMEOUT)
@@ -162,6 +164,14 @@ class Session(Closing):
         self._stack.close()
 
 
+def _delay_flushes(seconds: float) -> None:
+    def flush(fd: int, fdatasync: Callable[[int], None] = os.fdatasync) -> None:
+        time.sleep(seconds - TIMER_SLACK)
+        fdatasync(fd)
+
+    os.fdatasync = flush  # type: ignore[assignment]
+
+
 def serve(directory: Path, area: int) -> None:
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})  # before any thread starts
     malloc.retain_freed_memory()  # as the daemon does
@@ -174,6 +184,8 @@ def serve(directory: Path, area: int) -> None:
 
 
 def main() -> None:
+    if flush := float(sys.argv[3]):
+        _delay_flushes(flush)
     serve(Path(sys.argv[1]), int(sys.argv[2]))
 
 

@@ -93,15 +93,15 @@ def test_override_without_quorum_serves_clients_and_is_recovered(site: Site, com
     assert site.client.get("k").value == "kept"
 
 
-def test_forced_failover_boots_disks_after_both_hosts_lost_power(site: Site) -> None:
+def test_forced_failover_boots_the_outdated_disks_of_a_former_standby(site: Site) -> None:
     alpha, beta = site.alpha, site.beta
-    site.client.set("later", "1")  # an epoch after the write of `k`
-    alpha.power_off()
     beta.power_off()
+    site.client.set("later", "1")  # its reply shows that alpha has removed the standby
+    alpha.power_off()
     beta.power_on()
     output = beta.run("failover", "web", "--force")
     assert "s old" in output
-    assert "Writes after that time are missing" in output
+    assert "those writes are missing" in output
     assert "cluster rebuild" not in output
     assert site.client.get("k").value == "kept"
     alpha.power_on()

@@ -202,7 +202,7 @@ def test_internal_errors_in_standby_claim_and_promotion_lose_nothing(cluster: Cl
         "handle = driver.GuestDriver._run_machine\n"
         "left = ['CommitDone', 'RecordStored', 'RecordLoaded', 'GuestStarted']\n"
         "def failing(self, event):\n"
-        "    if type(event).__name__ in left[:1]:\n"
+        "    if type(event).__name__ in left[:1] and 'SetUpToDate' not in repr(event):\n"
         "        raise KeyError(left.pop(0))\n"
         "    handle(self, event)\n"
         "driver.GuestDriver._run_machine = failing\n"

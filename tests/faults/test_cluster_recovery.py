@@ -93,6 +93,17 @@ def test_crashed_guest_is_booted_protected_and_reported(rig: ClusterRig, web: Do
     until(lambda: beta.run("history", "web").count("The guest has crashed") == 2, "both crashes in the history")
 
 
+def test_site_failure_standby_boots_the_guest_with_its_last_write(rig: ClusterRig, web: DomainInfo) -> None:
+    save(web, "newest")
+    for host in rig.hosts.values():
+        power_off(rig, host)
+    for host in rig.hosts.values():
+        host.power_on()
+    beta = rig.hosts["beta"]
+    wait_guest(beta, state="protected")
+    assert (len(beta.hypervisor.domains()), ask(web, "get k")) == (1, "newest")
+
+
 def test_agent_of_a_clone_starts_nothing_while_the_original_is_off(rig: ClusterRig, short_tmp_path: Path) -> None:
     power_off(rig, rig.hosts["alpha"])
     with ClusterHost(short_tmp_path / "clone", "alpha") as clone:

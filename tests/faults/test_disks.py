@@ -20,7 +20,6 @@ from checkpointd.primary.disk import scrub
 from checkpointd.primary.machine.flow_control import FlowControl
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.secondary.disk import DirectFile
-from checkpointd.secondary.disk import store as store_module
 from checkpointd.secondary.disk.errors import DiskFailedError
 from checkpointd.secondary.disk.store import DiskStore
 from deploy.demos import embedded
@@ -171,7 +170,6 @@ def test_slow_link_and_volume_keep_a_saturating_guest_protected(pair: Pair, monk
     outlast_overflow()
     engine.gate.let_go()
     engine.committed()
-    monkeypatch.setattr(store_module, "LARGE_BATCH", 256 << 10)
     monkeypatch.setattr(DirectFile, "write_scattered", lambda *call: volume_works.wait(TIMEOUT) and write(*call))
     until(lambda: secondary.driver(guest).waits_for_sync, "an ack that waits for the volume")
     outlast_overflow()

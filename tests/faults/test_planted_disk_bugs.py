@@ -18,6 +18,7 @@ from checkpointd.hypervisor.embedded.lib import lib
 from checkpointd.hypervisor.embedded.volume import NAME as DISK
 from checkpointd.primary.machine.scheduler import NEVER
 from checkpointd.secondary.disk import DirectFile, DiskStore, UndoFile
+from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.receive.assembler import PartBuffer
@@ -141,7 +142,7 @@ def test_volume_writes_without_the_journal_are_detected_after_a_power_cut(
     The epoch has more blocks than the guest can have in flight. Part of a smaller epoch could be a valid disk state.
     """
     if planted:
-        monkeypatch.setattr(DiskStore, "_write_ahead", lambda self, batch: None)
+        monkeypatch.setattr(Journal, "append", lambda journal, *_: journal.head)
     guest, secondary, engine = pair.protected(LOAD, disk=SIZE)
     journal, volume = secondary.journal(guest), secondary.volume(guest)
     left = tmp_path / "journal-left", tmp_path / "volume-left"

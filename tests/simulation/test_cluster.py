@@ -1,4 +1,4 @@
-"""The failure schedules of docs/design/cluster.md, and the seven planted bugs. A is the owner, B the standby.
+"""The failure schedules of docs/design/cluster.md, and their planted bugs. A is the owner, B the standby.
 
 Besides each test's assertions, the simulation checks every reply to a client, and settle() requires protection.
 """
@@ -207,12 +207,71 @@ def test_both_hosts_lose_power_owner_boots(world: Cluster) -> None:
     assert (world.settle(), causes(world)) == (a, [Cause.BOOT])
 
 
-def test_both_hosts_lose_power_standby_never_boots(world: Cluster) -> None:
+@pytest.mark.parametrize("returning", ["b", "ab", "ba"])
+@pytest.mark.parametrize("delay", [0.0, 0.02, 0.05])
+def test_both_hosts_lose_power_up_to_date_standby_boots(world: Cluster, returning: str, delay: float) -> None:
+    a, b, _ = world.hosts
+    world.run(delay)
+    a.power_off()
+    b.power_off()
+    for name in returning:
+        world.host(name).power_on()
+        world.run(3)
+    assert (world.settle(), causes(world)) == (b, [Cause.FAILOVER, Cause.BOOT])
+
+
+@pytest.mark.parametrize("fault", ["volume b modified", "uplink b down", "storage b hangs", "cut b - all etcd"])
+def test_both_hosts_lose_power_and_standby_cannot_claim_owner_boots(world: Cluster, fault: str) -> None:
     a, b, _ = world.hosts
     a.power_off()
     b.power_off()
+    world.apply(fault)
     b.power_on()
-    assert (world.serving(400), b.create_domain(), causes(world)) == ([], False, [])
+    a.power_on()
+    assert (world.serving(20), causes(world)) == ([a], [Cause.BOOT])
+
+
+@pytest.mark.parametrize("quorum", [True, False], ids=["later-term", "same-term"])
+def test_owner_continues_alone_then_fails_outdated_standby_never_boots(world: Cluster, quorum: bool) -> None:
+    """Without quorum, only the standby's own record can show that its disks are outdated."""
+    a, b, c = world.hosts
+    c.power_off()
+    world.etcd.quorum = quorum
+    if quorum:
+        b.power_off()
+    else:
+        b.memory_full = True
+    world.run(5)
+    assert world.serving(1) == [a]
+    a.power_off()
+    b.power_off()
+    world.etcd.quorum, b.memory_full = True, False
+    b.power_on()
+    assert (world.serving(100), b.create_domain(), causes(world)) == ([], False, [])
+
+
+def test_standby_cannot_store_that_it_is_outdated_only_a_new_term_unblocks(world: Cluster) -> None:
+    a, b, _ = world.hosts
+    world.etcd.quorum, b.store.condition, b.memory_full = False, "unsynced", True
+    world.run(2)
+    b.kill_secondary()
+    assert world.serving(20) == []
+    world.etcd.quorum = True
+    assert world.serving(10) == [a]
+
+
+def test_guest_reboots_without_a_session_outdates_standby(world: Cluster) -> None:
+    """The next domain's output is not buffered, and only the start gate contacts the standby before that."""
+    a, b, _ = world.hosts
+    world.etcd.quorum = False
+    a.frozen.add("agent")
+    b.kill_secondary()
+    a.kill_engine()
+    a.end_guest(EndReason.REBOOT)
+    b.store.condition = "full"
+    assert world.serving(10) == []
+    b.store.condition = "works"
+    assert (world.serving(10), b.store.durable.up_to_date) == ([a], False)
 
 
 def test_replaced_standby_returns_drops_replica(world: Cluster) -> None:
@@ -231,7 +290,7 @@ def test_replaced_standby_returns_drops_replica(world: Cluster) -> None:
     assert (world.settle(), world.etcd.record.standby, b.replica_state) == (a, c.id, None)
 
 
-def test_volumes_on_three_hosts_only_owner_boots(world: Cluster) -> None:
+def test_volumes_on_three_hosts_former_owner_never_boots(world: Cluster) -> None:
     a, b, c = world.hosts
     for target in (b, c, a):
         world.etcd.edit_spec(move_to=target.id)
@@ -239,10 +298,9 @@ def test_volumes_on_three_hosts_only_owner_boots(world: Cluster) -> None:
     for host in world.hosts:
         host.power_off()
     b.power_on()
+    assert (world.serving(30), b.create_domain()) == ([], False)
     c.power_on()
-    assert (world.serving(30), b.create_domain(), c.create_domain()) == ([], False, False)
-    a.power_on()
-    assert world.settle() is a
+    assert world.settle() is c
 
 
 def test_owner_dies_during_resync_guest_waits_for_it(world: Cluster) -> None:
@@ -265,8 +323,9 @@ def test_owner_with_lost_state_is_blocked(world: Cluster, loss: str) -> None:
     backup = a.record, a.disk
     b.power_off()
     world.settle()
-    a.power_off()
     c.power_off()
+    world.run(10)
+    a.power_off()
     a.store.record, a.disk = backup if loss == "backup" else (a.record.restored(), backup[1])
     world.repair()
     assert (world.serving(30), a.create_domain(), a.problem) == ([], False, "stale-state")
@@ -473,7 +532,10 @@ STALE = "^(lost write|two copies|output commit):"
         (bugs.boot_without_querying_the_peer, test_guest_reboots_on_isolated_owner_standby_resumes),
         (bugs.boot_after_a_read, test_owner_reboots_gate_refuses_until_cas),
         (bugs.claim_without_standby_and_term, test_replaced_standby_returns_drops_replica),
-        (bugs.cas_before_the_disk_sync, test_host_lost_then_its_successor_before_the_start_boots_from_synced_disks),
+        (
+            bugs.permit_a_boot_before_the_up_to_date_flag_is_cleared,
+            test_guest_reboots_without_a_session_outdates_standby,
+        ),
         (bugs.take_back_after_a_timeout, partial(test_switchover_winner_loses_power_former_owner_waits, has_run=True)),
         (bugs.ignore_a_restore, test_restored_etcd_freezes_and_guest_continues),
     ],

@@ -234,7 +234,7 @@ def test_drained_guest_records_its_host_until_it_has_returned() -> None:
     assert (world.settle(), world.etcd.spec.drained_from) == (world.host("a"), None)
 
 
-@pytest.mark.parametrize(("fault", "owner"), [("power-off a", "b"), ("power-off a; power-off b", "a")])
+@pytest.mark.parametrize(("fault", "owner"), [("power-off a", "b"), ("power-off a; power-off b", "b")])
 def test_switchover_whose_owner_is_lost_does_not_take_effect_later(fault: str, owner: str) -> None:
     world = after(f"switchover-to c; {fault}; wait 10")
     world.repair()

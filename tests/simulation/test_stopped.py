@@ -226,7 +226,11 @@ def test_stop_and_drain_with_fault_at_each_step_loses_nothing(fault: str) -> Non
             bugs.take_any_generation_for_the_final_one,
             f"{STOP}; power-off b; power-off c; start-guest; wait 5; {STOP}; power-on b; wait 10; power-off a",
         ),
-        (bugs.take_a_partial_replica_for_a_final_one, "wait 2; kill a engine; guest a poweroff; wait 10; power-off a"),
+        (
+            bugs.take_a_partial_replica_for_a_final_one,
+            "quorum lost; storage b hangs; wait 5; kill a engine; guest a poweroff; storage b works; quorum regained; "
+            "wait 10; power-off a",
+        ),
     ],
 )
 def test_planted_bug_loses_a_write(

@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeAlias, TypeVar, assert_never
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar, assert_never
 
 import checkpointd
 from checkpointd.cluster.local import final_disks, volumes
@@ -75,6 +75,9 @@ from checkpointd.util.errors import (
 )
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import boot_id, is_alive, is_stopped, kill
+
+if TYPE_CHECKING:
+    from checkpointd.secondary.guest.readiness import ReadinessCheck
 
 log = logging.getLogger(__name__)
 
@@ -341,6 +344,7 @@ class LocalHost:
             permitted=permits.is_permitted(self.records, self._run_dir, record),
             never_ran=record.never_ran,
             by_yield=record.last_yield is not None,
+            up_to_date=record.up_to_date,
             split_brain=record.conflict,
             has_volumes=any(volume.content in TRACKED for volume in record.volumes),
         )
@@ -528,6 +532,8 @@ class LocalHost:
                 self.records.update(uuid, lambda record: record.with_intent(term))
             case a.ClaimDisks(term=term, disks=disks):
                 final_disks.claim(self.records, uuid, term, disks)
+            case a.ClaimWithoutMemory(term=term, spec=spec):
+                self._claim_without_memory(term, spec.info)
             case a.Adopt(record=record, peer=peer):
                 self._begin_term(uuid, record)
                 address = (
@@ -590,6 +596,21 @@ class LocalHost:
                 raise TypeError(f"{type(action).__name__} is not a local action")
             case _:
                 assert_never(action)
+
+    def _claim_without_memory(self, term: int, info: DomainInfo) -> None:
+        from checkpointd.cluster.local import replica_claim  # imported late, because an idle agent does not need it
+
+        info = _as_remote(info)
+        if problem := self._check_uplinks(info) or self._readiness().problem_without_blocking(info):
+            raise HypervisorError(f"{info.name} cannot boot here, so it is left to its owner. {problem}")
+        replica_claim.claim(self.records, info.uuid, term)
+
+    def _readiness(self) -> ReadinessCheck:
+        """Raises UsageError."""
+        from checkpointd.secondary.guest.readiness import ReadinessCheck  # late, because an idle agent does not need it
+
+        options = self._secondary_configuration()
+        return ReadinessCheck(options, self.hypervisor, self._replicas.values, lambda: self._retained)
 
     def _begin_term(self, uuid: str, record: TermRecord) -> None:
         """Delete the end of the guest's last domain if a new record makes it obsolete. It would stop the guest
@@ -751,17 +772,12 @@ class LocalHost:
         refusal, after which nothing has changed. `sparse`: the owner's sparse_disks().
         """
         from checkpointd.cluster.local import admission  # imported late, because an idle agent does not need it
-        from checkpointd.secondary.guest.readiness import ReadinessCheck
 
-        info = spec.info
-        if info.host.is_machine:  # the guest's last known domain may have been on this host
-            info = replace(info, host=HostIdentity("", 0, 0))
+        info = _as_remote(spec.info)
         try:
             if problem := self._check_vacant(info, owner) or self._check_uplinks(info):
                 return problem
-            readiness = ReadinessCheck(
-                self._secondary_configuration(), self.hypervisor, self._replicas.values, lambda: self._retained
-            )
+            readiness = self._readiness()
             # A split brain precedes the probe of the volumes, during which `discard` would find them in use.
             if problem := readiness.problem_without_blocking(info) or self.records.load(info.uuid).conflict:
                 return problem
@@ -868,6 +884,11 @@ class LocalHost:
             )
         if record.replicas and self._daemon(SECONDARY):
             self._command(requests.Evict(uuid, reason="The operator has purged the replica.", replica=False))
+
+
+def _as_remote(info: DomainInfo) -> DomainInfo:
+    """Return a spec's description for a readiness check. The guest's last known domain may have been on this host."""
+    return replace(info, host=HostIdentity("", 0, 0)) if info.host.is_machine else info
 
 
 def _per_guest(uuid: str, given: Mapping[str, str]) -> Mapping[str, str]:

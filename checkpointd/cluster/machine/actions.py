@@ -213,6 +213,17 @@ class ResumeGuest:
 
 
 @dataclass(frozen=True, slots=True)
+class ClaimWithoutMemory:
+    """As the up-to-date standby of `term`: check that the guest can run here, verify its volumes, make them bootable,
+    and store the claim.
+    """
+
+    uuid: str
+    term: int
+    spec: GuestSpec
+
+
+@dataclass(frozen=True, slots=True)
 class Claim:
     """Have the secondary stop acknowledging, commit, sync the disks, and store its claim. It refuses unless it has a
     replica of `term`. After HANDOVER it does this without a command.
@@ -270,6 +281,7 @@ Action: TypeAlias = (
     | Freeze
     | StoreIntent
     | ClaimDisks
+    | ClaimWithoutMemory
     | Adopt
     | Unmanage
     | PrepareStandby

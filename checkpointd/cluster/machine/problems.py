@@ -48,7 +48,7 @@ REPLICA_KEPT: Final = Problem(
     "If this persists, see `checkpointd runbook replica-kept`.",
 )
 AWAITING_FAILOVER: Final = Problem(
-    "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may resume it."
+    "awaiting-failover", "The guest does not run on its owner. It is not booted yet, because its standby may take over."
 )
 SYNC_QUEUED: Final = Problem("sync-queued", "The guest waits until other guests' standbys are prepared.")
 PAUSED: Final = Problem(

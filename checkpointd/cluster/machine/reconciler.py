@@ -383,12 +383,25 @@ class _GuestStep:
             return self._compare_and_swap(
                 self.view.host, None, Cause.SWITCHOVER if replica and replica.handover else Cause.FAILOVER
             )
-        if replica is None or replica.term != self.record.term:
+        if replica is None:
+            return self._claim_without_memory()
+        if replica.term != self.record.term:
             return self._drop_replica()
         if replica.state is not ReplicaState.PEER_LOST or self.spec.desired is not Desired.RUNNING:
             return None
         # Without quorum a claim would turn a short network fault into an outage until etcd is back.
         return self._blocked(self.obstacle) if self.obstacle else a.Claim(self.uuid, self.record.term)
+
+    def _claim_without_memory(self) -> a.Action | None:
+        """Boot the guest from disks that have every confirmed write, once the owner has lost it too."""
+        if not self.local.up_to_date or self.spec.desired is not Desired.RUNNING or self.is_shutting_down:
+            return None
+        if self.obstacle:
+            return self._blocked(self.obstacle)
+        owner = self._report_of(self.record.owner)
+        is_lost = owner.has_lost_guest if owner else self._has_lasted("owner unreachable", PEER_GRACE)
+        is_due = is_lost and self.view.local.secondary_ready  # which a won claim needs
+        return a.ClaimWithoutMemory(self.uuid, self.record.term, self.spec) if is_due else None
 
     def _as_other_host(self) -> a.Action | None:
         local = self.local
@@ -625,7 +638,9 @@ class _GuestStep:
         return not self._has_lasted("engine without domain", PROCESS_LIMIT)
 
     def _may_fail_over(self) -> bool:
-        """Return whether to wait for the standby, whose replica has the guest's memory and connections."""
+        """Return whether to wait for the standby, whose replica has the guest's memory and connections. After a crash
+        of this host, its disks are the better copy too: unlike the last writes here, they can be verified.
+        """
         standby = self.record.standby
         if standby is None or standby not in self.view.cluster.hosts:
             return False
@@ -634,7 +649,10 @@ class _GuestStep:
         report = self._report_of(standby)
         if report is None or (report.replica and report.replica.state is ReplicaState.UNRESPONSIVE):
             return not self._has_lasted("standby unreachable", PEER_GRACE)
-        return _has_replica(report) and not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
+        if _has_replica(report):
+            return not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
+        is_next = report.up_to_date and self.local.has_lost_guest
+        return is_next and not self._has_lasted("standby is up to date", PEER_GRACE)
 
     def _boot(self) -> a.Action | None:
         """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""

@@ -14,6 +14,11 @@ from checkpointd.util.problem import Problem
 LIMIT: Final = 15.0
 # s; a volume that completes nothing for this long is not known to work. A large flush can take seconds.
 SLOW: Final = 5.0
+# s without progress, after which storage does not count as responding. Each host probes its volumes once a second, so
+# after a stall of both, neither responds for more than 2 s.
+WAITING: Final = 1.0
+# s for which clients wait for one host's storage while the other host's responds. The guest then leaves that storage.
+CLIENT_WAIT: Final = 3.0
 HINT: Final = (
     "Check for a full thin pool (`lvs`), a suspended volume (`dmsetup info`), a frozen file system or a lost storage "
     "path (`dmesg`)."
@@ -36,6 +41,10 @@ class Stall(NamedTuple):
 
 def longest(stalls: Iterable[Stall | None]) -> Stall | None:
     return max(filter(None, stalls), key=lambda stall: stall.seconds, default=None)
+
+
+def is_waiting(stall: Stall | None) -> bool:
+    return stall is not None and stall.seconds >= WAITING
 
 
 def hung(name: str) -> Evidence:

@@ -38,7 +38,7 @@ class DiskState(StrEnum):
 
     UNKNOWN = "unknown"  # no superblock: they were never a replica, or they were modified or replaced
     INCONSISTENT = "inconsistent"  # a resync is in progress or was interrupted; see UndoState
-    CONSISTENT = "consistent"  # exactly one epoch, once all valid batches of the journal are applied
+    CONSISTENT = "consistent"  # exactly one epoch, once the batches of the journal are replayed
     IN_USE = "in-use"  # handed over to a guest, which may have written to them: no batch is valid
 
 
@@ -55,6 +55,14 @@ class UndoEnd(NamedTuple):
 
     length: int = 0  # bytes
     digest: bytes = b""  # chained over all records
+
+
+class Position(NamedTuple):
+    """The place of a batch in the journal (secondary/disk/journal.py)."""
+
+    area: int = 0
+    offset: int = 0  # bytes, within the area
+    link: bytes = b""  # which the batch must have
 
 
 @codec.serializable
@@ -75,6 +83,8 @@ class Superblock:
     # The number of the batch or superblock that has last advanced the volumes. A resync keeps it until it completes,
     # because it can be rolled back. The overlay log applies to one version (secondary/disk/overlay_log.py).
     version: int = 0
+    replay: Position = Position()  # noqa: RUF009 - immutable. All earlier batches are on the volumes
+    last_batch: int = 0  # the number of one that the replay must reach; 0: it may find none
 
     def render(self) -> bytes:
         """Return the block to write to a slot. Raises ValueError if there are too many disks."""

@@ -152,6 +152,16 @@ class DiskOverlay:
 
     # ------------------------------------------------------------ rollback and failover
 
+    @property
+    def has_writes(self) -> bool:
+        """Whether the VM has written anything since the last drop(). Never blocks."""
+        return self._layers[0].count > 0
+
+    @property
+    def has_unlogged(self) -> bool:
+        """Whether take_unlogged() would return any write. Never blocks."""
+        return self.has_writes if (unlogged := self._unlogged) is None else unlogged.count > 0
+
     def take_unlogged(self) -> WriteSet:
         """Return the writes to the first layer since the last call or drop(), for the overlay log."""
         with self._changed:

@@ -29,6 +29,22 @@ def network_name(path: Path, root: Path = Path("/")) -> str:
     return _of_file(path.resolve(), f"{os.major(found.st_dev)}:{os.minor(found.st_dev)}", root)
 
 
+def physical_devices(path: Path, root: Path = Path("/")) -> frozenset[str]:
+    """Return names for the disks below a block device or a file, by which volumes that compete for one are recognized.
+    Raises OSError if there is no such volume. `root` contains sys.
+    """
+    found = path.stat()
+    device = found.st_rdev if stat.S_ISBLK(found.st_mode) else found.st_dev
+    return frozenset(_disks_below(f"{os.major(device)}:{os.minor(device)}", root))
+
+
+def _disks_below(number: str, root: Path) -> list[str]:
+    device = (root / "sys/dev/block" / number).resolve()  # it does not exist for a file system such as NFS
+    disk = device.parent if text_or_empty(device / "partition") else device
+    below = (text_or_empty(each / "dev") for each in (disk / "slaves").glob("*"))
+    return [name for each in below for name in _disks_below(each, root)] or [disk.name]
+
+
 def _of_device(number: str, root: Path) -> str:
     """Name a block device by the devices below it: a logical volume on an iSCSI disk is networked too."""
     device = (root / "sys/dev/block" / number).resolve()

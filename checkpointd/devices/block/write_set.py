@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -53,6 +54,15 @@ class WriteSet:
             self._to_change(disk).add(offset, offset + length, data)
             self._recount()
 
+    @classmethod
+    def merged(cls, sets: Sequence[WriteSet]) -> WriteSet:
+        """Return the result of all `sets`, oldest first. It shares their data."""
+        result, half = cls(), len(sets) // 2
+        # In halves, because each update copies the table of extents.
+        for each in sets if len(sets) <= 2 else (cls.merged(sets[:half]), cls.merged(sets[half:])):
+            result.update(each)
+        return result
+
     def __iter__(self) -> Iterator[tuple[str, Extent]]:
         """Yield a copy of each disk's extents, in order."""
         for disk, extents in self._disks.items():
@@ -102,6 +112,11 @@ class WriteSet:
         extents = self._disks.get(disk, _NONE)
         return (Extent(*extents.get(index)) for index in reversed(range(len(extents))))
 
+    def nth(self, disk: str, index: int) -> Extent:
+        """Return a copy of one of a disk's extents, of which there must be some. `index` wraps around."""
+        extents = self._disks[disk]
+        return Extent(*extents.get(index % len(extents)))
+
     def touches(self, disk: str, start: int, end: int) -> bool:
         """Return whether any write overlaps this range of a disk."""
         return bool(self._disks.get(disk, _NONE).overlapping(start, end))
@@ -116,6 +131,16 @@ class WriteSet:
         return apply_extents(bytearray(content), 0, self.within(disk, 0, len(content)))
 
     # ------------------------------------------------------------ all extents
+
+    def footprint(self) -> tuple[int, int]:
+        """Return the number of separate ranges that the writes cover, and their bytes, including zeros."""
+        ranges = nbytes = 0
+        for extents in filter(None, self._disks.values()):
+            words = memoryview(extents.table(0)).cast("Q")
+            starts, ends = words[1::3], words[2::3]
+            ranges += 1 + sum(map(operator.ne, starts[1:], ends))
+            nbytes += sum(ends) - sum(starts)
+        return ranges, nbytes
 
     def last_extents(self) -> dict[str, Extent]:
         """Return the last extent of each disk that has writes."""

@@ -278,6 +278,7 @@ class StandbyArbiter(Protocol):
 
     needs_fence: bool  # the driver creates a fence for each session, and tests it periodically
     needs_agent: bool  # a failover needs this host's agent, so the replica is ready only while that polls
+    boots_from_disks: bool  # without a replica of the memory, if Ownership.up_to_date is set
 
     def __init__(self, policy: FailoverPolicy) -> None: ...
 

@@ -26,6 +26,7 @@ class ClusterStandbyArbiter:
 
     needs_fence = False
     needs_agent = True
+    boots_from_disks = True
 
     def __init__(self, policy: FailoverPolicy) -> None:
         self._engine_restart_ns = policy.engine_restart_ns

@@ -53,6 +53,7 @@ class PairStandbyArbiter:
 
     needs_fence = True
     needs_agent = False
+    boots_from_disks = False  # that is left to an operator
 
     def __init__(self, policy: FailoverPolicy) -> None:
         self.step = FenceStep.NONE

@@ -24,6 +24,19 @@ class AdoptTerm:
 
 
 @dataclass(frozen=True, slots=True)
+class SetUpToDate:
+    """Store Ownership.up_to_date, unless `term` has ended."""
+
+    term: int
+    value: bool
+
+    def apply(self, record: Ownership, _boot_id: str) -> Ownership:
+        if record.term != self.term:
+            return record
+        return replace(record, up_to_date=self.value and record.is_standby and record.copy is Copy.STALE)
+
+
+@dataclass(frozen=True, slots=True)
 class StoreClaim:
     """Sync the disks, and then store the claim of the standby of `term`. See FailoverRecord for other fields."""
 
@@ -80,7 +93,7 @@ class CancelPromotion:
         return record.promotion_cancelled() if self.applies_to(record) else record
 
 
-RecordWrite = AdoptTerm | StoreClaim | AdoptRecord | CancelPromotion
+RecordWrite = AdoptTerm | SetUpToDate | StoreClaim | AdoptRecord | CancelPromotion
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ The bounds are about 10 % above the counts. Raise one only for work that cannot 
 
 from __future__ import annotations
 
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -23,10 +24,11 @@ from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, s
 
 # Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread.
 EPOCH = {"engine": 665, "secondary": 400}
-EPOCH_WITH_DISK = {"engine": 735, "secondary": 515}
+EPOCH_WITH_DISK = {"engine": 735, "secondary": 635, "replica": 115}  # the last one writes the journal
 EPOCH_OS_CALLS = {"engine": 2, "secondary": 0}  # each costs far more than a Python call, and may block
+EPOCH_WITH_DISK_OS_CALLS = {"engine": 2, "secondary": 1, "replica": 8}
 OTHERS = "all other threads"
-IDLE_SECOND = {"engine": 6000, "control-link": 2800, "secondary": 8200, OTHERS: 1100}
+IDLE_SECOND = {"engine": 6000, "control-link": 3100, "secondary": 8200, OTHERS: 1100}
 
 HEARTBEATS = 20  # in a second, by default
 IDLE_MESSAGES = 2 * HEARTBEATS + 6  # with their replies, and the disk scrub
@@ -52,15 +54,18 @@ def excess_calls(sample: Mapping[str, Calls], bounds: Mapping[str, int], per: fl
 
 
 @pytest.mark.parametrize("disk", [False, True], ids=["memory", "disk"])
-def test_small_epoch_takes_one_thread_and_one_message_on_each_host(tmp_path: Path, disk: bool) -> None:
+def test_small_epoch_takes_one_message_on_each_host_and_a_second_thread_only_for_the_journal(
+    tmp_path: Path, disk: bool
+) -> None:
     bounds, passed, failures = EPOCH_WITH_DISK if disk else EPOCH, 0, list[str]()
+    os_calls, wakes = (EPOCH_WITH_DISK_OS_CALLS, {"replica": 1}) if disk else (EPOCH_OS_CALLS, {})
     with counting_calls() as counter, pair_in(tmp_path) as pair, small_epochs(pair, disk=disk) as run_epoch:
         for _ in range(EPOCH_SAMPLES):
             run_epoch()
-            sample = counter.take()
+            sample = {re.sub("^replica-.*", "replica", thread): calls for thread, calls in counter.take().items()}
             problems = [*excess_calls({thread: sample[thread] for thread in sample.keys() - TIMERS}, bounds)]
             # A wake-up would move work to one of TIMERS, where it is not counted.
-            for function, limits in (OS_CALL, EPOCH_OS_CALLS), (Wake.set.__code__, {}):
+            for function, limits in (OS_CALL, os_calls), (Wake.set.__code__, wakes):
                 found = {thread: calls_of(function, sample[thread]) for thread in sample.keys() - TIMERS}
                 problems += excess_calls(found, limits)
             sent = {thread: messages(calls) for thread, calls in sample.items() if messages(calls)}

@@ -11,7 +11,6 @@ import pytest
 
 from checkpointd.admin import ownership_overrides
 from checkpointd.devices.block.regions import RegionSet
-from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk import DirectFile
 from checkpointd.secondary.disk.volumes import ReplicaVolumes
 from checkpointd.secondary.machine import SecondaryState
@@ -23,7 +22,7 @@ from checkpointd.wire.frames import Kind
 from tests.support.examples.status import problem_text
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import TIMEOUT, until
-from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
+from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, hanging, lab_in
 
 pytestmark = pytest.mark.slow
 
@@ -148,45 +147,20 @@ def test_missing_volume_is_refused_after_reporting_no_replica(lab: SecondaryLab)
     lab.secondary.wait_state(SecondaryState.INVALIDATED)
 
 
-def test_part_behind_a_large_batch_is_acked_before_that_ends(
-    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first epoch exceeds the journal. The volume stops before and after its first record."""
+def test_epoch_behind_a_spilled_one_is_acked_before_that_is_on_the_volume(lab: SecondaryLab) -> None:
     lab.restart_secondary(disk_journal=MIB)
     engine = protected(lab)
-    started, writes, flushes = threading.Event(), threading.Event(), threading.Event()
-    write_volumes = ReplicaVolumes.write
 
-    def write_slowly(volumes: ReplicaVolumes, batch: WriteSet) -> None:
-        store = lab.secondary.service._guests.drivers[GUEST.uuid].worker.disks.store
-        if is_large := store is not None and store.has_large_batch:
-            started.set()
-            writes.wait(TIMEOUT)
-        write_volumes(volumes, batch)
-        if is_large:
-            flushes.wait(2 * TIMEOUT)
-
-    def send(epoch: int, part: int = 0, *, final: bool = True) -> m.Ack:
+    def commit(epoch: int, part: int = 0, *, final: bool = True) -> None:
         data = written(0, part * MIB // 2, Y * 1024, epoch)
         engine.send(engine.frames(epoch, {}, part=part, final=final, writes=data))
-        return m.Ack(epoch, part, final)
+        until(lambda: m.Ack(epoch, part, final) in engine.got, "the ack")
 
-    def wait(ack: m.Ack) -> None:
-        until(lambda: ack in engine.got, str(ack))
-
-    monkeypatch.setattr("checkpointd.secondary.disk.store.LARGE_BATCH", MIB // 4)
-    monkeypatch.setattr(ReplicaVolumes, "write", write_slowly)
-    try:
+    with hanging(ReplicaVolumes, "write") as entered:
         for part in range(6):
-            wait(send(5, part, final=part == 5))
-        assert started.wait(TIMEOUT)
-        wait(send(6))
-        ack = send(7)
-        until(lambda: lab.secondary.service._guests.drivers[GUEST.uuid].waits_for_sync, "the part that waits")
-        writes.set()
-        wait(ack)
-    finally:
-        flushes.set()
+            commit(5, part, final=part == 5)
+        assert entered.wait(TIMEOUT)
+        commit(6)
     lab.secondary.wait_state(SecondaryState.STANDBY)
 
 

@@ -415,12 +415,13 @@ def test_unwritable_journal_directory_is_reported_before_the_failover(pair: Pair
     assert str(directory) in str(readiness.problem(GUEST))
 
 
-def test_full_state_directory_ends_output_acks_and_keeps_copy_to_promote(
+def test_full_state_directory_permits_no_output_ack_and_keeps_copy_to_promote(
     pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files, "RESERVE", 1 << 62)
-    pair.ack_output()
+    pair.exchange(b"confirmed", b"confirmed")
     pair.wait_report(state=State.FAILED, lost=False)
+    assert pair.mirror.receive(0) is None
     assert "No space left" in pair.secondary.domain()["secondary_vm"]["problem"]["message"]
     assert (pair.fail_over()["promoted_copy"], pair.disk) == ("secondary-vm", b"confirmed")
 

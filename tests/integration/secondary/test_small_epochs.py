@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,6 +15,7 @@ from unittest.mock import patch
 import pytest
 
 from checkpointd.devices.block.regions import RegionSet
+from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.replica import INLINE_WRITES
 from checkpointd.secondary.disk.store import REFRESH, DiskStore
 from checkpointd.secondary.disk.volumes import ReplicaVolumes
@@ -29,7 +30,7 @@ from checkpointd.wire.stream.records import TYPE_SHIFT, PageType
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.clock import ON_REQUEST_NS
 from tests.support.harness.processes import until
-from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
+from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, hanging, lab_in
 
 pytestmark = pytest.mark.slow
 
@@ -37,6 +38,7 @@ SIZE = 1 << 20
 DATA = b"x" * 512
 INLINE = ["disk.admitted", "secondary.after-ack", "secondary.mid-commit"]
 QUEUED = ["secondary.after-ack"]
+WITH_WRITES = ["disk.admitted", "secondary.mid-commit", "secondary.after-ack"]  # inline; the ack follows the journal
 
 
 class Guest:
@@ -71,6 +73,7 @@ class Guest:
 
     def wait(self) -> list[str]:
         until(lambda: self.secondary.domain()["committed_epoch"] == self.epoch, "the commit")
+        until(lambda: "secondary.after-ack" in self.on_server or self.epoch == 1, "the ack")
         return self.on_server
 
     def commit(self, **content: Any) -> list[str]:
@@ -94,27 +97,10 @@ def guest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Guest]:
         guest.server._on_tick = guest.tick
 
 
-@contextmanager
-def hanging(owner: object, method: str) -> Iterator[threading.Event]:
-    """Block all calls of a method. Yield an event that the first one sets."""
-    original, entered, resume = getattr(owner, method), threading.Event(), threading.Event()
-
-    def hang(*args: object) -> object:
-        entered.set()
-        resume.wait(10 * LIMIT_S)
-        return original(*args)
-
-    with patch.object(owner, method, hang):
-        try:
-            yield entered
-        finally:
-            resume.set()
-
-
 @pytest.mark.representative
 def test_small_epochs_are_acked_and_then_committed_inline_and_survive_a_failover(guest: Guest) -> None:
     assert guest.commit() == INLINE
-    assert guest.commit(writes=guest.write()) == INLINE
+    assert guest.commit(writes=guest.write()) == WITH_WRITES
     guest.server._on_tick = guest.tick
     guest.engine.close()
     guest.secondary.expire(SecondaryState.ACTIVE)
@@ -191,13 +177,25 @@ def test_lock_that_is_taken_after_the_admission_queues_only_the_commit(guest: Gu
     assert guest.wait() == INLINE[:2]
 
 
-@pytest.mark.parametrize("step", [(DiskStore, "_write_ahead"), (ReplicaVolumes, "write")])
-def test_hung_journal_or_volume_delays_no_epoch_that_fits_in_memory(guest: Guest, step: tuple[type, str]) -> None:
-    with hanging(*step) as entered:
+def test_hung_journal_delays_only_the_ack_of_an_epoch_with_writes(guest: Guest) -> None:
+    neighbour = guest.lab.engine(17, info=OTHER).protect()
+    with hanging(Journal, "append") as entered:
+        assert guest.commit() == INLINE
+        guest.send(writes=guest.write())
+        assert entered.wait(LIMIT_S)
+        guest.engine.control.send(m.Query(guest.epoch, 0))
+        neighbour.protect(2)
+        guest.await_heartbeat()
+        assert m.Ack(guest.epoch, 0, True) not in guest.engine.got
+    guest.wait()
+
+
+def test_hung_volume_delays_no_epoch_that_fits_the_journal(guest: Guest) -> None:
+    with hanging(ReplicaVolumes, "write") as entered:
         guest.commit(writes=guest.write())
         guest.between_events(partial(guest.driver._flusher.tick, 0, awaited=False))
         assert entered.wait(LIMIT_S)
-        assert guest.commit(writes=guest.write()) == INLINE
+        assert guest.commit(writes=guest.write()) == WITH_WRITES
 
 
 def test_hung_spill_file_delays_no_heartbeat_or_neighbour(guest: Guest) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from checkpointd.devices.block import io_stall
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.ha import requests
 from checkpointd.secondary.disk import monitor, quiesce
 from checkpointd.secondary.disk.recovery import recover
@@ -185,13 +186,13 @@ def test_disk_grown_between_sessions_keeps_its_epoch(lab: SecondaryLab, volume: 
 
 
 @contextmanager
-def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path) -> Iterator[None]:
-    """Block each write to the volume during a `with` block, and have it count as a stall once it has begun."""
+def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path, limit: str = "LIMIT") -> Iterator[None]:
+    """Block each write to a file during a `with` block, and have it exceed a limit of io_stall once it has begun."""
     resumed, pwritev = threading.Event(), os.pwritev
 
     def blocked(fd: int, *more: Any) -> int:
         if os.path.samestat(os.fstat(fd), volume.stat()) and not resumed.is_set():
-            monkeypatch.setattr(io_stall, "LIMIT", 0)
+            monkeypatch.setattr(io_stall, limit, 1e-9)
             resumed.wait()
         return pwritev(fd, *more)
 
@@ -199,7 +200,7 @@ def hanging(monkeypatch: pytest.MonkeyPatch, volume: Path) -> Iterator[None]:
     try:
         yield
     finally:
-        monkeypatch.setattr(io_stall, "LIMIT", NEVER_NS)
+        monkeypatch.setattr(io_stall, limit, NEVER_NS)
         resumed.set()
 
 
@@ -237,7 +238,30 @@ def test_storage_hangs_with_full_journal_releases_the_primary(
         retry = lab.engine(session=8, info=GUEST)
         assert retry.wait(m.Refused).code == "storage"
         retry.close()
-    assert lab.engine(session=9, info=GUEST).wait(m.HelloAck).disks.epoch == 4
+    assert lab.engine(session=9, info=GUEST).wait(m.HelloAck).disks.epoch == 5  # as if its ack had been lost
+
+
+def test_journal_hangs_releases_the_primary_only_if_its_storage_responds(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def await_heartbeats() -> None:
+        last = max(each.count for each in list(engine.got) if isinstance(each, m.HeartbeatAck))
+        await_echo(engine, lambda echo: echo.count > last + 2)
+
+    engine = protect(lab)
+    engine.storage_responds = False
+    await_heartbeats()
+    receiver = lab.secondary.service._guests.drivers[GUEST.uuid]._receiver
+    with hanging(monkeypatch, journal_of(lab.directory, GUEST.uuid), "CLIENT_WAIT"):
+        engine.send(engine.frames(3, {1: 3}, writes=written(0, 0, Y, 3)))
+        until(lambda: receiver.waiting_since_ns and io_stall.CLIENT_WAIT < 1, "the stall")
+        monkeypatch.setattr(io_stall, "LIMIT", 0)
+        await_heartbeats()
+        monkeypatch.setattr(io_stall, "LIMIT", NEVER_NS)
+        assert not any(isinstance(each, m.Refused) for each in engine.got)
+        engine.storage_responds = True
+        assert engine.wait(m.Refused).code == "storage"
+        assert m.Ack(3, 0, final=True) not in engine.got
 
 
 # ---------------------------------------------------------------- backups

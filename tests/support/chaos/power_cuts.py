@@ -327,6 +327,7 @@ class PowerCutScenario:
             files[JOURNAL], self.volumes, files[UNDO], spill_file=files[SPILL], untouched=untouched, booted=True
         )
         self._check(guarantee, untouched=untouched)
+        self._changed = self.store.synced  # the last epoch of this run that has writes
         if self.store.state is DiskState.INCONSISTENT:
             self._check_copy(files, guarantee)
         self._first_write: int | None = None  # actions before a guest wrote to its volumes; None: none did
@@ -400,7 +401,8 @@ class PowerCutScenario:
     def _step(self) -> None:
         state = self.store.state
         if state is DiskState.CONSISTENT:
-            self.rng.choices((self._commit, self._sync, self._hand_over, self._copy), (12, 8, 1, 1))[0]()
+            steps = self._commit, self._write_ahead, self._sync, self._hand_over, self._copy
+            self.rng.choices(steps, (12, 6, 6, 1, 1))[0]()
         elif self._handed_over:
             if self.rng.random() < 0.5:
                 self._first_write = len(self.log.actions) if self._first_write is None else self._first_write
@@ -430,6 +432,8 @@ class PowerCutScenario:
             self._resynced = True
             if not aborted:
                 self._remember()
+                if self.store.commit_needs_journal:
+                    self._changed = self.epoch
                 self.store.commit(self.epoch)
             elif self.rng.random() < SPILLS:  # this frees earlier records of the spill file, and keeps later ones
                 self._sync()
@@ -437,12 +441,13 @@ class PowerCutScenario:
     def _admit(self, writes: WriteSet) -> None:
         if self.rng.random() < SPILLS:
             self.store.spill(writes)
-            return
-        try:
+        else:
             self.store.admit(writes)
-        except JournalFullError:
-            self._sync()
-            self.store.admit(writes)
+
+    def _write_ahead(self) -> None:
+        """An ack follows, so no later power cut may leave an earlier content of the disks."""
+        if self.store.write_ahead():
+            self.guarantees.append(self.guarantees[-1]._replace(at=len(self.log.actions), least=self._changed))
 
     def _sync(self) -> None:
         self._call(self.store.sync, DiskState.CONSISTENT)
@@ -554,6 +559,7 @@ class PowerCutScenario:
         last = self.guarantees[-1]
         self.guarantees.append(last._replace(at=len(self.log.actions), states=last.states | {state}))
         call()
+        self._changed = self.store.synced
         self.guarantees.append(self._guarantee(state, bootable=last.bootable))
 
     def _guarantee(self, state: DiskState, *, bootable: bool = False) -> Guarantee:
@@ -595,7 +601,7 @@ class PowerCutScenario:
 
 class ColoPowerCutScenario:
     """One guest's disks in COLO mode. After each power cut or kill, a boot from a clone of the files must find the last
-    state that was confirmed before a completed sync, or a later one. Checkpoints and output acks confirm states.
+    state that was acknowledged, or a later one. Checkpoints and output acks acknowledge states.
     """
 
     def __init__(self, seed: int, *, errors: float = 0.0, skip_sync: str = "") -> None:
@@ -680,10 +686,13 @@ class ColoPowerCutScenario:
         self._base, writes = self._write(self._base, self.rng.choice((0, 2)))
         self._epoch = EpochId(1, self._epoch.number + self.rng.randrange(2))
         self.store.admit(WriteSet(writes))
+        needs_journal = self.store.commit_needs_journal or not self.store.is_durable
         self.store.commit(self._epoch)
         self._confirmed.append((len(self.log.actions), self._base))
         self._overlay.write("xvda", 0, SECTOR, self.rng.randbytes(SECTOR))  # the obsolete VM runs until its rollback
         self._vm = self._base
+        if not needs_journal or self.store.write_ahead():
+            self._now_durable()
 
     def _output_ack(self) -> None:
         if self._vm is None:
@@ -693,13 +702,12 @@ class ColoPowerCutScenario:
         self._vm, writes = self._write(self._vm, self.rng.randrange(4))
         for disk, offset, length, data in writes:
             self._overlay.write(disk, offset, length, None if data is None else bytes(data))
-        self.store.retained_overlay = self._overlay
         self._confirmed.append((len(self.log.actions), self._vm))
+        if self.store.log_overlay(self._overlay):
+            self._now_durable()
 
     def _sync(self) -> None:
         self.store.sync(final=self.rng.random() < 0.2)
-        if self._vm is not None and not self.store.overlay_log.error:
-            self._now_durable()
 
     def _resync(self) -> None:
         self.log.errors = 0.0  # an error abandons the undo log, which PowerCutScenario covers

@@ -45,7 +45,8 @@ OPTIONS = {
 FIXED_TIMEOUTS = {
     "checkpointd.devices.block.io_stall.LIMIT": _DAY_NS // 10**9,
     "checkpointd.devices.block.io_stall.SLOW": _DAY_NS // 10**9,
-    "checkpointd.primary.disk.monitor.WAITING": _DAY_NS // 10**9,
+    "checkpointd.devices.block.io_stall.WAITING": _DAY_NS // 10**9,
+    "checkpointd.devices.block.io_stall.CLIENT_WAIT": _DAY_NS // 10**9,
     "checkpointd.cluster.agent.driver.EVIDENCE_VALID_NS": _DAY_NS,
     "checkpointd.cluster.machine.reconciler.HUNG_LIMIT": ON_REQUEST_NS,
     "checkpointd.cluster.machine.reconciler.PEER_GRACE": ON_REQUEST_NS,
@@ -71,6 +72,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.primary.machine.yield_policy.CONFIRMATION_NS": ON_REQUEST_NS // 4,  # below the peer timeout
     "checkpointd.secondary.colo.machine.SWITCHOVER_DELAY_NS": _DAY_NS,
     "checkpointd.secondary.colo.time_shares.OVERUSE_NS": _DAY_NS,
+    "checkpointd.secondary.disk.backlog.LIMIT": _DAY_NS // 10**9,
     "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
     "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.machine.machine.MAX_UNREACHABLE_NS": _DAY_NS,

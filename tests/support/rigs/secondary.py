@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self, cast
+from unittest.mock import patch
 
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
@@ -251,6 +252,23 @@ class SecondaryRig:
         assert not self._thread.is_alive()
 
 
+@contextmanager
+def hanging(owner: object, method: str) -> Iterator[threading.Event]:
+    """Block all calls of a method. Yield an event that the first one sets."""
+    original, entered, resume = getattr(owner, method), threading.Event(), threading.Event()
+
+    def hang(*args: object) -> object:
+        entered.set()
+        resume.wait(10 * LIMIT_S)
+        return original(*args)
+
+    with patch.object(owner, method, hang):
+        try:
+            yield entered
+        finally:
+            resume.set()
+
+
 class ScriptedEngine:
     """A primary's engine with real links and synthetic epochs."""
 
@@ -277,6 +295,7 @@ class ScriptedEngine:
         self.fatal: list[BaseException] = []
         self.session, self.term = session, term
         self._has_disks = bool(info.disks)
+        self.storage_responds = True
         self.tail, self.answers_content = tail, answers_content
         self.control = ControlLink(
             context,
@@ -287,6 +306,7 @@ class ScriptedEngine:
             on_error=self.fatal.append,
             on_fatal=self.fatal.append,
             fitness=lambda: FIT,
+            storage_responds=lambda: self.storage_responds,
         )
         self.control.progress(0, 0, 0, ready_until_ns=1 << 62)
         self.bulk = BlockingLink(context, endpoint, keys.own(), on_ack=self._got.append)

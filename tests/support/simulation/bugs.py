@@ -27,6 +27,7 @@ from checkpointd.primary.machine.yield_policy import YieldPolicy
 from checkpointd.secondary.colo.machine import SecondaryVmMachine
 from checkpointd.secondary.machine import SecondaryMachine
 from checkpointd.secondary.machine import events as ev
+from checkpointd.secondary.machine.up_to_date import UpToDateFlag
 from checkpointd.util.fitness import FIT, Fault, Resource
 from tests.support.simulation import secondary
 from tests.support.simulation.cluster import ClusterHost
@@ -189,8 +190,22 @@ def claim_without_standby_and_term(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Etcd, "matches", lambda self, old: old.owner == self.record.owner)
 
 
-def cas_before_the_disk_sync(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Secondary, "sync_disks", lambda _: None)
+def ack_before_the_journal_is_synced(patch: pytest.MonkeyPatch) -> None:
+    original = SecondaryMachine._send_ack
+
+    def send_ack(self: SecondaryMachine) -> None:
+        self.session.awaits_journal = False
+        original(self)
+
+    patch.setattr(SecondaryMachine, "_send_ack", send_ack)
+
+
+def reply_before_the_up_to_date_flag_is_cleared(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(UpToDateFlag, "filter", lambda _, steps: steps)
+
+
+def permit_a_boot_before_the_up_to_date_flag_is_cleared(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(start_rules, "UP_TO_DATE", None)
 
 
 def take_back_after_a_timeout(patch: pytest.MonkeyPatch) -> None:

@@ -206,7 +206,10 @@ class ClusterHost(Host):
         if stored and stored.has_claim and stored.record.term == term:
             return self.disk  # the compare-and-swap may still be applied, even if the secondary has died
         hello = self.secondary.connections.hello if self.secondary else None
-        return self.secondary.acked if self.secondary and hello and hello.term == term else None
+        acked = self.secondary.acked if self.secondary and hello and hello.term == term else None
+        if acked is None and self.store.durable.up_to_date and self.store.durable.term == term:
+            return self.disk or ()  # the agent would boot the guest from it
+        return acked
 
     def update(self, change: Callable[[Ownership], Ownership]) -> Ownership:
         """Also change the permit, as ha/permits.py does."""
@@ -264,7 +267,11 @@ class ClusterHost(Host):
             self.agent.alive, self.agent = False, None
 
     def start_secondary(self) -> None:
-        self.secondary = self.secondary or ClusterSecondary(self)
+        if self.secondary is None:
+            with suppress(StateError):  # the guest is then quarantined, and no reply leaves
+                if self.record.is_standby:
+                    self.store.sync()
+                self.secondary = ClusterSecondary(self)
 
     def on_state_change(self) -> None:
         if self.agent:
@@ -312,6 +319,7 @@ class ClusterHost(Host):
             permitted=self._permit,
             never_ran=record.never_ran,
             by_yield=record.last_yield is not None,
+            up_to_date=record.up_to_date,
             has_volumes=bool(record.volumes),
             volumes={"xvda": VolumeReport(allocated=0)} if record.volumes else {},  # maintenance.py has the sizes
             domain=state,
@@ -370,6 +378,10 @@ class ClusterHost(Host):
                 if self.verify_copy().state not in (CopyState.INTACT, CopyState.AHEAD):
                     return FAULT
                 self.update(lambda old: old.with_disks_claimed(term))
+            case a.ClaimWithoutMemory(_, term):
+                if self.copy_state is not CopyState.INTACT or self.storage != "works" or not self.uplink:
+                    return FAULT
+                self.update(lambda old: old.claimed_without_memory(term, self.boot_id))
             case a.Adopt(_, record, peer):
                 self._forget_end(record)
                 self.update(

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.status import GuestStatus
+from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.tracking.write_evidence import INTACT
 from checkpointd.ha import start_gate, start_rules
 from checkpointd.ha.containment import VolumeProbe
@@ -102,7 +103,7 @@ class Host(ABC):
         self.world, self.name = world, name
         # On stable storage.
         self.store = Store(self)
-        self.disk: Data | None = None  # None: blank, or partly overwritten
+        self.disk: Data | None = None  # with the synced part of the journal. None: blank, or partly overwritten
         # Lost with the power.
         self.powered = self.rebooting = False
         self.boot_id = ""
@@ -146,6 +147,14 @@ class Host(ABC):
         """The same for the secondary and the agent, to which reserved space is of no use."""
         fitness = self.fitness
         return fitness if fitness.state_directory.ok else replace(fitness, state_directory=FAILED)
+
+    def storage_has_hung_for(self, seconds: float) -> bool:
+        return self.storage == "hangs" and self.world.now - self.storage_since_ns >= seconds * SECOND
+
+    @property
+    def storage_responds(self) -> bool:
+        """As late as in the product: the next probe starts within a second, and then counts as waiting."""
+        return self.storage != "fails" and not self.storage_has_hung_for(1 + io_stall.WAITING)
 
     def _run_probes(self) -> Fitness:
         hung = FAILED if self.world.now - self.storage_since_ns >= HANG_NS else UNKNOWN

@@ -70,6 +70,8 @@ class Oracles:
         for other in self._world.hosts:
             if other is not host and (replica := other.promotable_replica()) is not None:
                 require(contains(replica, data), f"output commit: a failover to {other} would revoke a reply")
+                is_durable = other.disk is not None and contains(other.disk, data)
+                require(is_durable, f"durability: a power failure of {other} would lose a confirmed write")
         term, moved = host.store.durable.term, self._server not in (None, host)
         if moved:
             require(term > self._term, f"term: {host} replies in term {term}, after {self._server} in {self._term}")

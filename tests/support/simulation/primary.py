@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import assert_never
 
 from checkpointd.daemon.status import PrimaryStatus
+from checkpointd.devices.block import io_stall
 from checkpointd.ha import start_gate
 from checkpointd.ha.handovers import StoredHandover
 from checkpointd.ha.owner.arbiter import FailedOver
@@ -137,6 +138,7 @@ class Engine(Process):
         self._has_checkpoint = False  # of the present suspension
         self._last_epoch: int | None = None  # of a switchover that has not failed
         self._timer_ns = NEVER
+        self._peer_storage_responds = False
         self._connection = Connection(host, self, peer.host, self._receive)
         self._connection.maintain()
         self._open(next(self.loop.numbers), resume=False)
@@ -146,7 +148,8 @@ class Engine(Process):
             self.lost_ns, self._hello_due_ns = self.lost_ns or self.loop.now, 0
         if not self._refused:
             self._send_hello_if_due()
-            self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=self.host.fitness, ready=not self._not_ready()))
+            fitness, ready, responds = self.host.fitness, not self._not_ready(), self.host.storage_responds
+            self._send(m.Heartbeat(1, 0, 0, 0, 0, fitness=fitness, ready=ready, storage_responds=responds))
         if self.colo:
             self._send(self.colo.tick())
         self._tick_machine()
@@ -162,7 +165,8 @@ class Engine(Process):
         if self.domain.buffer:
             self._step(e.OutputWaiting(self.loop.now - waiting_ns))
         self._poll_suspend()
-        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, storage_waiting=self.host.storage == "hangs"))
+        waiting, responds = self.host.storage_has_hung_for(io_stall.WAITING), self._peer_storage_responds
+        self.handle(e.Tick(self.contact_ns, 0, waiting_ns, self.lost_ns, 0, waiting, peer_storage_responds=responds))
 
     @property
     def _waiting_ns(self) -> int:
@@ -248,6 +252,7 @@ class Engine(Process):
             generations,
             self._record.arbiter,
             disks=self._record.lineage.disks,
+            lossless=True,
         )
         self._hello_due_ns = 0
         self._refused = False
@@ -271,6 +276,7 @@ class Engine(Process):
                 self.host.world.oracles.on_progress(self.host)
             case m.HeartbeatAck():
                 self._peer_fitness, self._standby_ready = message.fitness, message.ready
+                self._peer_storage_responds = message.storage_responds
             case m.HelloAck():
                 same, self.peer_process = self._connection.server is self.peer_process, self._connection.server
                 self._hello, self._hello_due_ns = replace(self._hello, resume=True), None

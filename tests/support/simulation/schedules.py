@@ -80,6 +80,8 @@ CLUSTER = (
     ),
     Fault(2, "quorum lost", "quorum regained"),
     Fault(2, "kill {host} agent", "start-agent {host}"),
+    Fault(3, "power-off a; power-off b; power-off c; power-on {host}; wait 25", "power-on a; power-on b; power-on c"),
+    Fault(1, "state-dir {host} unsynced", "state-dir {host} works"),
     Fault(2, "drain {host}", "undrain {host}"),
     Fault(1, "guest {running} poweroff", "start-guest"),
     Fault(1, "guest {running} crash"),

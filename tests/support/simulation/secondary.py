@@ -7,9 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import NamedTuple, assert_never, cast
 
 from checkpointd.daemon.status import ReplicaStatus
+from checkpointd.devices.block import io_stall
 from checkpointd.ha import start_rules
 from checkpointd.ha.containment import compare
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
@@ -69,6 +71,7 @@ class Secondary(Process):
         self._heartbeat, self._heartbeat_ns = m.Heartbeat(0, 0, 0, 0, 0), 0  # the last one
         self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
         self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
+        self._journal_waits_ns: int | None = None  # since when a sync has waited for hung storage
         self._drop(keep_pages=False)  # the last process's replica
 
     def tick(self) -> None:
@@ -111,7 +114,7 @@ class Secondary(Process):
         )
         if refusal is None:
             self.handle(ev.BootPermitted(Sender(arbiter, key, term)))
-        return refusal
+        return refusal or (start_rules.UP_TO_DATE if self.machine.up_to_date.may_be_set else None)
 
     def send(self, peer: Peer, message: m.Message, *, session: int, term: int) -> None:
         """The part of ReplicationServer that the product's classes use here."""
@@ -127,9 +130,12 @@ class Secondary(Process):
         elif not isinstance(message, Epoch):
             self._on_control(peer, session, message)
         elif self._is_missing(message.number) and not self.host.memory_full:
-            if message.memory is not None:
+            if self.acked is None:
+                self.host.disk = None  # the resync has begun
+            if final := message.memory is not None:
                 self._received[message.number] = message.memory
-            self.handle(ev.PartComplete(session, message.number, message.part, final=message.memory is not None))
+            needs_journal = final and message.memory != self.host.disk
+            self.handle(ev.PartComplete(session, message.number, message.part, final, needs_journal=needs_journal))
 
     def on_hello(self, peer: Peer, hello: m.Hello) -> None:
         machine, record = self.machine, self.host.record
@@ -164,10 +170,13 @@ class Secondary(Process):
         match message:
             case m.Heartbeat():
                 self._heartbeat, self._heartbeat_ns = message, self.loop.now
+                waited_ns = self.loop.now - (self._journal_waits_ns or self.loop.now)
+                if message.storage_responds and waited_ns >= io_stall.CLIENT_WAIT * SECOND:
+                    self.handle(ev.StorageStalled(session, "The journal hangs.", delays_ack=True))
             case m.Query(epoch, part):
                 if self._is_missing(epoch):
                     reply(m.Missing(epoch, part, m.EVERYTHING))
-                elif machine.accepts_epochs and epoch <= machine.session.acked:
+                elif machine.accepts_epochs and epoch + bool(machine.session.unsent_ack) <= machine.session.acked:
                     reply(m.Ack(epoch, part, final=True))
             case m.ColoRequest(attempt):
                 self._vm.handle(VmRequested(attempt, self.loop.now))
@@ -205,16 +214,17 @@ class Secondary(Process):
         reply, oracles = self.connections.send, self.host.world.oracles
         match step:
             case ev.SendAck(epoch, part, final):
-                if final:
-                    self.acked = self._received[epoch]
                 reply(m.Ack(epoch, part, final))
-            case ev.Commit(epoch):
-                memory = self._received.pop(epoch)
+            case ev.Commit(epoch, write_ahead):
+                memory = self.acked = self._received.pop(epoch)
                 self.replica_thread.submit(lambda: self._commit(epoch, memory))
+                if write_ahead:
+                    self.replica_thread.submit(lambda: self._write_ahead(epoch))
             case ev.SendHeartbeatAck(count, sent_ns):
                 ready = self.machine.state is SecondaryState.STANDBY and not self._not_ready()
                 fitness, dropped = self.host.standby_fitness, self.machine.session.dropped_epoch
-                reply(m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped))
+                ack = m.HeartbeatAck(count, sent_ns, None, ready=ready, fitness=fitness, dropped_epoch=dropped)
+                reply(replace(ack, storage_responds=self.host.storage_responds))
             case ev.Alarm():  # only for the log
                 pass
             case ev.BeginSession():
@@ -239,7 +249,7 @@ class Secondary(Process):
                 self.replica_thread.submit(lambda: self._drop(keep_pages=keep_pages))
             case ev.StoreClaim() | ev.CancelPromotion():
                 self.replica_thread.submit(lambda: self._prepare_write(step))
-            case ev.AdoptTerm() | ev.AdoptRecord():
+            case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord():
                 self.record_thread.submit(lambda: self.post(self.store(step)))
             case ev.StartGuest():
                 term = self.machine.term
@@ -276,15 +286,19 @@ class Secondary(Process):
         except StateError as error:
             return ev.DisksUnusable(hello.session, str(error))
         self.has_volume_open = True
-        if self._memory is None:
-            host.disk = None  # the resync has begun
         return ev.SessionOpened(hello.session)
 
     def _commit(self, epoch: int, memory: Data) -> None:
-        if self._memory is None:
-            self.host.disk = memory
         self._memory = memory
         self.handle(ev.CommitDone(epoch, 0, (), 0))
+
+    def _write_ahead(self, epoch: int) -> Iterator[float]:
+        while self.host.storage == "hangs":
+            self._journal_waits_ns = self._journal_waits_ns or self.loop.now
+            yield TICK
+        self._journal_waits_ns = None
+        self.sync_disks()
+        self.handle(ev.EpochDurable(epoch))
 
     def _drop(self, *, keep_pages: bool) -> None:
         self._memory = None

@@ -143,6 +143,14 @@ def both_hosts_lost(site: Site) -> None:
 
 
 @step(after=protect)
+def only_standby_returns(site: Site) -> None:
+    """Both hosts lose power under load. The standby returns, and boots the guest with every commit."""
+    site.cut_power(site.b, site.a)
+    site.b.power_on()
+    site.served_by(site.b, booted=True)
+
+
+@step(after=protect)
 def purge(site: Site) -> None:
     """`unprotect --purge` deletes the replica. `protect` overwrites other data only with `--overwrite`."""
     a, b = site.a, site.b

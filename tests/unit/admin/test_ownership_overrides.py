@@ -245,7 +245,7 @@ def test_promote_disks_inherits_only_from_a_final_replica(host: OwnedHost, *, fi
     report = ownership_overrides.promote_disks(host.guest, host.state_dir)
     assert (host.record.copy, host.record.term) == (Copy.CURRENT, 1 + OVERRIDE_TERM_STEP)
     assert ("first" in host.record.generations) == final
-    assert ("checkpointd discard" in report.result) == ("also acknowledged ones" in report.data) == (not final)
+    assert ("checkpointd discard" in report.result) == ("those writes are missing" in report.data) == (not final)
 
 
 @pytest.mark.parametrize("in_place", [False, True])

@@ -12,7 +12,7 @@ from checkpointd.wire import messages as m
 
 
 def new_peer() -> SecondaryPeer:
-    return SecondaryPeer(Mock(), Mock(), Mock(), 0, m.Settings(1, False, m.ClientNetwork()))
+    return SecondaryPeer(Mock(), Mock(), Mock(), 0, m.Settings(1, False, m.ClientNetwork()), lossless=True)
 
 
 def echo(committed: int | None, synced: int = 0) -> m.HeartbeatAck:

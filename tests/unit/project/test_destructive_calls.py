@@ -46,6 +46,7 @@ REVIEWED = {
     "It completes or rolls back a volume from its own journal. No epoch is lost.": {
         "admin.ownership_overrides": "recover",
         "cluster.local.final_disks": "recover",
+        "cluster.local.replica_claim": "recover",
         "secondary.disk.recovery": "DiskStore OverlayFile UndoFile WriteSpillFile open_exclusively open_exclusively",
     },
     "It checks the proof against each open volume before it creates the store, and copies the journal to resize it.": {

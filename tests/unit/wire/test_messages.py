@@ -260,7 +260,7 @@ def test_binary_payloads_match_specification() -> None:
     assert beat.hex() == "01000000000000000200000000000000030000000000000004000000050000007b7d"
     _, echo = encode(HeartbeatAck(1, 2, None, 4, True, (5,), True, FIT, 6), session=1, term=0)
     assert echo[:24].hex() == "010000000000000002000000000000000400000000000000"
-    assert echo[24:].hex() == "0600000000000000ffffffffffffffff010001000100000005000000000000007b7d"
+    assert echo[24:].hex() == "0600000000000000ffffffffffffffff0000000000000000010001000100000005000000000000007b7d"
 
 
 def test_encode_free_text_is_reduced_to_one_bounded_line() -> None:
@@ -419,9 +419,9 @@ def test_missing_everything_encodes_full_range() -> None:
 def test_decode_invalid_reserved_enum_or_flag_names_field() -> None:
     assert fault(Kind.END, b'{"reason":"boredom"}') == "END.reason"
     assert fault(Kind.REFUSED, b'{"code":"NO WAY","text":""}') == "REFUSED.code"
-    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=48)
+    echo = Header(Kind.HEARTBEAT_ACK, 1, 1, epoch=5, length=56)
     with pytest.raises(FrameError, match="epoch"):
-        decode([pack(echo), bytes(48)], Channel.CONTROL_TO_PRIMARY)
+        decode([pack(echo), bytes(56)], Channel.CONTROL_TO_PRIMARY)
 
 
 def test_decode_oversized_payload_raises_frame_error() -> None:

@@ -82,7 +82,7 @@ class Host:
             sizes={DISK: SIZE},
             undo=UndoState.NONE,
             mismatch=None,
-            has_pending_writes=False,
+            unsynced=False,
             admitted=[],
             stored=SimpleNamespace(samples=VolumeFingerprint({})),
         )

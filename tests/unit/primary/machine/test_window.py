@@ -24,3 +24,11 @@ def test_only_time_outside_a_pause_is_attributed_to_the_secondary(is_pause: bool
     machine.handle(e.Acked(first.epoch, 0), 900 * MS)
     assert (window.ns_per_byte == before) == is_pause
     assert window.bottleneck is (Bottleneck.LINK if is_pause else Bottleneck.SECONDARY)
+
+
+@pytest.mark.parametrize(("reported", "weight"), [(None, 1), (1 << 40, 1), (1 << 20, 8)])
+def test_disk_writes_fill_the_window_at_the_speed_of_the_volumes(reported: int | None, weight: int) -> None:
+    machine = protected()
+    machine.handle(e.Tick(MS, write_window=reported), MS)
+    machine.flow.window.nbytes = 8 << 20
+    assert machine.flow.window.weighted(4096) == weight * 4096

@@ -137,6 +137,23 @@ def test_failed_storage_ends_the_replica_only_if_its_storage_has_failed_too(even
         assert bool(ending & set(kinds(steps))) == (peer is NO_STORAGE)
 
 
+@pytest.mark.parametrize(
+    ("ticks", "moves"),
+    [
+        ([(True, True), (True, True), (True, True)], True),
+        ([(True, False), (True, False), (True, False)], False),
+        ([(True, True), (True, False), (True, True)], False),
+        ([(True, True), (False, True), (True, True)], False),
+    ],
+    ids=["hung", "both hang", "the standby's report is late", "slow"],
+)
+def test_waiting_guest_moves_only_to_storage_that_responds(ticks: list[tuple[bool, bool]], moves: bool) -> None:
+    machine = unfit(FIT)
+    for now, (waiting, responds) in zip((0, DUE - 1, DUE), ticks, strict=True):
+        steps = tick(machine, now, storage_waiting=waiting, peer_storage_responds=responds)
+        assert (e.SendSwitchoverRequest in steps) == (moves and now == DUE)
+
+
 def test_waiting_storage_postpones_the_output_delay_limit() -> None:
     machine = unfit(FIT)
     assert tick(machine, DUE, waiting_ns=4 * HOUR, storage_waiting=True) == []

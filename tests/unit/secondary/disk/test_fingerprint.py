@@ -91,3 +91,11 @@ def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None
     with pytest.raises(DiskError, match="restored from a backup"), recover(tmp_path, WEB, {"xvda": host.image}):
         pass
     assert b"new." in host.image.read_bytes()
+
+
+def test_samples_get_newer_although_each_batch_rewrites_the_last_sectors() -> None:
+    samples, batches = VolumeFingerprint({"0": ()}), 400
+    for batch in range(batches):
+        sectors = [batch, *range(SIZE // 512 - 8, SIZE // 512, 2)]
+        samples = samples.after(WriteSet([Write("0", each * 512, 512, b"%512d" % batch) for each in sectors]))
+    assert any(batches - 100 <= sample.offset // 512 < batches for sample in samples.of("0"))

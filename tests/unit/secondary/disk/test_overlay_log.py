@@ -27,7 +27,7 @@ def play(errors: float = 0.0, skip_sync: str = "", scenarios: int = PLANTED) -> 
 
 @pytest.mark.representative
 @pytest.mark.parametrize("errors", [0.0, 0.05])
-def test_boot_after_power_cut_has_every_write_confirmed_before_last_sync(errors: float) -> None:
+def test_boot_after_power_cut_has_every_confirmed_write(errors: float) -> None:
     assert play(errors, scenarios=SCENARIOS).keys() == {DiskState.CONSISTENT, DiskState.INCONSISTENT}
 
 

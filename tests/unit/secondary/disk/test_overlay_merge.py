@@ -242,7 +242,8 @@ def test_guest_without_disks_has_no_overlay(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("then", ["nothing", "ack", "session", "interrupted resync", "interrupted recovery"])
 def test_recovery_before_next_checkpoint_is_durable_merges_logged_writes(host: Host, then: str) -> None:
-    host.disks.retain(host.overlay)
+    assert host.disks.retain(host.overlay)
+    assert host.disks.log_overlay()
     host.overlay.close()  # the VM has ended
     plain = host.plain()
     assert host.sectors()[2] == bytes(512)
@@ -270,7 +271,7 @@ def test_rewrites_of_one_sector_fill_overlay_log_until_next_commit(host: Host) -
     full = []
     for _ in range(AREA // 4096 + 1):
         host.overlay.write("xvda", AT, 512, OF_VM)
-        host.disks.sync()
+        host.disks.log_overlay()
         full.append(host.disks.overlay_log_full)
     host.disks.commit(3)
     host.disks.retain(host.overlay)
@@ -278,18 +279,17 @@ def test_rewrites_of_one_sector_fill_overlay_log_until_next_commit(host: Host) -
 
 
 @pytest.mark.parametrize("call", ["write", "sync"])
-def test_overlay_log_catches_up_after_transient_error(host: Host, call: str) -> None:
-    """As the journal does. Without a primary, no checkpoint follows."""
+def test_overlay_log_error_permits_no_output_ack_until_the_next_checkpoint(host: Host, call: str) -> None:
     host.disks.retain(host.overlay)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(files.OverlayFile, call, Mock(side_effect=OSError(errno.EIO, "I/O error")))
-        host.disks.sync()
+        assert not host.disks.log_overlay()
     assert host.disks.overlay_log_error
     host.overlay.write("xvda", 512, 512, OF_VM)
-    host.disks.sync()
-    host.restart()
-    with recover(host.directory, UUID, {"xvda": host.volume}):
-        assert host.sectors() == (ACKED, OF_VM, OF_VM)
+    assert not host.disks.log_overlay()
+    host.disks.commit(3)
+    assert host.disks.write_ahead()
+    assert not host.disks.overlay_log_error
 
 
 def test_secondary_vm_does_not_start_without_space_for_its_log(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:

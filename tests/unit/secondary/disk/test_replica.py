@@ -160,13 +160,8 @@ def test_resync_larger_than_journal_requires_invalidated_replica(host: Host) -> 
     assert (host.disks.synced_epoch, host.xvda()) == (2, b"x" * 512)
 
 
-def test_admit_full_journal_or_budget_succeeds_after_sync(host: Host) -> None:
+def test_admit_full_budget_succeeds_after_sync(host: Host) -> None:
     host.full_sync()
-    half = written(0, 0, b"x" * (AREA // 2), 2)
-    host.epoch(2, half)
-    with pytest.raises(JournalFullError):
-        host.disks.admit(3, [written(0, 0, b"y" * (AREA // 2), 3)], final=True, no_replica=False)
-    host.disks.sync()
     host.epoch(3, written(0, 0, b"y" * (AREA // 2), 3))
     host.budget.limit = host.budget.used
     with pytest.raises(JournalFullError, match="memory for disk writes"):

@@ -1,4 +1,4 @@
-"""Epochs that exceed the journal or the memory for writes, and volumes that are slower than the guest.
+"""Epochs that exceed the journal or the memory for writes.
 
 test_store.py has the power cuts.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import errno
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import pairwise
 from pathlib import Path
 from random import Random
 from unittest.mock import Mock, patch
@@ -18,13 +17,12 @@ import pytest
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.write_set import RUN, Extent, Write, WriteSet
 from checkpointd.native import DigestKey
-from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, files, spill, store
+from checkpointd.secondary.disk import DirectFile, DiskError, JournalFullError, TooLargeError, files, spill
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
 from checkpointd.secondary.receive.budget import Budget, Reservation
 from checkpointd.util.domain_info import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.high_water import HighWaterMark
-from checkpointd.wire.frames import BytesLike
 from checkpointd.wire.messages import IN_MEMORY
 from tests.support.fakes.disk_writes import IN_SYNC, written, zeroed
 from tests.support.fakes.proof import ANY_VOLUME
@@ -145,44 +143,13 @@ def test_replay_requires_an_intact_spill_file(
     assert replica.is_on_volume()
 
 
-@pytest.mark.parametrize("burst", [AREA // PART - 1, LARGE])
-def test_slow_volume_delays_each_ack_briefly(replica: Replica, monkeypatch: pytest.MonkeyPatch, burst: int) -> None:
-    """The guest is infinitely fast. Time is the bytes written to the volume."""
-    monkeypatch.setattr(store, "LARGE_BATCH", 2 * PART)
-    monkeypatch.setattr("checkpointd.devices.block.write_set.RUN", PART)
-    write, now, acks = DirectFile.write, 0, [0]
-
-    def write_slowly(file: DirectFile, offset: int, data: BytesLike) -> None:
-        nonlocal now
-        write(file, offset, data)
-        if file.name == str(replica.volume):
-            now += len(data)
-            with suppress(JournalFullError):
-                while True:
-                    replica.write(1, final=True)
-                    replica.commit()
-                    acks.append(now)
-
-    replica.write(burst)
-    replica.commit()
-    with monkeypatch.context() as slow:
-        slow.setattr(files, "write_concurrently", lambda *_: False)
-        slow.setattr(DirectFile, "write", write_slowly)
-        for _ in range(8):
-            assert replica.disks.sync()
-    assert max(later - earlier for earlier, later in pairwise([*acks, now])) <= 6 * PART
-    assert replica.budget.used <= 6 * PART, "a failover has little to flush"
-    assert replica.disks.sync()
-    assert replica.is_on_volume()
-
-
 def test_spill_is_not_applied_again_once_a_superblock_may_have_ended_its_replay(
     replica: Replica, tmp_path: Path
 ) -> None:
     """Its first records have sectors that later ones overwrite."""
     replica.write(LARGE)
     replica.commit()
-    with patch.object(HighWaterMark, "write", side_effect=[None, EIO]):  # after the batch, and after the superblock
+    with patch.object(HighWaterMark, "write", side_effect=[None, None, EIO]):  # after the batch and each superblock
         assert not replica.disks.sync()
     with patch.object(DirectFile, "sync", side_effect=[None, None, None, SystemExit]), suppress(SystemExit):
         replica.disks.sync()
@@ -203,10 +170,7 @@ def test_no_baseline_is_reported_while_writes_of_another_session_are_pending(rep
     assert not reported.baselines
 
 
-def test_large_epochs_do_not_accumulate_behind_a_failed_volume(
-    replica: Replica, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(store, "LARGE_BATCH", 2 * PART)
+def test_large_epochs_do_not_accumulate_behind_a_failed_volume(replica: Replica) -> None:
     replica.write(1)
     replica.commit()
     with patch.object(DirectFile, "write_scattered", side_effect=EIO):

@@ -15,7 +15,15 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.devices.block import journal_superblock
-from checkpointd.devices.block.journal_superblock import BLOCK, DiskState, EpochId, Superblock, UndoEnd, UndoState
+from checkpointd.devices.block.journal_superblock import (
+    BLOCK,
+    DiskState,
+    EpochId,
+    Position,
+    Superblock,
+    UndoEnd,
+    UndoState,
+)
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.write_set import RUN, Extent, WriteSet
 from checkpointd.secondary.disk import (
@@ -23,15 +31,15 @@ from checkpointd.secondary.disk import (
     DiskFailedError,
     DiskFullError,
     DiskStore,
-    JournalFullError,
     TooLargeError,
     Write,
-    journal,
+    batch,
     make_journal,
 )
+from checkpointd.secondary.disk.batch import Batch
 from checkpointd.secondary.disk.files import File
 from checkpointd.secondary.disk.fingerprint import PACKED, VolumeFingerprint
-from checkpointd.secondary.disk.journal import Batch
+from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.resync import Resync
 from checkpointd.secondary.disk.undo import UndoLog
 from checkpointd.util.domain_info import DISKS_MAX
@@ -51,7 +59,7 @@ from tests.support.chaos.power_cuts import (
 )
 
 SCENARIOS = 30  # of ten boots each; the campaign runs 20,000 power cuts
-PLANTED = 200  # the most scenarios until a planted bug is found; the rarest shows in one of thirty
+PLANTED = 500  # the most scenarios until a planted bug is found; the rarest shows in one of fifty
 
 
 # ---------------------------------------------------------------- power cuts
@@ -64,7 +72,7 @@ def test_power_cut_leaves_complete_epoch_or_inconsistent_state(errors: float) ->
     undone: Counter[UndoState] = Counter()
     merges: Counter[int] = Counter()
     resumed = 0
-    for seed in range(2 * SCENARIOS):  # with errors, the rarest state below shows in one of twenty
+    for seed in range(5 * SCENARIOS):  # with errors, the rarest state below shows in one of sixty
         scenario = PowerCutScenario(seed, errors=errors)
         scenario.play()
         seen += scenario.seen
@@ -113,7 +121,7 @@ def test_planted_missing_sync_is_found(skip_sync: str) -> None:
 
 @pytest.mark.slow
 def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "is_intact", lambda *_: True)
+    monkeypatch.setattr(batch, "is_intact", lambda *_: True)
 
     def recovers_wrong_content(seed: int) -> bool:
         try:
@@ -125,7 +133,7 @@ def test_planted_missing_digest_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 def test_planted_write_in_place_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(DiskStore, "_write_ahead", lambda _, __: None)
+    monkeypatch.setattr(Journal, "append", lambda journal, *_: journal.head)
     assert any(is_found(seed) for seed in range(PLANTED))
 
 
@@ -135,7 +143,7 @@ def test_planted_merge_without_journal_is_found(monkeypatch: pytest.MonkeyPatch)
     def in_place(store: DiskStore, *arguments: Any) -> None:
         store.sync()
         with monkeypatch.context() as planted:
-            planted.setattr(DiskStore, "_write_ahead", lambda _, __: None)
+            planted.setattr(Journal, "append", lambda journal, *_: journal.head)
             merge(store, *arguments)
 
     monkeypatch.setattr(DiskStore, "merge", in_place)
@@ -260,14 +268,55 @@ def test_admit_write_outside_disk_or_unaligned_is_refused(store: DiskStore, wron
         store.admit(WriteSet([wrong]))
 
 
-def test_admit_full_journal_needs_sync_and_oversized_epoch_needs_resync(
-    store: DiskStore, files: dict[str, File]
+def commit(store: DiskStore, number: int, *writes: Write) -> None:
+    store.admit(WriteSet(writes))
+    store.commit(EpochId(1, number))
+
+
+def test_write_ahead_makes_epochs_durable_without_a_volume(
+    store: DiskStore, files: dict[str, File], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store.admit(WriteSet([write(sectors=10)]))
-    store.commit(EpochId(1, 2))
-    with pytest.raises(JournalFullError):
-        store.admit(WriteSet([write(10 * SECTOR, 6)]))
+    with monkeypatch.context() as hung:
+        for call in ("read", "write", "sync"):
+            hung.setattr(files["xvda"], call, Mock(side_effect=AssertionError))
+        for number in (2, 3):
+            commit(store, number, write(number * SECTOR))
+            assert not store.is_durable
+            assert store.write_ahead()
+    assert reopened(files).synced == (1, 3)
+    assert files["xvda"].read(2 * SECTOR, 2 * SECTOR) == b"x" * 2 * SECTOR
+
+
+def test_write_ahead_full_journal_needs_sync(store: DiskStore, files: dict[str, File]) -> None:
+    results = []
+    for number in range(2, 7):
+        commit(store, number, write(fill=bytes([number])))
+        results.append(store.write_ahead())
+    assert results == [True, True, True, False, False]
+    assert store.sync() == reopened(files).synced == (1, 6)
+
+
+@pytest.mark.parametrize("damaged", [0, 1])
+def test_replay_that_ends_before_a_batch_on_the_volumes_is_a_mismatch(
+    store: DiskStore, files: dict[str, File], damaged: int
+) -> None:
+    for number in (2, 3):
+        commit(store, number, write(number * SECTOR))
     store.sync()
+    found = Journal(files[JOURNAL])
+    files[JOURNAL].write(found.offset_of(found.read_batches()[damaged][0]) + SECTOR, b"?" * SECTOR)
+    assert "is damaged" in str(reopened(files).mismatch)
+
+
+def test_batch_in_the_data_of_a_guest_is_not_replayed(store: DiskStore, files: dict[str, File]) -> None:
+    """A longer batch has left this data behind the end of the log."""
+    head = Journal(files[JOURNAL]).offset_of(store._journal.head)
+    files[JOURNAL].write(head, b"".join(Batch(99, EpochId(1, 9), WriteSet([write()])).render(DISKS)))
+    assert reopened(files).synced == (1, 1)
+
+
+def test_admit_oversized_epoch_needs_resync(store: DiskStore, files: dict[str, File]) -> None:
+    commit(store, 2, write(sectors=10))
     store.admit(WriteSet([write(10 * SECTOR, 6)]))
     more = write(0, 10, b"y")
     with pytest.raises(TooLargeError):
@@ -355,7 +404,7 @@ def test_journal_of_other_format_needs_resync(
         store.sync()
     for offset in range(0, journal_superblock.AREAS, BLOCK):  # as before the first release
         files["journal"].write(offset, (b"checkpointd volumes 7\n" + files["journal"].read(offset, BLOCK))[:BLOCK])
-    monkeypatch.setattr(journal, "_MAGIC", b"ckptjnl0")
+    monkeypatch.setattr(batch, "_MAGIC", b"ckptjnl0")
     store = reopened(files)
     assert store.state is DiskState.UNKNOWN
     store.begin_resync()
@@ -371,9 +420,9 @@ def test_batch_any_damaged_chunk_or_field_is_torn(size: int) -> None:
     writes = WriteSet()
     if size:
         writes.add("xvda", Extent(SECTOR, SECTOR + size, Random(1).randbytes(size)))
-    chunks = [*Batch(1, EpochId(1, 2), writes, VolumeFingerprint({"xvda": ()})).render(["xvda"])]
+    chunks = [*Batch(1, EpochId(1, 2), writes).render(["xvda"])]
     content = b"".join(chunks)
-    assert len(content) == journal.batch_bytes(writes.count, size)
+    assert len(content) == batch.batch_bytes(writes.count, size)
     assert not any(len(chunk) % BLOCK for chunk in chunks)
     parsed = Batch.parse(content, ["xvda"])
     assert parsed is not None
@@ -389,6 +438,7 @@ def test_superblock_fits_maximum_number_of_disks() -> None:
     most = (1 << 63) - 1
     block = Superblock(most, DiskState.IN_USE, EpochId(most, most), disks, "f" * 32, b"?" * PACKED, 2e9 / 1.1)
     block = replace(block, undo=UndoState.OVERFLOWED, undo_end=UndoEnd(most, bytes(32)), resume=bytes(PACKED_MAX))
+    block = replace(block, version=most, replay=Position(1, 64 << 30, bytes(batch.LINK_SIZE)), last_batch=most)
     assert Superblock.parse(block.render(), "journal") == block
 
 

@@ -51,7 +51,7 @@ def successor(failed: SecondaryMachine, record: Ownership) -> SecondaryMachine:
         (PAIR.in_term(2), False, False, False),
         (STANDBY, False, False, False),
         (PAIR, True, False, False),
-        (STANDBY, True, True, True),
+        (STANDBY, True, True, False),
         (CLAIMED, True, True, False),
         (WON, True, True, False),
         (WON.promotion_cancelled(), True, False, False),

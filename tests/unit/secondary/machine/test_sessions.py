@@ -345,8 +345,8 @@ def test_no_replica_is_reported_before_the_setup_unless_an_epoch_is_acked(acked:
 
 def test_storage_stall_ends_session_only_if_it_blocks_and_refuses_next_hello() -> None:
     secondary = in_standby()
-    assert feed(secondary, ev.StorageStalled(1, "hung", journal_full=False)) == []
-    assert refused(feed(secondary, ev.StorageStalled(1, "hung", journal_full=True))) == ["storage"]
+    assert feed(secondary, ev.StorageStalled(1, "hung", delays_ack=False)) == []
+    assert refused(feed(secondary, ev.StorageStalled(1, "hung", delays_ack=True))) == ["storage"]
     assert refused(feed(secondary, hello(session=2, storage_stall="hung"))) == ["storage"]
     assert of_kind(ev.SendHelloAck, feed(secondary, hello(session=2)))
 
@@ -357,7 +357,7 @@ def test_storage_stall_ends_a_session_whose_setup_it_blocks(owner_storage: Evide
     secondary = in_standby()
     feed(secondary, hello(session=2, needs_setup=True), *[ev.SessionOpened(2)] * opened)
     feed(secondary, ev.FitnessChanged(NO_EVIDENCE, replace(NO_EVIDENCE, storage=owner_storage)))
-    codes = refused(feed(secondary, ev.StorageStalled(2, "hung", journal_full=False)))
+    codes = refused(feed(secondary, ev.StorageStalled(2, "hung", delays_ack=False)))
     ends = owner_storage.ok and not opened
     assert (codes, secondary.has_replica) == ((["storage"], False) if ends else ([], True))
 

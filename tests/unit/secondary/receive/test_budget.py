@@ -56,7 +56,7 @@ class Secondary:
         self.others = Reservation(self.budget)  # of other guests
         self.jobs: list[Callable[[], object]] = []
         # The state machine:
-        self.session = SimpleNamespace(number=0)
+        self.session = SimpleNamespace(number=0, unsent_ack=None)
         self.state = SecondaryState.SYNCING
         self.committed: int | None = None
         self.pending: list[int] = []
@@ -104,7 +104,7 @@ class Secondary:
                 self.receiver.acked(epoch, part, final=final)
                 if final:
                     self.pending.append(epoch)
-                    self.receiver.commit(epoch)
+                    self.receiver.commit(epoch, write_ahead=False)
             case ev.EpochAborted():
                 self.held.clear()
             case ev.CommitDone(epoch) if epoch in self.pending:
@@ -253,7 +253,7 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
         engine.ship: 60,
         secondary.work: 40,
         lambda: secondary.receiver.query(engine.epoch, dice.randrange(3)): 10,
-        secondary.receiver.tick: 5,
+        lambda: secondary.receiver.tick(0): 5,
         secondary.on_primary_alive: 5,
         lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
         secondary.others.release: 3,

@@ -156,6 +156,19 @@ def test_network_name_of_block_device_follows_the_devices_below_it(tmp_path: Pat
     assert sysfs.name("251:0") == "RBD f5/xen/web"
 
 
+def test_physical_devices_are_the_disks_below_all_layers(image: Path, tmp_path: Path) -> None:
+    sysfs, number = Sysfs(tmp_path), f"{os.major(image.stat().st_dev)}:{os.minor(image.stat().st_dev)}"
+    assert shared_storage.physical_devices(image, tmp_path) == {number}, "a file system without a block device"
+    sysfs.device("900:0", "pci0/block/sda")
+    members = sysfs.device("900:1", "pci0/block/sda/sda1", partition="1"), sysfs.device("900:16", "pci0/block/sdb")
+    raid = sysfs.device("901:0", "virtual/block/md0")
+    for device, below in ((raid, members), (sysfs.device(number, "virtual/block/dm-0"), [raid])):
+        (device / "slaves").mkdir()
+        for each in below:
+            (device / "slaves" / each.name).symlink_to(each)
+    assert shared_storage.physical_devices(image, tmp_path) == {"sda", "sdb"}
+
+
 def test_missing_modules_accepts_loaded_and_installed_modules(tmp_path: Path) -> None:
     assert missing_modules(tmp_path) == ("dm-mirror", "nbd")
     (tmp_path / "sys/module/dm_mirror").mkdir(parents=True)

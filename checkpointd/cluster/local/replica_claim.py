@@ -1,0 +1,42 @@
+"""Claims a running guest from the disks of a standby that has lost its replica of the memory."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from pathlib import Path
+
+from checkpointd.devices.block import volume as volumes
+from checkpointd.ha.ownership import Ownership
+from checkpointd.ha.store import OwnershipStore
+from checkpointd.secondary.disk.recovery import recover
+from checkpointd.util.errors import OwnershipError, VolumeError
+from checkpointd.util.proc import boot_id
+
+
+def claim(records: OwnershipStore, uuid: str, term: int) -> None:
+    """Verify the volumes of the up-to-date standby of `term`, make them bootable, and store its claim. Can be repeated
+    after a crash. Raises VolumeError, OwnershipError, StateError and OSError.
+    """
+    before = records.load(uuid)
+    claimed = before.claimed_without_memory(term, boot_id())
+    for each in before.volumes:
+        if each.path in before.replicas.values() and volumes.identity(Path(each.path)) != each.identity:
+            raise VolumeError(
+                f"{each.path} was replaced, so {before.display_name} is not booted from it. Put the original volume "
+                "back, or wait for the guest's owner."
+            )
+
+    def store(record: Ownership) -> Ownership:
+        if record != before:
+            raise OwnershipError(f"The ownership record of {before.display_name} has just changed. The agent retries.")
+        return claimed
+
+    with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
+        if replicas := {disk: Path(path) for disk, path in before.replicas.items()}:
+            recovered = files.enter_context(recover(records.host_dir, uuid, replicas))
+            if not recovered.consistent:
+                raise VolumeError(
+                    f"The journal of {before.display_name} has no complete epoch, so the guest is not booted here. "
+                    "Wait for its owner, or see `checkpointd runbook owner-unreachable`."
+                )
+        records.update(uuid, store)

@@ -1,0 +1,74 @@
+"""Keeps Ownership.up_to_date true to the session. Pure. Compare DRBD's user guide, "Dealing with outdated data".
+
+The flag lets a cluster boot the guest from this host's disks. So it is stored after the first epoch is durable, and
+before its ack. It is cleared before any reply leaves that could let the owner release output without an ack.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+
+from checkpointd.ha.standby.record_writes import SetUpToDate
+from checkpointd.secondary.machine import events as ev
+
+
+class _Flag(Enum):
+    """What is on stable storage. A write that is in progress or has failed may have taken effect."""
+
+    CLEAR = auto()
+    SETTING = auto()
+    SET = auto()
+    CLEARING = auto()
+
+
+class UpToDateFlag:
+    """The flag of one term."""
+
+    def __init__(self, *, is_set: bool = False) -> None:
+        self._flag = _Flag.SET if is_set else _Flag.CLEAR
+        self._withheld: dict[type[ev.Reply], ev.Reply] = {}  # oldest first
+        self.retry_ns: int | None = None  # of a write that has failed
+
+    @property
+    def may_be_set(self) -> bool:
+        return self._flag is not _Flag.CLEAR
+
+    def set(self) -> bool:
+        """Request that the flag be set, and return whether it is."""
+        if self._flag is _Flag.CLEAR:
+            self._flag = _Flag.SETTING
+        return self._flag is _Flag.SET
+
+    def clear(self) -> None:
+        """Request that the flag be cleared, because the owner may continue without this host."""
+        if self.may_be_set:
+            self._flag = _Flag.CLEARING
+
+    def next_write(self, term: int) -> SetUpToDate | None:
+        """Return the write that is due, if no other is in progress."""
+        if self.retry_ns is not None or self._flag in (_Flag.CLEAR, _Flag.SET):
+            return None
+        return SetUpToDate(term, self._flag is _Flag.SETTING)
+
+    def stored(self, write: SetUpToDate) -> None:
+        if write.value and self._flag is _Flag.SETTING:
+            self._flag = _Flag.SET
+        elif not write.value:
+            self._flag = _Flag.CLEAR
+
+    def discard_replies(self) -> None:
+        """Drop the withheld replies, because their session has ended."""
+        self._withheld.clear()
+
+    def filter(self, steps: list[ev.Instruction]) -> list[ev.Instruction]:
+        """Return the instructions to execute now. While the flag is being cleared, all replies are withheld, and only
+        the last of each type is sent afterwards. If that takes long, the owner times out and begins another term.
+        """
+        if self._flag is not _Flag.CLEARING:
+            withheld, self._withheld = [*self._withheld.values()], {}
+            return [*withheld, *steps] if withheld else steps
+        for step in steps:
+            if isinstance(step, ev.Reply):
+                self._withheld.pop(type(step), None)
+                self._withheld[type(step)] = step
+        return [step for step in steps if not isinstance(step, ev.Reply)]
