@@ -199,7 +199,7 @@ class GuestReport:
 
     @property
     def has_lost_guest(self) -> bool:
-        """Whether the guest of this owner has ended with its host, so that its volumes are in doubt."""
+        """Whether the guest of this owner has ended with its host, so that its last writes are unverified."""
         return self.domain is DomainState.ABSENT and (not self.permitted or self.end is EndReason.HOST_LOST)
 
     def copy_in(self, record: TermRecord) -> CopyReport | None:

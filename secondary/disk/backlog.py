@@ -82,7 +82,7 @@ class Backlog:
 
     @property
     def is_behind(self) -> bool:
-        """Whether further writes should wait. A guest without a backlog of its own never waits for its neighbours."""
+        """Whether further writes should wait. A guest without a backlog never waits for its neighbours."""
         return self.cost > 0 and self.seconds > TARGET
 
     @property

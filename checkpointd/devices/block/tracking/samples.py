@@ -66,5 +66,5 @@ def matching(volume: Path, samples: DatedSamples) -> DatedSamples:
 
 
 def first_unverified_era(eras: Collection[int]) -> int:
-    """Return the first era whose writes a volume may lack if it has samples of these eras; 0: it may lack any."""
+    """Return the first era whose writes may be missing from a volume with samples of these eras; 0: any may be."""
     return min(sorted(filter(None, eras))[-MATCHES:], default=0)
