@@ -22,7 +22,7 @@ from checkpointd.daemon.status import ReplicaStatus
 from checkpointd.daemon.status_snapshot import StatusSnapshot, protection_since
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.standby.factory import may_become_up_to_date
 from checkpointd.hypervisor.base import PAGE_SIZE, HostIdentity
 from checkpointd.secondary.disk.backlog import Backlog
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -89,7 +89,8 @@ class GuestTable:
             with self.isolating(uuid):
                 record = self._records.load(uuid)
                 OverwriteCheck(self._records, self._hypervisor, uuid).end()  # memory replicas die with the process
-                if record.promoted or record.failover or record.replicas or record.conflict or _may_boot(record):
+                has_state = record.promoted or record.failover or record.replicas or record.conflict
+                if has_state or may_become_up_to_date(record):
                     shown.append(record)
                 else:
                     self._records.end_thread(uuid)
@@ -140,7 +141,7 @@ class GuestTable:
     def _recover_driver(
         self, record: Ownership, name: str, last: StateChange | None = None, worker: ReplicaWorker | None = None
     ) -> GuestDriver:
-        if record.failover or _may_boot(record):  # the last driver may have ended before it had synced a write
+        if record.failover or may_become_up_to_date(record):  # the last driver may have ended before a sync
             self._records.sync()
         name = name or record.name or (record.failover.name if record.failover else "")
         return self._new_driver(record, name, last, worker)
@@ -384,8 +385,3 @@ class GuestTable:
         self.drivers[uuid] = driver
         del self.quarantined[uuid]
         driver.report_restart(quarantine.cause)
-
-
-def _may_boot(record: Ownership) -> bool:
-    """Return whether the record on stable storage may be up to date, whatever has been read."""
-    return record.is_standby and arbiter_of(record).boots_from_disks

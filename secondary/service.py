@@ -26,7 +26,7 @@ from checkpointd.ha.fencing.base import Fence
 from checkpointd.ha.ownership import Lineage, Ownership
 from checkpointd.ha.requests import AgentPoll
 from checkpointd.ha.standby.arbiter import Sender
-from checkpointd.ha.standby.factory import arbiter_of
+from checkpointd.ha.standby.factory import arbiter_of, may_become_up_to_date
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
@@ -397,7 +397,7 @@ class SecondaryService:
     def _may_be_up_to_date(self, record: Ownership) -> bool:
         """For a guest without a driver. A quarantined one may be in the middle of storing the flag."""
         is_quarantined = record.uuid in self._guests.quarantined
-        return record.up_to_date or (is_quarantined and record.is_standby and arbiter_of(record).boots_from_disks)
+        return record.up_to_date or (is_quarantined and may_become_up_to_date(record))
 
     def _on_handover(self, peer: Peer, header: Header, handover: messages.Handover) -> None:
         """Without a reply, the primary keeps its guest paused and repeats the message."""

@@ -110,17 +110,23 @@ def claim(records: OwnershipStore, uuid: str, term: int, disks: Collection[str])
         if copy.problem and not (copy.state is CopyState.AHEAD and record.copy is Copy.CURRENT):
             raise VolumeError(str(copy.problem))
 
-    def store(record: Ownership) -> Ownership:
-        if record != before:
-            raise OwnershipError(f"The ownership record of {before.display_name} has just changed. The agent retries.")
-        return claimed
-
     require_bootable(before)
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
         if replicas := {disk: Path(path) for disk, path in before.replicas.items()}:
             files.enter_context(recover(records.host_dir, uuid, replicas))
             require_bootable(claimed)  # recover() only logs an error of a change log
-        records.update(uuid, store)
+        store_claim(records, before, claimed)
+
+
+def store_claim(records: OwnershipStore, before: Ownership, claimed: Ownership) -> None:
+    """Replace the record for which the volumes were verified. Raises OwnershipError if it has changed; StateError."""
+
+    def store(record: Ownership) -> Ownership:
+        if record != before:
+            raise OwnershipError(f"The ownership record of {before.display_name} has just changed. The agent retries.")
+        return claimed
+
+    records.update(before.uuid, store)
 
 
 @dataclass(eq=False, slots=True)

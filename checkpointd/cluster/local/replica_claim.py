@@ -5,11 +5,11 @@ from __future__ import annotations
 from contextlib import ExitStack
 from pathlib import Path
 
+from checkpointd.cluster.local.final_disks import store_claim
 from checkpointd.devices.block import volume as volumes
-from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk.recovery import recover
-from checkpointd.util.errors import OwnershipError, VolumeError
+from checkpointd.util.errors import VolumeError
 from checkpointd.util.proc import boot_id
 
 
@@ -26,11 +26,6 @@ def claim(records: OwnershipStore, uuid: str, term: int) -> None:
                 "back, or wait for the guest's owner."
             )
 
-    def store(record: Ownership) -> Ownership:
-        if record != before:
-            raise OwnershipError(f"The ownership record of {before.display_name} has just changed. The agent retries.")
-        return claimed
-
     with ExitStack() as files:  # open until the record has changed, so that no session can take the volumes
         if replicas := {disk: Path(path) for disk, path in before.replicas.items()}:
             recovered = files.enter_context(recover(records.host_dir, uuid, replicas))
@@ -39,4 +34,4 @@ def claim(records: OwnershipStore, uuid: str, term: int) -> None:
                     f"The journal of {before.display_name} has no complete epoch, so the guest is not booted here. "
                     "Wait for its owner, or see `checkpointd runbook owner-unreachable`."
                 )
-        records.update(uuid, store)
+        store_claim(records, before, claimed)

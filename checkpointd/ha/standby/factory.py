@@ -12,3 +12,8 @@ from checkpointd.util.domain_info import ArbiterKind
 def arbiter_of(record: Ownership) -> type[StandbyArbiter]:
     """Return the class of the arbiter that the guest's record names."""
     return ClusterStandbyArbiter if record.arbiter is ArbiterKind.CLUSTER else PairStandbyArbiter
+
+
+def may_become_up_to_date(record: Ownership) -> bool:
+    """Return whether `up_to_date` may be set on stable storage, whatever value has been read."""
+    return record.is_standby and arbiter_of(record).boots_from_disks

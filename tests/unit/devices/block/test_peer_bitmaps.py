@@ -423,12 +423,15 @@ PLANTS: dict[str, tuple[object, str, Callable[..., object]]] = {
 }
 
 
+def plant_bug(monkeypatch: pytest.MonkeyPatch, owner: object, name: str, planted: Callable[..., object]) -> None:
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *arguments: planted(original, *arguments))
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("plant", PLANTS)
 def test_random_schedules_detect_a_planted_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, plant: str) -> None:
-    owner, name, planted = PLANTS[plant]
-    original = getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *arguments: planted(original, *arguments))
+    plant_bug(monkeypatch, *PLANTS[plant])
     with pytest.raises(UncoveredError):
         explore(tmp_path, range(12))
 
@@ -512,9 +515,7 @@ ROLLBACK_PLANTS: dict[str, tuple[object, str, Callable[..., object]]] = {
 @pytest.mark.usefixtures("_few_samples")
 @pytest.mark.parametrize("plant", ROLLBACK_PLANTS)
 def test_rollbacks_detect_a_planted_bug(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, plant: str) -> None:
-    owner, name, planted = ROLLBACK_PLANTS[plant]
-    original = getattr(owner, name)
-    monkeypatch.setattr(owner, name, lambda *arguments: planted(original, *arguments))
+    plant_bug(monkeypatch, *ROLLBACK_PLANTS[plant])
     with pytest.raises(UncoveredError):
         explore_rollbacks(tmp_path, range(20))
 
