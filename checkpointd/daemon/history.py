@@ -14,6 +14,7 @@ import logging
 import os
 import queue
 import select
+import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -128,6 +129,8 @@ def add_command(state_dir: Path, event: StateChange) -> str:
     """
     reader, writer = os.pipe()
     with open(reader, "rb", buffering=0) as reply:
+        # A KeyboardInterrupt in a handler of os.register_at_fork() would be printed and then ignored.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             if (child := os.fork()) == 0:
                 _append_and_exit(state_dir, event, writer)
@@ -135,6 +138,7 @@ def add_command(state_dir: Path, event: StateChange) -> str:
             return str(error.strerror)
         finally:
             os.close(writer)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         poll = select.poll()
         poll.register(reply, select.POLLIN)
         if not poll.poll(CLOSE_TIMEOUT * 1000):
