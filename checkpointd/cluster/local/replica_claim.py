@@ -7,6 +7,8 @@ from pathlib import Path
 
 from checkpointd.cluster.local.final_disks import store_claim
 from checkpointd.devices.block import volume as volumes
+from checkpointd.devices.block.tracking.change_log import ChangeLog
+from checkpointd.devices.block.tracking.write_evidence import Integrity
 from checkpointd.ha.store import OwnershipStore
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.util.errors import VolumeError
@@ -34,4 +36,10 @@ def claim(records: OwnershipStore, uuid: str, term: int) -> None:
                     f"The journal of {before.display_name} has no complete epoch, so the guest is not booted here. "
                     "Wait for its owner, or see `checkpointd runbook owner-unreachable`."
                 )
+            for disk, path in replicas.items():  # recover() only logs an error of a change log
+                if ChangeLog(records.host_dir, uuid, disk).inspect(path).integrity is not Integrity.INTACT:
+                    raise VolumeError(
+                        f"Cannot start a change log for {path}, so {before.display_name} could not boot here. Check "
+                        "the free space of --state-dir. The agent retries."
+                    )
         store_claim(records, before, claimed)

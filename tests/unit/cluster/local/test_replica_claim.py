@@ -14,6 +14,7 @@ import pytest
 from checkpointd.admin import ownership_overrides
 from checkpointd.cluster.local import replica_claim
 from checkpointd.devices.block.journal_superblock import EpochId, journal_of, mark_of
+from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.term import Cause, TermRecord
@@ -49,6 +50,16 @@ def test_interrupted_claim_is_repeated_and_has_the_write(standby: OwnedHost, mon
     replica_claim.claim(standby.records, WEB, TERM)
     assert standby.record.has_claim
     assert standby.image.read_bytes().startswith(CONFIRMED)
+
+
+def test_copy_without_a_change_log_is_not_claimed(standby: OwnedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(ChangeLog, "reset", Mock(side_effect=OSError("No space.")))
+        with pytest.raises(CheckpointdError, match="change log"):
+            replica_claim.claim(standby.records, WEB, TERM)
+    assert not standby.record.has_claim
+    replica_claim.claim(standby.records, WEB, TERM)
+    assert standby.record.has_claim
 
 
 FAULTS: dict[str, Callable[[OwnedHost], object]] = {
