@@ -180,14 +180,7 @@ class PrimaryService:
             thread = JobQueue(JobThread("disk-reader"), self._events)  # also writes the change logs
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
-            disk_capture = DiskCapture(
-                disks,
-                CHECKPOINT_BUFFERS,
-                self._comparer,
-                thread.submit,
-                clock,
-                compares_output=lambda: self._colo.mirroring,
-            )
+            disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
         arena_pages = arena_bytes(options.checkpoint_buffer, info, total_memory()) // PAGE_SIZE

@@ -534,7 +534,7 @@ def _record_if_blank(records: OwnershipStore, uuid: str, entry: VolumeRecord) ->
     StateError.
     """
     path = Path(entry.path)
-    content = consent.to_destroy(path, entry.identity, entry.disk).discarded  # first: a write meanwhile voids it
+    content = consent.to_destroy(path, entry.identity, entry.disk).expendable  # first: a write meanwhile voids it
     try:
         blank = is_blank(path)
     except OSError as error:
@@ -542,9 +542,9 @@ def _record_if_blank(records: OwnershipStore, uuid: str, entry: VolumeRecord) ->
             f"Cannot read {path}: {error.strerror}. It is assigned, but the secondary will not overwrite it. Check the "
             "kernel log."
         ) from error
-    new = replace(entry, content=VolumeContent.UNKNOWN, discarded=None)
+    new = replace(entry, content=VolumeContent.UNKNOWN, expendable=None)
     if blank:
-        new = replace(entry, content=VolumeContent.BLANK, discarded=content)
+        new = replace(entry, content=VolumeContent.BLANK, expendable=content)
     records.update(uuid, lambda record: record.with_volumes([new]) if entry in record.volumes else record)
     return blank
 

@@ -36,7 +36,7 @@ def to_destroy(path: Path, identity: str, disk: str) -> VolumeRecord:
     content = None
     with suppress(OSError):
         content = write_evidence.content_id(path)
-    return VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk, discarded=content)
+    return VolumeRecord(str(path), identity, VolumeContent.DISCARDED, disk, expendable=content)
 
 
 def to_boot(probe: VolumeProbe, replaces: str) -> AcceptedVolume:
@@ -52,11 +52,11 @@ def to_boot(probe: VolumeProbe, replaces: str) -> AcceptedVolume:
 
 def is_valid(entry: VolumeRecord | None) -> bool:
     """Return whether `entry` is a consent, and its path still has the volume and the data that it names."""
-    if entry is None or entry.content is not VolumeContent.DISCARDED or entry.discarded is None:
+    if entry is None or entry.content is not VolumeContent.DISCARDED or entry.expendable is None:
         return False
     path = Path(entry.path)
     try:
-        return volumes.identity(path) == entry.identity and write_evidence.has_content(path, entry.discarded)
+        return volumes.identity(path) == entry.identity and write_evidence.has_content(path, entry.expendable)
     except OSError:
         return False
 

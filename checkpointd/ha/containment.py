@@ -149,11 +149,7 @@ def prove_temporary(uuid: str, volume: VolumeProbe) -> LossProof:
 
 def extents_of(volumes: Sequence[VolumeProbe]) -> Extents:
     """Return what the source has to read for compare()."""
-    return {
-        volume.disk: tuple((sample.offset, sample.length) for sample in volume.evidence.samples)
-        for volume in volumes
-        if volume.evidence.samples
-    }
+    return {volume.disk: volume.evidence.extents for volume in volumes if volume.evidence.extents}
 
 
 def _compare_volume(
@@ -187,19 +183,26 @@ def _compare_volume(
 def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
     """`final`: this copy has the guest's shutdown, and the guest has not booted since, so no later write exists."""
     readings = {(each.offset, each.length): each for each in report.readings} if report else {}
+    if not evidence.extents:
+        return
+    if report is None or not readings.keys() >= {*evidence.extents}:
+        yield Reason.NOT_COMPARED
+        return
     for sample in evidence.samples:
-        reading = readings.get((sample.offset, sample.length))
-        if report is None or reading is None:
-            yield Reason.NOT_COMPARED
-        elif reading.crc is None:
+        reading = readings[sample[:2]]
+        if reading.crc is None:
             yield Reason.SOURCE_UNREADABLE
         elif reading.crc != sample.crc and (final or _is_unwritten(reading, report, evidence.sessions)):
             yield Reason.WRITES_MISSING
-    if report and report.since_crash[0] in evidence.sessions:
-        # A rollback undoes the newest write first. A write in the instant of the crash has the same effect.
-        newest = next((each for each in evidence.samples if each.offset in report.since_crash[1]), None)
-        if newest and (reading := readings.get(newest[:2])) and reading.crc not in (newest.crc, None):
-            yield Reason.LAST_WRITE_DIFFERS
+    peer, unwritten = report.since_crash
+    if peer not in evidence.sessions or not evidence.last_writes:
+        return
+    equal = [each for each in evidence.last_writes if readings[each[:2]].crc == each.crc]
+    # A rollback undoes the newest write first. A write in the instant of the crash has the same effect.
+    newest = next((each for each in evidence.last_writes if each.offset in unwritten), None)
+    # Without one, the guest has booted and written to all of their regions. Some sample must still have matched.
+    if not (newest in equal if newest else equal or report.crash_verified):
+        yield Reason.LAST_WRITE_DIFFERS
 
 
 def _is_unwritten(reading: Reading, report: ContentReport, sessions: tuple[str, ...]) -> bool:

@@ -111,7 +111,7 @@ class VolumeRecord:
     disk: str = ""  # the guest's name for it, such as xvda; "": it was assigned and has not been used yet
     disk_id: str = ""  # shared by the copies of one disk; "": it has never been one
     generation: str = ""  # the last one in which the guest had it; "": a replica with only a part of that one
-    discarded: ContentId | None = None  # with DISCARDED or BLANK: the data that may be destroyed (consent.py)
+    expendable: ContentId | None = None  # with DISCARDED or BLANK: the data that may be destroyed (consent.py)
 
 
 @dataclass(frozen=True, slots=True)
@@ -798,7 +798,7 @@ class Ownership:
     ) -> tuple[VolumeRecord, ...]:
         def relabelled(volume: VolumeRecord) -> VolumeRecord:
             last = volume.generation if generation is None else generation
-            return replace(volume, content=new, generation=last, discarded=None)
+            return replace(volume, content=new, generation=last, expendable=None)
 
         return tuple(relabelled(volume) if volume.content in old else volume for volume in self.volumes)
 

@@ -340,8 +340,8 @@ def probe(disk: str, path: Path, known: VolumeRecord | None = None) -> VolumePro
         identity = volumes.identity(path)
         if not path.is_block_device():
             blank = volumes.is_blank(path)
-        elif known and known.discarded and (known.identity, known.content) == (identity, VolumeContent.BLANK):
-            blank = has_content(path, known.discarded)
+        elif known and known.expendable and (known.identity, known.content) == (identity, VolumeContent.BLANK):
+            blank = has_content(path, known.expendable)
         else:
             blank = allocated_bytes(path) == 0
         return VolumeProbe(disk, str(path), identity, blank)

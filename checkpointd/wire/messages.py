@@ -18,7 +18,7 @@ from checkpointd.devices.block import regions
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.peer_bitmaps import PEERS_MAX
-from checkpointd.devices.block.tracking.write_evidence import SAMPLE_BYTES, ContentReport, Reading
+from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, ContentReport, Reading
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, Verdict
 from checkpointd.util.codec import (
@@ -68,7 +68,7 @@ STATIC_RECORDS_MAX: Final = 128 << 10  # bytes; a PVH guest has under 4 KiB, mos
 TEXT_MAX: Final = 1024  # characters of a text for the operator
 RANGES_MAX: Final = 4096  # ranges in one Missing; if a part has more gaps, Missing lists coarser ranges
 POINTS_MAX: Final = 16  # ranges of sync points in a baseline; a change log has half as many
-EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a journal has at most 24 samples, a change log 48
+EXTENTS_MAX: Final = 64  # of one disk in a ContentRequest; a replica and a change log each have at most 48 samples
 BITMAPS_MAX: Final = 128 << 10  # bytes of all compressed bitmaps in a HELLO_ACK, so that it fits a control frame
 # JSON objects in one message; the largest has 20. Parsing 256 KiB of objects would block the receiver for 65 ms.
 OBJECTS_MAX: Final = 64
@@ -153,7 +153,7 @@ _ResumePoint: TypeAlias = Annotated[
     ResumePoint, EncodedAs(bytes, ResumePoint.pack, ResumePoint.unpack), Require(bool, "is not a resume point")
 ]
 _Offset: TypeAlias = Annotated[int, Range(0, 1 << 62)]  # bytes; the end of an extent fits an off_t
-_Length: TypeAlias = Annotated[int, Range(1, SAMPLE_BYTES)]
+_Length: TypeAlias = Annotated[int, Range(1, SAMPLE_MAX)]
 _Extents: TypeAlias = Annotated[
     Mapping[Identifier, Annotated[tuple[tuple[_Offset, _Length], ...], Length(0, EXTENTS_MAX)]], Length(0, DISKS_MAX)
 ]
@@ -163,7 +163,7 @@ _CleanOffsets: TypeAlias = Annotated[tuple[tuple[_SessionId, _Offsets], ...], Le
 _ContentReport: TypeAlias = Annotated[
     ContentReport,
     EncodedAs(
-        tuple[_Readings, _ShortText, _CleanOffsets, tuple[_ShortText, _Offsets]],
+        tuple[_Readings, _ShortText, _CleanOffsets, tuple[_ShortText, _Offsets], bool],
         tuple,
         lambda it: ContentReport(tuple(map(Reading._make, it[0])), *it[1:]),
     ),

@@ -58,11 +58,8 @@ class DiskCapture:
         comparer: RegionComparer,
         run: Callable[[Callable[[], None]], None],
         clock: Clock = MONOTONIC,
-        *,
-        compares_output: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`run`: see ChangeTracking. `compares_output` returns whether output leaves before its epoch, as in COLO."""
-        self._compares_output = compares_output
+        """`run`: see ChangeTracking."""
         self._inheritance = InheritanceSender(disks.trackers, run)
         self._tracking = ChangeTracking(disks.trackers, run)
         self._resync = DiskResync(disks, comparer, self._tracking.dirty)
@@ -243,7 +240,7 @@ class DiskCapture:
         part, self._parts[arena] = self._parts[arena], _NO_PART
         self._write_log.reclaim(part.mark)
         if part.epoch is not None:
-            self._tracking.set_in_sync(in_sync=not self._compares_output())
+            self._tracking.set_in_sync(in_sync=True)
         # Inconsistent volumes are synced before this ack. If the secondary stopped before its next HEARTBEAT_ACK, the
         # next session would otherwise repeat the entire sync.
         if part.epoch == self._first_epoch and not self._consistent and self._durable is None:

@@ -300,7 +300,7 @@ class Baselines:
         ours = (peer_of(journal.name),)
         if journal.undo is not UndoState.NONE:  # the journal has samples of old and new data, the change log only old
             before = self._log(disk).inspect(volume)
-            return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions)
+            return VolumeEvidence(Integrity.INTACT, before.samples, ours + before.sessions, before.samples)
         if journal.state is DiskState.INCONSISTENT:
             return INTACT  # an incomplete first sync has acknowledged nothing
         try:
@@ -308,7 +308,8 @@ class Baselines:
         except OSError:
             return NO_EVIDENCE
         # The secondary VM's writes may differ from the primary VM's, even if their output was the same.
-        return VolumeEvidence(Integrity.INTACT, clean_samples(journal.samples.of(disk), merged), ours)
+        samples = clean_samples(journal.samples.of(disk), merged)
+        return VolumeEvidence(Integrity.INTACT, samples, ours, (journal.with_overlay or journal.samples).of(disk))
 
     def _log(self, disk: str) -> ChangeLog:
         return ChangeLog(self._state_dir, self._uuid, disk)

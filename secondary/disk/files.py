@@ -328,7 +328,9 @@ class _GrowingFile(DirectFile):
     kind: str  # the suffix of its name
     headroom = 0  # bytes that it leaves free in addition to RESERVE
 
-    def __init__(self, journal: Path, limit: int, calls: PendingCalls | None = None) -> None:
+    def __init__(
+        self, journal: Path, limit: int, calls: PendingCalls | None = None, *, read_only: bool = False
+    ) -> None:
         """Open the log, and create it if it is missing. Raises StateError."""
         path = journal.with_suffix(f".{self.kind}")
         self.limit = limit
@@ -336,7 +338,7 @@ class _GrowingFile(DirectFile):
             if not path.exists():
                 path.touch(0o600)
                 fsync_directory(path.parent)
-            super().__init__(path, calls)
+            super().__init__(path, calls, read_only=read_only)
         except OSError as error:
             raise StateError(
                 f"Cannot open the {self.kind} log {path}: {error.strerror}. Check its file system."
@@ -367,8 +369,8 @@ class OverlayFile(_GrowingFile):
 
     kind = "overlay"
 
-    def __init__(self, journal: Path, calls: PendingCalls | None = None) -> None:
-        super().__init__(journal, sys.maxsize, calls)  # checkpoints bound its size
+    def __init__(self, journal: Path, calls: PendingCalls | None = None, *, read_only: bool = False) -> None:
+        super().__init__(journal, sys.maxsize, calls, read_only=read_only)  # checkpoints bound its size
 
 
 class WriteSpillFile(_GrowingFile):

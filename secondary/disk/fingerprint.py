@@ -1,13 +1,15 @@
-"""Recognizes the volumes that belong to a journal by *samples*: checksums of individual sectors.
+"""Recognizes the volumes that belong to a journal by *samples*: checksums of short extents.
 
 While the secondary is stopped, a broken disk may be replaced by an empty one with the same name, or a file may be
-restored from a backup. The journal would still describe it as consistent. So the superblock samples sectors:
+restored from a backup. The journal would still describe it as consistent. So the superblock samples extents:
 
     the most recently written ones      no backup contains them
     older ones, of all ages             a busy guest soon rewrites the recent ones, also on a restored volume
     none that are all zeros             an empty volume has those too. If the head of a disk is all zeros, the head of
                                         its volume must be
     none that are being written         a power failure may leave them old or new, and recovery rewrites them
+
+A sample covers an entire write, up to SAMPLE_MAX, because a guest often rewrites a page to change a few of its bytes.
 
 The superblocks of a resync do not list its writes. There, a disk without other samples gets a sample of zeros, and a
 disk without any sample is not checked.
@@ -24,10 +26,10 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
-from checkpointd.devices.block.tracking.write_evidence import ExtentSample
+from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, ExtentSample
 from checkpointd.devices.block.write_set import Extent, WriteSet
 from checkpointd.secondary.receive.disk_records import SECTOR
 
@@ -41,21 +43,14 @@ HEAD_BYTES: Final = 1 << 20  # partition tables and file systems have data there
 AGE_BITS: Final = 18  # the oldest sample is replaced once in 2^18 new ones: after two hours if the guest is busy
 _ZEROS: Final = bytes(SECTOR)
 _BLANK: Final = crc32(_ZEROS)
-_SAMPLE: Final = struct.Struct("<QI")
+_SAMPLE: Final = struct.Struct("<QI")  # the offset plus the number of sectors, and the CRC-32; zeros: no sample
 PACKED: Final = SAMPLES_MAX * _SAMPLE.size  # bytes that the samples of a guest take at most
-
-
-class SectorSample(NamedTuple):
-    """The content of one sector of a disk, as a checksum."""
-
-    offset: int  # bytes
-    check: int  # CRC-32 of the content, which is all zeros only in a resync; (0, 0) means no sample
 
 
 class VolumeFingerprint:
     """The samples of all disks of a guest, newest first. A disk without any has only zeros in its head. Immutable."""
 
-    def __init__(self, disks: Mapping[str, Sequence[SectorSample]]) -> None:
+    def __init__(self, disks: Mapping[str, Sequence[ExtentSample]]) -> None:
         """`disks` has all disks of the guest."""
         self._disks = disks
 
@@ -114,20 +109,17 @@ class VolumeFingerprint:
     def within(self, sizes: Mapping[str, int]) -> VolumeFingerprint:
         """Return the samples that lie inside disks of these sizes (bytes)."""
         return VolumeFingerprint(
-            {disk: [s for s in samples if s.offset < sizes[disk]] for disk, samples in self._disks.items()}
+            {disk: [s for s in samples if s.offset + s.length <= sizes[disk]] for disk, samples in self._disks.items()}
         )
 
     def of(self, disk: str) -> tuple[ExtentSample, ...]:
         """Return the samples of a disk, newest first."""
-        return tuple(ExtentSample(sample.offset, SECTOR, sample.check) for sample in self._disks.get(disk, ()))
+        return tuple(self._disks.get(disk, ()))
 
     def pack(self) -> bytes:
         """Return an equal share of up to PACKED bytes for each disk, in the order of their names."""
         share = _samples_per_disk(len(self._disks)) * _SAMPLE.size
-        return b"".join(
-            b"".join(_SAMPLE.pack(*sample) for sample in samples).ljust(share, b"\0")
-            for _, samples in sorted(self._disks.items())
-        )
+        return b"".join(b"".join(map(_pack, samples)).ljust(share, b"\0") for _, samples in sorted(self._disks.items()))
 
     @classmethod
     def unpack(cls, packed: bytes, disks: Iterable[str]) -> VolumeFingerprint:
@@ -136,29 +128,33 @@ class VolumeFingerprint:
         share = _samples_per_disk(len(names)) * _SAMPLE.size
         for place, disk in enumerate(names):
             entries = _SAMPLE.iter_unpack(packed[place * share : (place + 1) * share])
-            found[disk] = [SectorSample(*entry) for entry in entries if any(entry)]
+            found[disk] = [ExtentSample(at - at % SECTOR, at % SECTOR * SECTOR, crc) for at, crc in entries if at]
         return cls(found)
+
+
+def _pack(sample: ExtentSample) -> bytes:
+    return _SAMPLE.pack(sample.offset + sample.length // SECTOR, sample.crc)
 
 
 def _samples_per_disk(disks: int) -> int:
     return min(SAMPLES_PER_DISK, SAMPLES_MAX // max(disks, 1))
 
 
-def _evicted(new: SectorSample, limit: int) -> int:
+def _evicted(new: ExtentSample, limit: int) -> int:
     """Return the index of the sample that `new` displaces from a list of `limit` + 1. The probability falls
     exponentially with the index, so the ages of the samples grow exponentially. A hash takes the place of a random
     number, so that a replay of the batch gives the same samples.
     """
-    bits = int.from_bytes(hashlib.blake2s(_SAMPLE.pack(*new)).digest()) % (1 << AGE_BITS)
+    bits = int.from_bytes(hashlib.blake2s(_pack(new)).digest()) % (1 << AGE_BITS)
     return limit - bits.bit_length() * (limit - SAMPLES_PER_BATCH) // AGE_BITS
 
 
-def _untouched(disk: str, samples: Iterable[SectorSample], writes: WriteSet) -> list[SectorSample]:
-    return [sample for sample in samples if not writes.touches(disk, sample.offset, sample.offset + SECTOR)]
+def _untouched(disk: str, samples: Iterable[ExtentSample], writes: WriteSet) -> list[ExtentSample]:
+    return [sample for sample in samples if not writes.touches(disk, sample.offset, sample.offset + sample.length)]
 
 
-def _not_blank(samples: Iterable[SectorSample]) -> list[SectorSample]:
-    return [sample for sample in samples if sample.check != _BLANK]
+def _not_blank(samples: Iterable[ExtentSample]) -> list[ExtentSample]:
+    return [sample for sample in samples if sample.crc != _BLANK]
 
 
 def _candidates(writes: WriteSet, disk: str) -> Iterator[Extent]:
@@ -173,32 +169,34 @@ def _candidates(writes: WriteSet, disk: str) -> Iterator[Extent]:
         yield from (extent for extent in extents if extent.start != chosen.start)
 
 
-def _written(extents: Iterable[Extent]) -> Iterator[SectorSample]:
+def _written(extents: Iterable[Extent]) -> Iterator[ExtentSample]:
     """Yield samples of the written data, each from a different extent."""
-    found = (next(_samples_in(extent.data, extent.start), None) for extent in extents if extent.data)
-    return filter(None, found)
+    for start, _, data in extents:
+        if data and (first := next(_samples_in(data, start), None)):
+            content = data[first.offset - start : first.offset - start + SAMPLE_MAX]
+            yield ExtentSample(first.offset, len(content), crc32(content))
 
 
-def _samples_in(content: bytes, start: int) -> Iterator[SectorSample]:
+def _samples_in(content: bytes, start: int) -> Iterator[ExtentSample]:
     """Yield a sample of each sector that is not all zeros. `start`: the offset of `content` on the disk."""
     for at in range(0, len(content), SECTOR):
         sector = content[at : at + SECTOR]
         if sector != _ZEROS:
-            yield SectorSample(start + at, crc32(sector))
+            yield ExtentSample(start + at, SECTOR, crc32(sector))
 
 
-def _read(volume: File, disk: str, writes: WriteSet) -> list[SectorSample]:
+def _read(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
     """Return the first and the last sample in the head of a volume that `writes` do not touch."""
     found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
 
 
-def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[SectorSample]:
+def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
     """Return samples in the head of a volume that `writes` do not change, or a sample of zeros if there is no other."""
     old = _head(volume)
     new = writes.overlaid(disk, old)
     same = [
-        SectorSample(at, crc32(sector))
+        ExtentSample(at, SECTOR, crc32(sector))
         for at in range(0, len(old), SECTOR)
         if (sector := old[at : at + SECTOR]) == new[at : at + SECTOR]
     ]
@@ -212,13 +210,13 @@ def _head(volume: File) -> bytes:
     return b""
 
 
-def _matches(volume: File, sample: SectorSample) -> bool:
+def _matches(volume: File, sample: ExtentSample) -> bool:
     """Return whether a volume matches a sample. A read error counts as a match, because a failing disk may be the only
     remaining copy of the guest.
     """
-    at = sample.offset // volume.sector * volume.sector
+    skip = sample.offset % volume.sector
     try:
-        content = volume.read(at, volume.sector)
+        content = volume.read(sample.offset - skip, -(-(skip + sample.length) // volume.sector) * volume.sector)
     except OSError:
         return True
-    return crc32(content[sample.offset - at :][:SECTOR]) == sample.check
+    return crc32(content[skip : skip + sample.length]) == sample.crc

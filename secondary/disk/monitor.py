@@ -13,7 +13,7 @@ from checkpointd.util.jobs import JobQueue
 from checkpointd.util.problem import Problem
 
 INTERVAL_NS: Final = 1_000_000_000  # between two probes; see io_stall.WAITING
-PROBES_PER_CHECK: Final = 2  # a check reads up to 24 sectors of each disk
+PROBES_PER_CHECK: Final = 2  # a check reads up to 24 samples of each disk
 # s; the check before a fence waits for the batch in progress. After this time the attempt fails, and is repeated.
 FENCE_TIMEOUT: Final = 5.0
 

@@ -83,16 +83,16 @@ class OverlayLog:
         """Return the logged writes that are within these sizes of all disks, and the time of the last record; 0: there
         is none. Raises OSError.
         """
-        names, writes, when = sorted(sizes), WriteSet(), 0.0
+        writes, when = WriteSet(), 0.0
         for record in self._records():
-            _, _, count, when = _HEAD.unpack_from(record)
-            at = _HEAD.size + count * ENTRY.size
-            for place, has_data, start, end in ENTRY.iter_unpack(record[_HEAD.size : at]):
-                extent = Extent(start, end, record[at : at + end - start] if has_data else None)
-                at += len(extent.data or b"")
-                if start < (size := sizes[names[place]]):  # a later session may have shrunk the disk
-                    writes.add(names[place], extent.cut(start, min(end, size)))
+            when = _parse(record, sizes, writes)
         return writes, when
+
+    def each_record(self, sizes: Mapping[str, int]) -> Iterator[WriteSet]:
+        """Yield the writes of each record, oldest first. See read()."""
+        for record in self._records():
+            _parse(record, sizes, writes := WriteSet())
+            yield writes
 
     def _records(self) -> Iterator[bytes]:
         file, at, last = self.file, 0, self._origin
@@ -110,3 +110,15 @@ class OverlayLog:
     def close(self) -> None:
         if self.file is not None:
             self.file.close()
+
+
+def _parse(record: bytes, sizes: Mapping[str, int], writes: WriteSet) -> float:
+    """Add the writes of a record to `writes`, and return its time."""
+    _, _, count, when = _HEAD.unpack_from(record)
+    names, at = sorted(sizes), _HEAD.size + count * ENTRY.size
+    for place, has_data, start, end in ENTRY.iter_unpack(record[_HEAD.size : at]):
+        extent = Extent(start, end, record[at : at + end - start] if has_data else None)
+        at += len(extent.data or b"")
+        if start < (size := sizes[names[place]]):  # a later session may have shrunk the disk
+            writes.add(names[place], extent.cut(start, min(end, size)))
+    return float(when)

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import ExitStack, closing, suppress
+from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoState, mark_of
 from checkpointd.devices.block.write_set import WriteSet
-from checkpointd.secondary.disk.files import DirectFile
+from checkpointd.secondary.disk.files import DirectFile, OverlayFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
+from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.util.errors import StateError
 from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
-    from checkpointd.secondary.disk.files import File
+    from checkpointd.secondary.disk.files import File, LogFile
 
 
 JOURNAL_DAMAGED: Final = Problem(
@@ -35,10 +37,15 @@ class StoredDiskState(NamedTuple):
     mismatch: Problem | None = None  # see DiskStore.mismatch
     samples: VolumeFingerprint = VolumeFingerprint({})
     name: str = ""  # see DiskStore.name
+    with_overlay: VolumeFingerprint | None = None  # `samples` after the writes of the overlay log; None: it has none
 
 
-def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None) -> StoredDiskState | None:
-    """Inspect a journal and the given volumes without writing. None: they never were a replica. Raises StateError."""
+def stored_state(
+    file: File, volumes: Mapping[str, File], mark: HighWaterMark | None = None, overlay_file: LogFile | None = None
+) -> StoredDiskState | None:
+    """Inspect a journal, its overlay log and the given volumes without writing. None: they never were a replica. Raises
+    StateError and OSError.
+    """
     journal = Journal(file, mark)
     if (superblock := journal.superblock) is None:
         return None
@@ -48,8 +55,12 @@ def stored_state(file: File, volumes: Mapping[str, File], mark: HighWaterMark | 
     mismatch = invalidated(superblock) or find_mismatch(journal, volumes, None if is_spilled else writes)
     newest = batches[-1] if batches else superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
-    samples = samples_of(superblock).after(writes)
-    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store)
+    samples = reduce(VolumeFingerprint.after, (batch.writes for batch in batches), samples_of(superblock))
+    overlay_log = OverlayLog(overlay_file, superblock.store, batches[-1].number if batches else superblock.version)
+    with_overlay = None
+    for record in overlay_log.each_record(superblock.disks):
+        with_overlay = (with_overlay or samples).after(record)
+    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store, with_overlay)
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
@@ -63,7 +74,10 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
             for disk, volume in paths.items():
                 with suppress(OSError):  # the next session reports it
                     volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
-            return stored_state(journal, volumes, mark_of(path))
+            overlay = None
+            if path.with_suffix(f".{OverlayFile.kind}").exists():  # opening would create it
+                overlay = files.enter_context(closing(OverlayFile(path, read_only=True)))
+            return stored_state(journal, volumes, mark_of(path), overlay)
     except (OSError, StateError):
         return None
 

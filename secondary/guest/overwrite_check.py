@@ -61,7 +61,7 @@ class OverwriteCheck:
         self._records.check_versions(self._uuid)
         record = self._lease.record()
         volumes = self.probe(record, self._hypervisor.volume_paths(info), disks)
-        unsampled = [replace(each, evidence=each.evidence._replace(samples=())) for each in volumes]
+        unsampled = [replace(each, evidence=each.evidence._replace(samples=(), last_writes=())) for each in volumes]
         self._require(record, unsampled, containment.compare(record, unsampled, source, {}))
         _require_unused(volumes, disks)
 
@@ -190,7 +190,7 @@ class OverwriteCheck:
             elif consent.is_valid(known):
                 evidence = INTACT
             assigned = self._hypervisor.creates_volumes or known is not None  # any other volume is not even read
-            scan = assigned and not evidence.samples and not (disks and path in disks.paths.values())
+            scan = assigned and not evidence.extents and not (disks and path in disks.paths.values())
             blank = scan and start_gate.probe(volume.disk, path, known).blank
             found.append(replace(volume, blank=blank, evidence=evidence))
         return found

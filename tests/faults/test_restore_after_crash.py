@@ -70,7 +70,17 @@ def test_restored_owner_that_has_booted_alone_never_overwrites_the_replica(hosts
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
-@pytest.mark.parametrize("standby", ["first", "after the boot", "after a write"])
+def test_owner_that_has_overwritten_every_sample_does_not_overwrite_the_replica(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    lose_site(hosts, restore=True)
+    alpha.run("standalone", NAME, "--force")
+    alpha.boot()
+    alpha.write("later")
+    beta.start_secondary()
+    assert_split_brain(alpha, beta, "newest")
+
+
+@pytest.mark.parametrize("standby", ["first", "after the boot"])
 def test_intact_owner_boots_and_is_protected_again(hosts: Hosts, standby: str) -> None:
     alpha, beta = hosts
     lose_site(hosts, restore=False)
@@ -80,8 +90,6 @@ def test_intact_owner_boots_and_is_protected_again(hosts: Hosts, standby: str) -
         alpha.run("standalone", NAME, "--force")
     alpha.boot()
     assert alpha.read() == "newest"
-    if standby == "after a write":
-        alpha.write("later")
     if standby != "first":
         beta.start_secondary()
     alpha.shut_down(alpha.protect(beta))

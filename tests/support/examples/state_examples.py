@@ -79,6 +79,7 @@ _CHANGES = change_log.ChangeRecord(
     sample_eras=(1,),
     peers=_PEERS,
     since_crash=PeerBitmap("c" * 16, (), b"compressed"),
+    crash_verified=True,
 )
 _SESSIONS = baselines._SessionsFile(
     "store",

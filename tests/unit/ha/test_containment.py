@@ -24,7 +24,8 @@ from tests.support.examples.records import failed_over
 
 WEB = "6f1c1bd4-6d0c-4c52-9a53-1c1f6f7d0a11"
 SAMPLE = ExtentSample(4096, 512, crc=7)
-DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=VolumeEvidence(Integrity.INTACT, (SAMPLE,), ("ours",)))
+EVIDENCE = VolumeEvidence(Integrity.INTACT, (SAMPLE,), ("ours",), (SAMPLE,))
+DISK = VolumeProbe("xvda", "/dev/vg/web", "LVM-1", evidence=EVIDENCE)
 ENTRY = VolumeRecord(DISK.path, DISK.identity, VolumeContent.REPLICA, DISK.disk)
 RECORD = Ownership(WEB, 1, copy=Copy.STALE, generations=("a", "b"), domain="domain", volumes=(ENTRY,))
 SAME, LATER = Lineage(("a", "b"), "domain"), Lineage(("a", "b", "c"))
@@ -84,7 +85,12 @@ CONTENTS = {
     "clean only for a fourth host": (after_third_host("fourth-1", 4096), CONTAINED),
     "stale, and synced with a third host": (after_third_host("ours-1", 4096), DIVERGED),
     "equal after a crash": (after_crash(7, "ours", 4096), CONTAINED),
-    "overwritten since a crash": (after_crash(8, "ours"), CONTAINED),
+    "equal in a region that was written since a crash": (after_crash(7, "ours"), CONTAINED),
+    "overwritten since a crash that a dated sample has verified": (
+        {"xvda": after_crash(8, "ours")["xvda"]._replace(crash_verified=True)},
+        CONTAINED,
+    ),
+    "entirely overwritten since a crash": (after_crash(8, "ours"), UNKNOWN),
     "overwritten before a crash with another standby": (after_crash(8, "third", 4096), CONTAINED),
     "different after a crash": (after_crash(8, "ours", 4096), UNKNOWN),
     "missing": ({}, UNKNOWN),
@@ -128,12 +134,28 @@ def test_compare_after_a_crash_finds_each_undone_write_that_the_guest_has_not_ov
     samples = tuple(ExtentSample(number << 20, 512, 7) for number in range(3))
     readings = tuple(Reading(*each[:2], 7 + (n < max(undone, rewritten)), True) for n, each in enumerate(samples))
     report = ContentReport(readings, "ours-1", since_crash=("ours", tuple(each.offset for each in samples[rewritten:])))
-    found = compare(RECORD, [replace(DISK, evidence=DISK.evidence._replace(samples=samples))], LATER, {"xvda": report})
-    assert found.reason is (Reason.LAST_WRITE_DIFFERS if undone > rewritten else None)
+    evidence = EVIDENCE._replace(samples=samples, last_writes=samples)
+    found = compare(RECORD, [replace(DISK, evidence=evidence)], LATER, {"xvda": report})
+    assert found.reason is (Reason.LAST_WRITE_DIFFERS if undone > rewritten or rewritten == len(samples) else None)
     for arbiter in ArbiterKind:
         record = replace(RECORD, arbiter=arbiter)
         objection = start_rules.objection(record, found, running=False, replica=False, arbiter=arbiter, term=2)
         assert (objection and objection.code) == (found.reason and start_rules.RefusalCode.VOLUME_UNVERIFIED)
+
+
+@pytest.mark.parametrize("checkpointed", [(), (SAMPLE,)])
+@pytest.mark.parametrize("crc", [6, 7])
+@pytest.mark.parametrize("crashed", [False, True])
+def test_compare_needs_the_last_write_of_a_secondary_vm_only_after_a_crash(
+    checkpointed: tuple[ExtentSample, ...], crc: int, crashed: bool
+) -> None:
+    logged = ExtentSample(1 << 20, 512, 7)
+    disk = replace(DISK, evidence=EVIDENCE._replace(samples=checkpointed, last_writes=(logged, *checkpointed)))
+    readings = (Reading(*logged[:2], crc, written=False), Reading(*SAMPLE, written=False))
+    report = ContentReport(readings, "ours-1", since_crash=("ours" * crashed, (logged.offset, SAMPLE.offset)))
+    assert compare(RECORD, [disk], LATER, {}).reason is Reason.NOT_COMPARED
+    expected = Reason.LAST_WRITE_DIFFERS if crashed and crc != logged.crc else None
+    assert compare(RECORD, [disk], LATER, {"xvda": report}).reason is expected
 
 
 def test_compare_with_a_source_that_was_refused_for_its_content_needs_a_discard() -> None:

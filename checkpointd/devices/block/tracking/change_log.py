@@ -87,6 +87,7 @@ class ChangeRecord:
     in_sync: bool = False  # `peer` has all writes but those whose output is still buffered
     # The regions written since a crash while `in_sync`, until that peer has accepted a session. It has no sync point.
     since_crash: PeerBitmap | None = None
+    crash_verified: bool = False  # a dated sample has matched after that crash
 
     @property
     def dated_samples(self) -> DatedSamples:
@@ -192,7 +193,7 @@ class ChangeLog:
         found = {}
         with suppress(OSError):  # first: a write is in the era map before it reaches the volume
             found = {each[:2]: each.crc for each in write_evidence.sample(volume, extents)}
-        since, dirty, peers, crash = "", None, [], ("", b"")
+        since, dirty, peers, crash, verified = "", None, [], ("", b""), False
         with suppress(OSError, ValueError, state_file.NewerStateError):
             if record := self.load():
                 if read is None and self._is_open(record):
@@ -203,13 +204,13 @@ class ChangeLog:
                     peers = [(each.since, changes.baseline(each).dirty) for each in record.peers if each.since]
                     if record.since_crash:
                         crash = record.since_crash.peer, changes.baseline(record.since_crash).dirty
-                since = record.since
+                since, verified = record.since, record.crash_verified
         readings = (
             Reading(offset, length, found.get((offset, length)), dirty is not None and not _is_clean(dirty, offset))
             for offset, length in extents
         )
         clean = [(name, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for name, bitmap in (crash, *peers)]
-        return ContentReport(tuple(readings), since, tuple(clean[1:]), clean[0])
+        return ContentReport(tuple(readings), since, tuple(clean[1:]), clean[0], verified)
 
     def stored_changes(self, volume: Path) -> Changes | None:
         """Return the log of a volume without a running guest; None: start() and reopen() would drop its sync points.
@@ -555,9 +556,11 @@ class ChangeLog:
             return changes
         found = matching(volume, record.dated_samples)
         whole = replace(changes.without_map(), fingerprint=tuple(found))
+        era = first_unverified_era(found.values())
         if record.in_sync:
-            whole = replace(whole, since_crash=PeerBitmap(record.peer, (), bitmaps.compress(bytes(len(changes.eras)))))
-        if not (era := first_unverified_era(found.values())):
+            since_crash = PeerBitmap(record.peer, (), bitmaps.compress(bytes(len(changes.eras))))
+            whole = replace(whole, since_crash=since_crash, crash_verified=era > 0)
+        if not era:
             return Changes(replace(whole, points=(), peers=()), None)
         later = era_map.written_since(changes.eras, era)
         peers = tuple(each.including(later) for each in whole.peers)

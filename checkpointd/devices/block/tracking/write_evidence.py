@@ -17,6 +17,7 @@ from checkpointd.util.fs import open_fd
 from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
+SAMPLE_MAX: Final = 16 << 10  # bytes of a sample that another host reads; the largest page of a common database
 CONTENT_SAMPLES: Final = 64  # spread over a volume for its ContentId; half a second of seeks on a hard disk
 CONTENT_HEAD: Final = 2 << 20  # bytes; has the superblock of the first file system, which each mount changes
 
@@ -43,6 +44,13 @@ class VolumeEvidence(NamedTuple):
     integrity: Integrity
     samples: tuple[ExtentSample, ...] = ()  # of acknowledged writes, newest first; later copies have or overwrite them
     sessions: tuple[str, ...] = ()  # in which the volume was synced (baseline.py): identifiers, or prefixes of them
+    # Of a replica: like `samples`, but including a secondary VM's writes, which the primary VM need not have made.
+    last_writes: tuple[ExtentSample, ...] = ()
+
+    @property
+    def extents(self) -> tuple[tuple[int, int], ...]:
+        """The offset and length of each sample of either kind, in bytes."""
+        return tuple(dict.fromkeys((each.offset, each.length) for each in (*self.samples, *self.last_writes)))
 
 
 NO_EVIDENCE: Final = VolumeEvidence(Integrity.UNKNOWN)
@@ -70,6 +78,7 @@ class ContentReport(NamedTuple):
     peers: tuple[tuple[str, tuple[int, ...]], ...] = ()
     # Of ChangeRecord.since_crash: its peer, and the offsets of the readings whose regions are clean in it.
     since_crash: tuple[str, tuple[int, ...]] = ("", ())
+    crash_verified: bool = False  # as in ChangeRecord
 
 
 class Stamp(NamedTuple):

@@ -52,10 +52,13 @@ class PairSite(Site):
         return True
 
     def require_service(self, standby: Machine) -> None:
-        """Without its owner, a pair needs the operator. With it, the next repair is the check."""
-        if self.other(standby).on:
-            return
-        confirmed, refusal = set(self._current), self.force(standby, "failover")
+        """Without its owner, a pair needs the operator. An owner boots the guest unless its volume was restored."""
+        confirmed, owner = set(self._current), self.other(standby)
+        if owner.on:
+            if not standby.on or (guest := self.boot(owner)).code is None:
+                return
+            self._require_ambiguity(guest.text())
+        refusal = self.force(standby, "failover")
         if not self.running():
             refusal += self.boot(standby).text()
         if not wait(self.write, SERVE_LIMIT if self.running() else 0):

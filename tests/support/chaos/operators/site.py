@@ -67,6 +67,7 @@ DIVERGE = "random"  # a request to which the two VMs reply differently
 # The files of a new installation that are no credentials: the copy of etcd's content, and the history of commands.
 CHANGING = ("state.json", "commands.jsonl")
 OVERRIDE = re.compile(r"`checkpointd (failover|standalone) \S+ --force`")
+REPLICA_ADVISED = "To boot from the replica"
 KEY = re.compile(rb"write-(\d+)-\d+\0")
 
 
@@ -622,6 +623,9 @@ class Site(Deployment, ABC):
                 return "the guest has just booted"
             refusals.append(guest.text())
         self._require_ambiguity(" ".join(refusals))
+        for host, refusal in zip((other, best), refusals, strict=True):
+            if REPLICA_ADVISED in refusal and not self.force(self.other(host), "failover"):
+                return "the replica has just been chosen"
         if "`checkpointd disk accept" in refusals[-1]:
             if not (refusal := self.accept(best, removed="--disk disk" in refusals[-1])):
                 return "the volume has just been accepted"

@@ -64,11 +64,10 @@ def written(disk_capture: DiskCapture, arena: int) -> list[tuple[int, int, bytes
     return records([frame.payload for frame in disk_capture.frames(arena) if frame.kind is Kind.WRITES])
 
 
-@pytest.mark.parametrize("colo", [False, True])
-def test_change_log_is_in_sync_from_an_acked_epoch_until_one_is_lost(guest: FakeDisks, colo: bool) -> None:
+def test_change_log_is_in_sync_from_an_acked_epoch_until_one_is_lost(guest: FakeDisks) -> None:
     log = Mock()
     guest.trackers[0] = Mock(log=log, period=1.0)
-    disk_capture = DiskCapture(guest, 2, Mock(), lambda call: call(), compares_output=lambda: colo)
+    disk_capture = DiskCapture(guest, 2, Mock(), lambda call: call())
     guest.write_log.start()
     stored = []
     steps: tuple[Callable[[], object], ...] = (
@@ -81,7 +80,7 @@ def test_change_log_is_in_sync_from_an_acked_epoch_until_one_is_lost(guest: Fake
     for step in steps:
         step()
         stored.append(log.set_in_sync.call_args.kwargs["in_sync"])
-    assert stored == [False, False, False, not colo, False]
+    assert stored == [False, False, False, True, False]
 
 
 def test_empty_part_frees_no_records_of_earlier_part(guest: FakeDisks) -> None:

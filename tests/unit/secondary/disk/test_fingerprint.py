@@ -69,6 +69,16 @@ def test_samples_of_a_busy_guest_include_the_last_write_and_old_ones(disks: int)
     assert ages[-1] > 2000
 
 
+@pytest.mark.parametrize("changed", [0, 512, 4095, 8191, 16383])
+def test_sample_of_a_rewritten_page_changes_with_any_of_its_bytes(changed: int) -> None:
+    page = bytearray(b"x" * 16384)
+    old = VolumeFingerprint({"0": ()}).after(WriteSet([Write("0", 4096, len(page), bytes(page))]))
+    page[changed] = 0
+    new = old.after(WriteSet([Write("0", 4096, len(page), bytes(page))]))
+    assert new.of("0") != old.of("0")
+    assert VolumeFingerprint.unpack(new.pack(), ["0"]).of("0") == new.of("0")
+
+
 def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None:
     """The old journal's samples still match, and its last batch would overwrite an acknowledged write."""
     host = OwnedHost(tmp_path)

@@ -12,13 +12,16 @@ from unittest.mock import Mock
 
 import pytest
 
+from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.overlay import DiskOverlay
 from checkpointd.devices.block.tracking.baseline import REGION_BYTES, Baseline, difference
 from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError, files
+from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import atomic, failpoints
@@ -238,6 +241,25 @@ def test_guest_without_disks_has_no_overlay(tmp_path: Path) -> None:
     with closing(GuestDisks(UUID, tmp_path, AREA, Budget(0), lambda _: {}, undo_limit=0)) as disks:
         disks.begin(replace(INFO, disks={}), 1, 1, ANY_VOLUME)
         assert disks.overlay() is None
+
+
+@pytest.mark.parametrize("applied", [False, True])
+@pytest.mark.parametrize("checkpointed", [False, True])
+def test_evidence_has_the_logged_write_as_the_last_until_the_next_checkpoint(
+    host: Host, applied: bool, checkpointed: bool
+) -> None:
+    host.disks.retain(host.overlay)
+    assert host.disks.log_overlay()
+    if checkpointed:
+        host.disks.commit(3)
+        assert host.disks.write_ahead()
+    if applied:
+        host.disks.sync()
+    host.restart()
+    journal = scan_journal(journal_of(host.directory, UUID), {"xvda": str(host.volume)})
+    evidence = Baselines(host.directory, UUID).evidence(journal, "xvda", host.volume)
+    assert evidence.last_writes[0].offset == (512 if checkpointed else AT)
+    assert AT not in [each.offset for each in evidence.samples]
 
 
 @pytest.mark.parametrize("then", ["nothing", "ack", "session", "interrupted resync", "interrupted recovery"])
