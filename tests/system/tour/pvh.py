@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import secrets
 
 from tests.support.lab.guests import ADDRESS
 from tests.support.tour import debian
@@ -151,6 +152,26 @@ def only_standby_returns(site: Site) -> None:
 
 
 @step(after=protect)
+def restored_volume(site: Site) -> None:
+    """The volume of a crashed owner is rolled back to a snapshot. It does not become a standby with that content."""
+    a, b = site.a, site.b
+    a.run("lvcreate --snapshot --size 100M --name web-old vg/web")
+    token, sector = secrets.token_hex(), debian.PARTITION // debian.SECTOR - 2  # unused
+    site.guest(f"echo {token} | dd of=/dev/xvda seek={sector} conv=fsync")
+    a.run("lvconvert --merge vg/web-old", "next activation")
+    site.client.wait(20, 300)
+    fail_over(site, a, b)
+    with b.logs("(?i)split.brain|syncing -> protected"):
+        a.power_on()
+    if b.status()["split_brain"]:  # a sample has shown the rollback; otherwise none has verified the volume
+        site.notes.append("refused until `discard`")
+        a.checkpointd("discard web --yes")
+    site.protected_on(b)
+    a.checkpointd(f"disk quiesce web -- dd if={VOLUME} skip={sector} count=1", token)
+    procedures.check_replica(site, a)
+
+
+@step(after=protect)
 def purge(site: Site) -> None:
     """`unprotect --purge` deletes the replica. `protect` overwrites other data only with `--overwrite`."""
     a, b = site.a, site.b
@@ -223,6 +244,15 @@ def cables(site: Site) -> None:
 def failed_volume(site: Site) -> None:
     """The guest moves off a volume that fails, and gets no I/O error."""
     site.a.run("dmsetup wipe_table --force vg-web")
+    site.served_by(site.b)
+    assert not re.search("I/O error|EXT4-fs error", site.guest("dmesg --level err,crit"))
+
+
+@step(after=protect)
+def hung_volume(site: Site) -> None:
+    """The guest moves off a volume that hangs, before that counts as a failure."""
+    with site.a.logs(r"(?s)\A((?!has hung for).)*-> handed-over"):
+        site.a.run("dmsetup suspend --noflush --nolockfs --noudevsync vg-web")
     site.served_by(site.b)
     assert not re.search("I/O error|EXT4-fs error", site.guest("dmesg --level err,crit"))
 
