@@ -96,6 +96,8 @@ class Faults:
             writer.client.write_confirmed.wait(WRITE_WAIT)
         for pid in pids:
             send_signal(pid, signal.SIGSTOP)
+        for pid in [pid for host in hosts for pid, _ in host.pids() if pid not in pids]:  # started during the wait
+            send_signal(pid, signal.SIGSTOP)
         now = time.time()
         self.outages += (Outage(host.name, Loss.POWER, now) for host in hosts)
         domains = {host: self._domains(host) for host in hosts}
