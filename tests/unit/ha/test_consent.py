@@ -16,6 +16,7 @@ from checkpointd.admin import ownership_commands, ownership_overrides
 from checkpointd.devices.block import allocation
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.proof import LossProof
+from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.volume import identity
 from checkpointd.ha import consent, containment, start_gate
 from checkpointd.ha.ownership import Ownership
@@ -270,3 +271,16 @@ def test_forced_start_boots_no_replacement_until_it_is_accepted(
     accepted = ownership_overrides.volumes_to_accept(host.guest, {"xvda": host.image}, "xvda")
     ownership_overrides.accept_disk(host.guest, accepted)
     host.boot()
+
+
+@pytest.mark.parametrize("growth", [0, 1 << 20])
+def test_block_device_that_was_extended_has_other_content(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, growth: int
+) -> None:
+    """Its write counter does not change, and the added part may have data between the samples."""
+    monkeypatch.setattr(write_evidence, "stamp", lambda _: write_evidence.Stamp("boot", 0))
+    monkeypatch.setattr(Path, "is_block_device", lambda _: True)
+    (volume := tmp_path / "volume").write_bytes(bytes(4 << 20))
+    before = write_evidence.content_id(volume)
+    os.truncate(volume, (4 << 20) + growth)
+    assert write_evidence.has_content(volume, before) == (not growth)

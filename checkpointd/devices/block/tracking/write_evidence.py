@@ -94,7 +94,7 @@ class ContentId(NamedTuple):
     """Names the data of a volume without reading all of it."""
 
     stamp: Stamp
-    crc: int  # of samples, because the stamp of a block device does not outlast a reboot
+    crc: int  # of its size and of samples, because the stamp of a block device does not outlast a reboot
 
 
 def sample(volume: Path, extents: Iterable[tuple[int, int]]) -> list[ExtentSample]:
@@ -188,7 +188,7 @@ def _content_crc(volume: Path) -> int:
     with volume.open("rb") as file:
         blocks = file.seek(0, os.SEEK_END) // SAMPLE_BYTES
     spread = ((blocks * n // CONTENT_SAMPLES * SAMPLE_BYTES, SAMPLE_BYTES) for n in range(CONTENT_SAMPLES))
-    crc = 0
+    crc = zlib.crc32(blocks.to_bytes(8))  # a block device may have been extended over other data
     for extent in ((0, CONTENT_HEAD), *spread):
         with suppress(OSError):  # a resync may repair the sector
             for each in sample(volume, [extent]):
