@@ -98,6 +98,7 @@ def test_switchover_start_fails_standby_relinquishes(world: Cluster) -> None:
     world.wait(lambda: b.replica_state is ReplicaState.FAILED)
     b.kill_agent()
     assert world.serving(30) == []
+    world.repair()
     b.start_agent()
     assert world.settle() is a
     assert (causes(world), a.domain, a.problem) == ([Cause.SWITCHOVER, Cause.RELINQUISH], domain, "switchover-failed")
@@ -228,7 +229,19 @@ def test_both_hosts_lose_power_and_standby_cannot_claim_owner_boots(world: Clust
     world.apply(fault)
     b.power_on()
     a.power_on()
-    assert (world.serving(20), causes(world)) == ([a], [Cause.BOOT])
+    assert (world.serving(70 if "etcd" in fault else 20), causes(world)) == ([a], [Cause.BOOT])
+
+
+def test_both_hosts_lose_power_and_standby_reaches_etcd_late_standby_boots(world: Cluster) -> None:
+    a, b, _ = world.hosts
+    a.power_off()
+    b.power_off()
+    world.apply("cut b - all etcd")
+    b.power_on()
+    a.power_on()
+    assert world.serving(30) == []
+    world.repair()
+    assert (world.settle(), causes(world)) == (b, [Cause.FAILOVER, Cause.BOOT])
 
 
 @pytest.mark.parametrize("quorum", [True, False], ids=["later-term", "same-term"])

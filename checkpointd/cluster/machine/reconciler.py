@@ -652,7 +652,9 @@ class _GuestStep:
         if _has_replica(report):
             return not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
         is_next = report.up_to_date and self.local.has_lost_guest
-        return is_next and not self._has_lasted("standby is up to date", PEER_GRACE)
+        host = self.view.peers[standby]  # one that is still starting has not yet had a chance to claim
+        limit = PEER_GRACE if host.secondary_ready and not host.etcd_problem else PROCESS_LIMIT
+        return is_next and not self._has_lasted("standby is up to date", limit)
 
     def _boot(self) -> a.Action | None:
         """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""
