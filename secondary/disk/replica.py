@@ -104,6 +104,7 @@ class GuestDisks:
         self.unreadable: dict[tuple[str, int], Problem] = {}
         self.volume_problem: Problem | None = None  # the result of the last verify(); cleared by close()
         self.calls = PendingCalls()  # times all I/O to the volumes and the journal
+        self.write_aheads = PendingCalls()  # times write_ahead(), which may wait for several of those calls
         self._on_progress = progressed
         self.backlog = backlog or Backlog()
         self._volumes: Mapping[str, DirectFile] = {}  # the open volume of each disk
@@ -582,7 +583,8 @@ class GuestDisks:
 
     def write_ahead(self) -> bool:
         """See DiskStore.write_ahead(). False also if the volumes are closed."""
-        return self._store is not None and self._store.write_ahead()
+        with self.write_aheads.timing(str(self._journal)):
+            return self._store is not None and self._store.write_ahead()
 
     def log_overlay(self) -> bool:
         """Make the state of the disks durable that the secondary VM had at the last retain(), or a later epoch. Returns

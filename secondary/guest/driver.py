@@ -381,6 +381,8 @@ class GuestDriver:
         owner_responds = isinstance(message, messages.Heartbeat) and message.storage_responds
         if owner_responds and since_ns is not None and self.state is SecondaryState.STANDBY:
             waited = min(stall.seconds, (self._clock() - since_ns) / 1e9)
+            if io_stall.is_waiting(stall) and (write_ahead := self._worker.disks.write_aheads.oldest()):
+                waited = max(waited, write_ahead.seconds)
             if waited >= io_stall.CLIENT_WAIT or (stall.hung and self._receiver.waits_for_sync):
                 return ev.StorageStalled(self._session, str(stall), delays_ack=True)
         return ev.StorageStalled(self._session, str(stall), delays_ack=False) if stall.hung else None

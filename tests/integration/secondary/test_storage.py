@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -262,6 +263,18 @@ def test_journal_hangs_releases_the_primary_only_if_its_storage_responds(
         engine.storage_responds = True
         assert engine.wait(m.Refused).code == "storage"
         assert m.Ack(3, 0, final=True) not in engine.got
+
+
+def test_ack_that_waits_for_two_slow_flushes_releases_the_primary(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = protect(lab)
+    disks = lab.secondary.service._guests.drivers[GUEST.uuid]._worker.disks
+    with hanging(monkeypatch, journal_of(lab.directory, GUEST.uuid), "WAITING"):
+        engine.send(engine.frames(3, {1: 3}, writes=written(0, 0, Y, 3)))
+        until(disks.write_aheads.oldest, "the flush")
+        monkeypatch.setattr(disks.write_aheads, "_clock", lambda: time.monotonic() + io_stall.CLIENT_WAIT)
+        assert engine.wait(m.Refused).code == "storage"
 
 
 # ---------------------------------------------------------------- backups
