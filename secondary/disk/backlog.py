@@ -7,7 +7,9 @@ measured while the volumes are written, so it includes the neighbours' load.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from checkpointd.devices.block.write_set import WriteSet
@@ -23,6 +25,14 @@ MIN_WINDOW: Final = 64 << 10  # bytes; a database's commit fits
 TARGET: Final = 0.5  # s; further writes wait while a device has more. The writes of one epoch come on top
 MAX_DELAY: Final = 1.0  # s for which that delays the last part of an epoch, and with it the guest's clients
 LIMIT: Final = 3.0  # s; with more, the guest is not protected. A failover's peer timeout hides most of this
+TAKEOVER_FLUSHES: Final = 15  # in a row, for the journal, the change logs and the ownership record; measured
+FLUSH_SAMPLES: Final = 3  # the shortest of so many flushes counts, because single ones are slow on any busy disk
+SLOW_FLUSH: Final = Problem(
+    "standby-behind",
+    f"Each flush of the state directory takes over {1000 * LIMIT / TAKEOVER_FLUSHES:.0f} ms, which would delay a "
+    "takeover.",
+    "Find the load on that storage (`iostat -x 1`), or move --state-dir to a faster disk.",
+)
 BEHIND: Final = Problem(
     "standby-behind",
     f"The volumes need more than {LIMIT:g} s for the writes in the journal, which would delay a takeover.",
@@ -51,6 +61,7 @@ class Backlog:
         self._written_cost = self._written_bytes = 0  # in it
         self._progressed = 0.0  # the time of its start, or of its last write
         self._delayed_since: float | None = None  # of the part that must_wait() delays
+        self._flushes = deque([0.0], maxlen=FLUSH_SAMPLES)  # s; of the journal
 
     def open(self, devices: Iterable[str]) -> None:
         """Share the backlog with all guests whose volumes are on one of these physical devices."""
@@ -60,6 +71,7 @@ class Backlog:
     def close(self) -> None:
         """Undo open(), because the volumes are closed. Idempotent."""
         self.cost, self._delayed_since = 0, None
+        self._flushes.append(0.0)
         if self in self._host:
             self._host.remove(self)
 
@@ -89,7 +101,16 @@ class Backlog:
     def problem(self) -> Problem | None:
         """Why a takeover would take too long. No estimate covers a write or a flush that does not return."""
         waited = 0.0 if self._started is None else self._clock() - self._progressed
-        return BEHIND if self.cost > 0 and max(self.seconds, waited) > LIMIT else None
+        if self.cost > 0 and max(self.seconds, waited) > LIMIT:
+            return BEHIND
+        return SLOW_FLUSH if TAKEOVER_FLUSHES * min(self._flushes.copy()) > LIMIT else None
+
+    @contextmanager
+    def timing_flush(self) -> Iterator[None]:
+        """Measure the `with` block as a flush of the journal."""
+        started = self._clock()
+        yield
+        self._flushes.append(self._clock() - started)
 
     def must_wait(self, *, final: bool) -> bool:
         """Return whether a part with writes has to be offered again later. `final`: it is the last of its epoch."""

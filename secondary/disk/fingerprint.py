@@ -5,7 +5,9 @@ restored from a backup. The journal would still describe it as consistent. So th
 
     the most recently written ones      no backup contains them
     older ones, of all ages             a busy guest soon rewrites the recent ones, also on a restored volume
-    none that are all zeros             an empty volume has those too. If the head of a disk is all zeros, the head of
+    the last that a replay would not    a volume that was rolled back while its host was down is otherwise repaired only
+    repeat                              in part (AppliedRanges)
+    zeros only if they are that recent  an empty volume has those too. If the head of a disk is all zeros, the head of
                                         its volume must be
     none that are being written         a power failure may leave them old or new, and recovery rewrites them
 
@@ -23,9 +25,13 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from array import array
+from bisect import bisect_right
+from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice
+from functools import cache
+from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
@@ -41,10 +47,54 @@ SAMPLES_PER_DISK: Final = 24  # at most; each is read at every check of the volu
 SAMPLES_PER_BATCH: Final = 2  # of a disk, that may displace others; few, so that the next batch seldom overwrites all
 HEAD_BYTES: Final = 1 << 20  # partition tables and file systems have data there, and reading it takes 10 ms
 AGE_BITS: Final = 18  # the oldest sample is replaced once in 2^18 new ones: after two hours if the guest is busy
+APPLIED_MAX: Final = 8  # syncs whose ranges are kept, at 16 bytes each; also the most samples that are read for one
 _ZEROS: Final = bytes(SECTOR)
-_BLANK: Final = crc32(_ZEROS)
 _SAMPLE: Final = struct.Struct("<QI")  # the offset plus the number of sectors, and the CRC-32; zeros: no sample
 PACKED: Final = SAMPLES_MAX * _SAMPLE.size  # bytes that the samples of a guest take at most
+
+
+class AppliedRanges:
+    """The ranges that the last syncs have written to each disk. A guest rewrites some blocks in every epoch, so the
+    samples that after() has chosen may all be lost with the next one. Others are then read from these ranges.
+    """
+
+    def __init__(self) -> None:
+        self._syncs: dict[str, deque[array[int]]] = {}  # newest last; each has ascending starts and ends, in bytes
+
+    def add(self, writes: WriteSet) -> None:
+        for disk, bounds in _bounds_of(writes).items():
+            self._syncs.setdefault(disk, deque(maxlen=APPLIED_MAX)).append(bounds)
+
+    def outside(self, writes: WriteSet) -> dict[str, list[tuple[int, int]]]:
+        """Return by disk up to APPLIED_MAX ranges that `writes` do not touch, the last written first. A sync that they
+        overwrite entirely is dropped.
+        """
+        later, found = _bounds_of(writes), {}
+        for disk, syncs in self._syncs.items():
+            covered = later.get(disk, array("Q"))
+            while syncs and next(_gaps(syncs[-1], covered), None) is None:
+                syncs.pop()
+            found[disk] = [*islice(chain.from_iterable(_gaps(each, covered) for each in reversed(syncs)), APPLIED_MAX)]
+        return found
+
+
+def _bounds_of(writes: WriteSet) -> dict[str, array[int]]:
+    found: dict[str, array[int]] = {}
+    for disk, start, end in writes.spans():
+        if disk not in found:
+            found[disk] = array("Q")
+        found[disk].extend((start, end))
+    return found
+
+
+def _gaps(bounds: Sequence[int], covered: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Yield the first part of each range that lies outside the `covered` ones, if it has one. The last is first."""
+    for index in reversed(range(0, len(bounds), 2)):
+        start, end = bounds[index : index + 2]
+        while (after := bisect_right(covered, start)) % 2 and start < end:
+            start = covered[after]
+        if start < end:
+            yield start, min(end, *covered[after : after + 1], start + SAMPLE_MAX)
 
 
 class VolumeFingerprint:
@@ -61,7 +111,24 @@ class VolumeFingerprint:
         found = {}
         for disk, samples in self._disks.items():
             left = _untouched(disk, samples, writes)
-            found[disk] = left if left or not samples else _read(volumes[disk], disk, writes)
+            is_complete = _not_blank(left) or not _not_blank(samples)
+            found[disk] = left if is_complete else _read(volumes[disk], disk, writes)
+        return VolumeFingerprint(found)
+
+    def including(
+        self, ranges: Mapping[str, Sequence[tuple[int, int]]], volumes: Mapping[str, File]
+    ) -> VolumeFingerprint:
+        """Return these samples, led by those of AppliedRanges.outside() up to the first that is not all zeros."""
+        found, limit = dict(self._disks), _samples_per_disk(len(self._disks))
+        for disk, recent in ranges.items():
+            kept, newest = _not_blank(found[disk]), []
+            for start, end in recent[: limit // 2]:
+                known = next((each for each in kept if start <= each.offset < end), None)
+                if sample := known or _read_range(volumes[disk], start, end):
+                    newest.append(sample)
+                    if not _is_blank(sample):
+                        break
+            found[disk] = _with_newest([each for each in kept if each not in newest], newest, limit)
         return VolumeFingerprint(found)
 
     def during(self, writes: WriteSet, volumes: Mapping[str, File]) -> VolumeFingerprint:
@@ -78,12 +145,9 @@ class VolumeFingerprint:
         """Return the samples once these writes are on the volumes."""
         found, limit = {}, _samples_per_disk(len(self._disks))
         for disk, samples in self._disks.items():
-            found[disk] = kept = _untouched(disk, samples, writes)
+            kept = _untouched(disk, samples, writes)
             count = max(SAMPLES_PER_BATCH, limit - len(kept))
-            for new in reversed([*islice(_written(_candidates(writes, disk)), count)]):
-                kept.insert(0, new)
-                if len(kept) > limit:
-                    del kept[_evicted(new, limit)]
+            found[disk] = _with_newest(kept, [*islice(_written(_candidates(writes, disk)), count)], limit)
         return VolumeFingerprint(found)
 
     def completed(self, volumes: Mapping[str, File]) -> VolumeFingerprint:
@@ -102,7 +166,7 @@ class VolumeFingerprint:
                 continue
             if samples and not all(_matches(volume, sample) for sample in samples):
                 return volume.name
-            if not samples and writes is not None and _read(volume, disk, writes):
+            if not _not_blank(samples) and writes is not None and _read(volume, disk, writes):
                 return volume.name
         return ""
 
@@ -140,6 +204,14 @@ def _samples_per_disk(disks: int) -> int:
     return min(SAMPLES_PER_DISK, SAMPLES_MAX // max(disks, 1))
 
 
+def _with_newest(kept: list[ExtentSample], newest: Sequence[ExtentSample], limit: int) -> list[ExtentSample]:
+    for count, new in enumerate(reversed(newest), 1):
+        kept.insert(0, new)
+        if len(kept) > limit:
+            del kept[max(_evicted(new, limit), count)]
+    return kept
+
+
 def _evicted(new: ExtentSample, limit: int) -> int:
     """Return the index of the sample that `new` displaces from a list of `limit` + 1. The probability falls
     exponentially with the index, so the ages of the samples grow exponentially. A hash takes the place of a random
@@ -154,7 +226,16 @@ def _untouched(disk: str, samples: Iterable[ExtentSample], writes: WriteSet) -> 
 
 
 def _not_blank(samples: Iterable[ExtentSample]) -> list[ExtentSample]:
-    return [sample for sample in samples if sample.crc != _BLANK]
+    return [sample for sample in samples if not _is_blank(sample)]
+
+
+def _is_blank(sample: ExtentSample) -> bool:
+    return sample.crc == _crc_of_zeros(sample.length)
+
+
+@cache
+def _crc_of_zeros(length: int) -> int:
+    return crc32(bytes(length))
 
 
 def _candidates(writes: WriteSet, disk: str) -> Iterator[Extent]:
@@ -189,6 +270,14 @@ def _read(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:
     """Return the first and the last sample in the head of a volume that `writes` do not touch."""
     found = _untouched(disk, _samples_in(_head(volume), 0), writes)
     return found[:1] + found[1:][-1:]
+
+
+def _read_range(volume: File, start: int, end: int) -> ExtentSample | None:
+    """Return a sample of whole sectors of a volume; None: they are unreadable, which a later read or write reports."""
+    with suppress(OSError):
+        if content := volume.read(start, end - start):
+            return ExtentSample(start, len(content), crc32(content))
+    return None
 
 
 def _unchanged(volume: File, disk: str, writes: WriteSet) -> list[ExtentSample]:

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -32,8 +33,15 @@ if TYPE_CHECKING:
 class Journal:
     """Only one thread at a time may use it. The methods raise DiskFailedError, and may then be repeated."""
 
-    def __init__(self, file: File, mark: HighWaterMark | None = None) -> None:
-        """Read the superblock. `mark` detects a journal that was rolled back. Raises StateError."""
+    def __init__(
+        self,
+        file: File,
+        mark: HighWaterMark | None = None,
+        timing: Callable[[], AbstractContextManager[None]] = nullcontext,
+    ) -> None:
+        """Read the superblock. `mark` detects a journal that was rolled back. `timing` encloses each flush. Raises
+        StateError.
+        """
         self.file = file
         self.area = (file.size - AREAS) // 2 // BLOCK * BLOCK  # bytes
         with errors_of(file):
@@ -44,7 +52,7 @@ class Journal:
         self.head = Position(0, 0, os.urandom(LINK_SIZE))  # after the last batch
         self.is_damaged = False  # set by read_batches()
         self._slot = slots.index(self.superblock)
-        self._mark = mark
+        self._mark, self._timing = mark, timing
         self._append_failed = False  # a batch at `head` may be valid, so the next one must replace it
 
     def read_batches(self) -> list[tuple[Position, Batch]]:
@@ -113,6 +121,7 @@ class Journal:
         self.number = max(self.number, batch.number)
 
     def _sync(self) -> None:
-        self.file.sync()
+        with self._timing():
+            self.file.sync()
         if self._mark:
             self._mark.write(self.name, self.number)

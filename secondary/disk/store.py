@@ -32,7 +32,7 @@ from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.backlog import Backlog, cost_of
 from checkpointd.secondary.disk.batch import NO_EPOCH, Batch, batch_bytes, batch_capacity
 from checkpointd.secondary.disk.errors import DiskError, DiskFailedError, TooLargeError, errors_of
-from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
+from checkpointd.secondary.disk.fingerprint import AppliedRanges, VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
 from checkpointd.secondary.disk.overlay_log import OverlayLog
 from checkpointd.secondary.disk.resync import RESYNC_BUFFER, Resync
@@ -117,7 +117,7 @@ class DiskStore:
         with errors_of(journal):
             # The last process may have been killed before a sync, and what is read here must survive a power failure.
             journal.sync()
-        self._journal = Journal(journal, mark)
+        self._journal = Journal(journal, mark, self._backlog.timing_flush)
         self._volumes = ReplicaVolumes(volumes, self._wrote)
         self._spill_log = SpillLog(spill_file, volumes)
         self._undo_log = UndoLog(undo_file, volumes)
@@ -347,6 +347,7 @@ class DiskStore:
             with self._memory:
                 when = self.time if self._commits else self._committed_time
             if abs(when - self.time) > (0 if final else REFRESH):
+                self._volumes.sample_outside(WriteSet())
                 self._write_superblock(DiskState.CONSISTENT, self.synced, when)
                 self.time = when
             return self.synced
@@ -491,7 +492,7 @@ class DiskStore:
             if sizes == self.sizes:
                 return
             self._volumes.sizes = dict(sizes)
-            self._volumes.samples = self._volumes.samples.within(sizes)
+            self._volumes.samples, self._volumes.applied = self._volumes.samples.within(sizes), AppliedRanges()
             if self.state is DiskState.CONSISTENT:
                 self._volumes.complete_samples()
                 self._write_superblock(DiskState.CONSISTENT, self.synced)
@@ -616,6 +617,7 @@ class DiskStore:
         def write_superblock() -> None:
             self._write_superblock(DiskState.INCONSISTENT, self.synced)
 
+        self._volumes.applied = AppliedRanges()
         self._resync = Resync(self._volumes, self._undo_log, undo, self._memory, write_superblock)
         return self._resync
 
@@ -725,7 +727,7 @@ class DiskStore:
             commits = [*takewhile(lambda commit: commit.position, self._commits)]
         if commits:
             volumes = self._volumes
-            volumes.samples = volumes.samples.outside(WriteSet.merged(_covering(commits)), volumes.files)
+            volumes.sample_outside(replayed := WriteSet.merged(_covering(commits)))
             self._write_superblock(DiskState.CONSISTENT, self.synced)
             self._is_applying = True
             self._backlog.start()
@@ -735,6 +737,7 @@ class DiskStore:
                 self._is_applying = False
             finally:
                 self._backlog.stop(synced=not self._is_applying)
+            volumes.applied.add(replayed)
             with self._memory:
                 self.synced, self.time = commits[-1].batch.epoch, commits[-1].batch.time
                 del self._commits[: len(commits)]

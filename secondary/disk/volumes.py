@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from checkpointd.devices.block.write_set import WriteSet
 from checkpointd.secondary.disk.errors import DiskError, errors_of
-from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
+from checkpointd.secondary.disk.fingerprint import AppliedRanges, VolumeFingerprint
 from checkpointd.util import failpoints
 from checkpointd.util.errors import BUG_HINT
 
@@ -29,6 +29,11 @@ class ReplicaVolumes:
         self.samples = VolumeFingerprint(dict.fromkeys(files, ()))  # which the volumes have on stable storage
         self.snapshot: DiskSnapshot | None = None  # the last one that was taken
         self._wrote = wrote
+        self.applied = AppliedRanges()  # of the batches since the volumes became consistent
+
+    def sample_outside(self, replayed: WriteSet) -> None:
+        """Update `samples` for a superblock after which a replay repeats these writes, and no earlier ones."""
+        self.samples = self.samples.outside(replayed, self.files).including(self.applied.outside(replayed), self.files)
 
     def write(self, writes: WriteSet) -> None:
         """Write to the volumes, sync them, and update `samples`. Raises DiskFailedError."""

@@ -102,3 +102,12 @@ def test_measurement_without_evidence_changes_no_estimate(
     backlog = host.guest("sda", seconds=1.0)
     host.sync(backlog, writes, seconds, synced=synced)
     assert backlog.seconds == pytest.approx(1.0)
+
+
+@pytest.mark.parametrize(("flushes", "protected"), [([9, 9], True), ([9, 0.1, 9, 9], True), ([0.3] * 3, False)])
+def test_only_flushes_that_stay_slow_end_protection(host: Host, flushes: list[float], protected: bool) -> None:
+    backlog = host.guest("sda")
+    for seconds in flushes:
+        with backlog.timing_flush():
+            host.now += seconds
+    assert (backlog.problem is None) == protected

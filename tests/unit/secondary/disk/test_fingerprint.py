@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from contextlib import closing
 from pathlib import Path
 
@@ -15,6 +16,7 @@ from checkpointd.secondary.disk.files import UndoFile
 from checkpointd.secondary.disk.fingerprint import SAMPLES_PER_DISK, VolumeFingerprint
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.stored_state import scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import DISKS_MAX, DomainInfo, HostIdentity
 from tests.support.fakes.proof import ANY_VOLUME
@@ -77,6 +79,32 @@ def test_sample_of_a_rewritten_page_changes_with_any_of_its_bytes(changed: int) 
     new = old.after(WriteSet([Write("0", 4096, len(page), bytes(page))]))
     assert new.of("0") != old.of("0")
     assert VolumeFingerprint.unpack(new.pack(), ["0"]).of("0") == new.of("0")
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_replica_that_was_rolled_back_after_a_crash_is_refused_or_repaired(tmp_path: Path, seed: int) -> None:
+    """Each epoch rewrites the same hot blocks. Some also write or zero others, or part of one."""
+    rng, host = random.Random(seed), OwnedHost(tmp_path)
+    host.stand_by()
+    hot = [(block * 4096, 4096) for block in rng.sample(range(200, 256), rng.randint(1, 6))]
+    cold, snapshots = iter(rng.sample(range(200), 200)), []
+    with host.replica(Write("xvda", 0, SIZE, rng.randbytes(SIZE))) as store:
+        for epoch in range(2, 14):
+            snapshots.append(host.image.read_bytes())
+            writes = [Write("xvda", at, length, rng.randbytes(length)) for at, length in hot]
+            for _ in range(rng.choice((0, 1, 1, 20 * (epoch % 4 == 0)))):
+                length = rng.choice((512, 4096))
+                writes.append(Write("xvda", next(cold) * 4096, length, rng.choice((None, rng.randbytes(length)))))
+            store.admit(WriteSet(writes))
+            store.commit(EpochId(1, epoch))
+            store.sync()
+    current = host.image.read_bytes()
+    for snapshot in (*snapshots, current):
+        host.image.write_bytes(snapshot)
+        stored = scan_journal(journal_of(tmp_path, WEB), {"xvda": str(host.image)})
+        assert stored
+        assert stored.mismatch or WriteSet(writes).overlaid("xvda", snapshot) == current
+    assert not stored.mismatch
 
 
 def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None:
