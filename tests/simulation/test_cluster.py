@@ -98,7 +98,6 @@ def test_switchover_start_fails_standby_relinquishes(world: Cluster) -> None:
     world.wait(lambda: b.replica_state is ReplicaState.FAILED)
     b.kill_agent()
     assert world.serving(30) == []
-    world.repair()
     b.start_agent()
     assert world.settle() is a
     assert (causes(world), a.domain, a.problem) == ([Cause.SWITCHOVER, Cause.RELINQUISH], domain, "switchover-failed")
@@ -232,14 +231,15 @@ def test_both_hosts_lose_power_and_standby_cannot_claim_owner_boots(world: Clust
     assert (world.serving(70 if "etcd" in fault else 20), causes(world)) == ([a], [Cause.BOOT])
 
 
-def test_both_hosts_lose_power_and_standby_reaches_etcd_late_standby_boots(world: Cluster) -> None:
+@pytest.mark.parametrize("delay", [5, 30, 45])
+def test_both_hosts_lose_power_and_standby_reaches_etcd_late_standby_boots(world: Cluster, delay: int) -> None:
     a, b, _ = world.hosts
     a.power_off()
     b.power_off()
     world.apply("cut b - all etcd")
     b.power_on()
     a.power_on()
-    assert world.serving(30) == []
+    assert world.serving(delay) == []
     world.repair()
     assert (world.settle(), causes(world)) == (b, [Cause.FAILOVER, Cause.BOOT])
 

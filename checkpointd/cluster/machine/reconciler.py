@@ -567,6 +567,10 @@ class _GuestStep:
         if not self.in_term.promotion_cancelled:
             return a.CancelPromotion(self.uuid)
         if previous and former and former.domain in (DomainState.RUNNING, DomainState.PAUSED):
+            # The last report of a host that has just failed lasts for seconds, and shows an earlier term.
+            is_recent = former.stored is not None and former.stored.record == self.record
+            if not (is_recent or self._has_lasted("former owner reachable", PEER_GRACE)):
+                return None
             return self._compare_and_swap(previous, None, Cause.RELINQUISH)
         return self._compare_and_swap(self.view.host, None, Cause.BOOT)
 
@@ -651,10 +655,11 @@ class _GuestStep:
             return not self._has_lasted("standby unreachable", PEER_GRACE)
         if _has_replica(report):
             return not self._has_lasted("standby has a replica", FAILOVER_LIMIT)
-        is_next = report.up_to_date and self.local.has_lost_guest
+        if not (report.up_to_date and self.local.has_lost_guest):
+            return False
         host = self.view.peers[standby]  # one that is still starting has not yet had a chance to claim
-        limit = PEER_GRACE if host.secondary_ready and not host.etcd_problem else PROCESS_LIMIT
-        return is_next and not self._has_lasted("standby is up to date", limit)
+        has_declined = host.secondary_ready and not host.etcd_problem and self._has_lasted("may claim", PEER_GRACE)
+        return not (self._has_lasted("standby is up to date", PROCESS_LIMIT) or has_declined)
 
     def _boot(self) -> a.Action | None:
         """Boot the guest from its disks, in a term that was begun for that purpose. A read would race with a claim."""

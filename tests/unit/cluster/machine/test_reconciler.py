@@ -370,8 +370,26 @@ def test_guest_is_relinquished_only_to_its_former_owner() -> None:
     assert reconciler.step(current, 0) == [a.CancelPromotion(UUID)]
     reconciler.completed(a.CancelPromotion(UUID), None, 0)
     assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, won.next(B.id, None, Cause.BOOT))]
-    current = with_peer(current, A, domain=DomainState.PAUSED)
+    current = with_peer(current, A, stored=StoredRecord(A.id, won), domain=DomainState.PAUSED)
     assert reconciler.step(current, 0) == [a.CompareAndSwap(UUID, won, won.next(A.id, None, Cause.RELINQUISH))]
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_report_from_before_the_failover_does_not_show_that_the_former_owner_runs(has_failed: bool) -> None:
+    won = TermRecord(6, B.id, None, Cause.FAILOVER, previous=A.id)
+    current = view(won, host=B, intent=7, domain=DomainState.ABSENT, never_ran=True)
+    current, reconciler = (
+        with_peer(current, A, stored=StoredRecord(A.id, PAIRED), domain=DomainState.RUNNING),
+        Reconciler(),
+    )
+    assert reconciler.step(current, 0) == [a.CancelPromotion(UUID)]
+    reconciler.completed(a.CancelPromotion(UUID), None, 0)
+    assert reconciler.step(current, 0) == []
+    if has_failed:
+        current = replace(current, peers={})
+    assert reconciler.step(current, 4 * SECOND) == []
+    new = won.next(B.id, None, Cause.BOOT) if has_failed else won.next(A.id, None, Cause.RELINQUISH)
+    assert reconciler.step(current, 15 * SECOND) == [a.CompareAndSwap(UUID, won, new)]
 
 
 def test_guest_that_runs_although_its_promotion_has_failed_is_not_relinquished() -> None:
