@@ -60,7 +60,9 @@ def stored_state(
     with_overlay = None
     for record in overlay_log.each_record(superblock.disks):
         with_overlay = (with_overlay or samples).after(record)
-    return StoredDiskState(state, newest.epoch, newest.time, undo, mismatch, samples, superblock.store, with_overlay)
+    return StoredDiskState(
+        state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store, with_overlay=with_overlay
+    )
 
 
 def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None:
