@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from checkpointd.devices.block.write_set import WriteSet
@@ -105,11 +104,10 @@ class Backlog:
             return BEHIND
         return SLOW_FLUSH if TAKEOVER_FLUSHES * min(self._flushes.copy()) > LIMIT else None
 
-    @contextmanager
-    def timing_flush(self) -> Iterator[None]:
-        """Measure the `with` block as a flush of the journal."""
+    def time_flush(self, sync: Callable[[], object]) -> None:
+        """Call the journal's sync(), and measure it."""
         started = self._clock()
-        yield
+        sync()
         self._flushes.append(self._clock() - started)
 
     def must_wait(self, *, final: bool) -> bool:

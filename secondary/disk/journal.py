@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -37,10 +36,10 @@ class Journal:
         self,
         file: File,
         mark: HighWaterMark | None = None,
-        timing: Callable[[], AbstractContextManager[None]] = nullcontext,
+        flush: Callable[[Callable[[], object]], object] = lambda sync: sync(),
     ) -> None:
-        """Read the superblock. `mark` detects a journal that was rolled back. `timing` encloses each flush. Raises
-        StateError.
+        """Read the superblock. `mark` detects a journal that was rolled back. `flush` calls the file's sync(), and
+        may time it. Raises StateError.
         """
         self.file = file
         self.area = (file.size - AREAS) // 2 // BLOCK * BLOCK  # bytes
@@ -52,7 +51,7 @@ class Journal:
         self.head = Position(0, 0, os.urandom(LINK_SIZE))  # after the last batch
         self.is_damaged = False  # set by read_batches()
         self._slot = slots.index(self.superblock)
-        self._mark, self._timing = mark, timing
+        self._mark, self._flush = mark, flush
         self._append_failed = False  # a batch at `head` may be valid, so the next one must replace it
 
     def read_batches(self) -> list[tuple[Position, Batch]]:
@@ -121,7 +120,6 @@ class Journal:
         self.number = max(self.number, batch.number)
 
     def _sync(self) -> None:
-        with self._timing():
-            self.file.sync()
+        self._flush(self.file.sync)
         if self._mark:
             self._mark.write(self.name, self.number)

@@ -117,7 +117,7 @@ class DiskStore:
         with errors_of(journal):
             # The last process may have been killed before a sync, and what is read here must survive a power failure.
             journal.sync()
-        self._journal = Journal(journal, mark, self._backlog.timing_flush)
+        self._journal = Journal(journal, mark, self._backlog.time_flush)
         self._volumes = ReplicaVolumes(volumes, self._wrote)
         self._spill_log = SpillLog(spill_file, volumes)
         self._undo_log = UndoLog(undo_file, volumes)

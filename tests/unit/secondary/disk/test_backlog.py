@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from checkpointd.devices.block.write_set import WriteSet
@@ -108,6 +110,5 @@ def test_measurement_without_evidence_changes_no_estimate(
 def test_only_flushes_that_stay_slow_end_protection(host: Host, flushes: list[float], protected: bool) -> None:
     backlog = host.guest("sda")
     for seconds in flushes:
-        with backlog.timing_flush():
-            host.now += seconds
+        backlog.time_flush(partial(setattr, host, "now", host.now + seconds))
     assert (backlog.problem is None) == protected

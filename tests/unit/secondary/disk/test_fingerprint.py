@@ -103,8 +103,8 @@ def test_replica_that_was_rolled_back_after_a_crash_is_refused_or_repaired(tmp_p
         host.image.write_bytes(snapshot)
         stored = scan_journal(journal_of(tmp_path, WEB), {"xvda": str(host.image)})
         assert stored
+        assert not (stored.mismatch and snapshot == current)
         assert stored.mismatch or WriteSet(writes).overlaid("xvda", snapshot) == current
-    assert not stored.mismatch
 
 
 def test_recover_with_a_restored_journal_replays_nothing(tmp_path: Path) -> None:
