@@ -141,6 +141,34 @@ def test_cut_link_one_cas_wins(world: Cluster, cas_delay: int) -> None:
     assert (causes(world), b.replica_state) == ([], None)
 
 
+@pytest.mark.parametrize("phase", [0, 0.7, 1.4])  # s, within the agents' polls
+@pytest.mark.parametrize(("seconds", "lag"), [(3, 0), (30, 0), (30, 2)])
+def test_network_outage_ends_term_and_replica_stay(world: Cluster, seconds: int, lag: int, phase: float) -> None:
+    """`lag`: s by which the hosts reach each other later than etcd."""
+    record = world.etcd.record
+    world.run(phase)
+    for host in world.hosts:
+        world.apply(f"cut {host} - all")
+    world.run(seconds)
+    for host in world.hosts:
+        world.apply(f"reconnect {host} - all etcd")
+    world.run(lag)
+    world.repair()
+    world.run(8)
+    assert (world.etcd.record, world.is_protected()) == (record, True)
+
+
+def test_network_outage_after_handover_switchover_completes(world: Cluster) -> None:
+    a, b, _ = world.hosts
+    hand_over(world)
+    world.network.cut |= world.links(b, None, "etcd") | world.links(a, None, "etcd")
+    world.run(30)
+    world.apply("reconnect a - all")
+    world.run(6)
+    world.repair()
+    assert (world.settle(), causes(world)) == (b, [Cause.SWITCHOVER])
+
+
 def test_isolated_owner_never_replies_and_is_destroyed_later(world: Cluster) -> None:
     a, b, _ = world.hosts
     world.network.cut |= world.links(a, None, *Cluster.CHANNELS)

@@ -438,9 +438,10 @@ class Agent(Closing):
             log.info("This host has left the cluster. The agent exits.")
             self.stop()
             return POLL_INTERVAL
-        began = self._tick()
+        began, began_ns = self._tick(), self._now()
         with self._metrics.etcd_request():
             state, problem = self._store.probe()
+        duration_ns = self._now() - began_ns
         if state and (conflict := self._heartbeat.check()):
             # A machine that has acted as the member since its boot came first. It continues when the other one is off.
             if conflict is Conflict.CONFIRMED and not (self._options.run_dir / _STARTED).exists():
@@ -448,11 +449,11 @@ class Agent(Closing):
             state, problem = None, HEARTBEAT_HELD
         self._trust(state)  # before the agent adopts a record that names a new host
         if state is None:
-            self._post(self._on_read, began, None, problem)
+            self._post(self._on_read, began, None, problem, duration_ns)
             return ETCD_RETRY
         if self._end_shutdown_drain(state):
             return 0
-        self._post(self._on_read, began, state, problem)
+        self._post(self._on_read, began, state, problem, duration_ns)
         self._heartbeat.renew_if_due()
         return POLL_INTERVAL
 
@@ -550,7 +551,9 @@ class Agent(Closing):
         log.info("This host has booted, so the drain for its shutdown has ended.")
         return True
 
-    def _on_read(self, began: int, state: ClusterState | None, problem: Problem | None) -> None:
+    def _on_read(self, began: int, state: ClusterState | None, problem: Problem | None, duration_ns: int = 0) -> None:
+        now = self._now()
+        self._reconciler.read_completed(now - duration_ns, now, quorum=problem is None)
         self._events.etcd_read(str(problem) if problem else None)
         self._listen((state or self._cache.state).hosts.get(self._host.id, self._host))
         if not problem and (self._etcd_problem or not self._recent_members):

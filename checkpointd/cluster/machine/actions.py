@@ -309,10 +309,13 @@ Action: TypeAlias = (
 def needs_new_read(action: Action) -> bool:
     """Return whether the agent executes an action only if it is decided again after a new read of etcd.
 
-    A claim without quorum would block the guest until etcd is back. A freeze needs an operator, and the record that
+    A claim without quorum would block the guest until etcd is back. The removal of a standby that is sent during an
+    outage would be applied after it, when the standby works again. A freeze needs an operator, and the record that
     seems to be missing from etcd may have been written since the last read. Unmanage and a switchover are final, and
     their command may have withdrawn its request. A guest has its turn only if no other one has requested it meanwhile.
     """
+    if isinstance(action, CompareAndSwap):
+        return action.old.standby is not None and (action.new.owner, action.new.standby) == (action.old.owner, None)
     if isinstance(action, PrepareStandby):
         return action.spec.move_term > 0
-    return isinstance(action, Claim | Freeze | Unmanage | StartSwitchover)
+    return isinstance(action, Claim | ClaimWithoutMemory | Freeze | Unmanage | StartSwitchover)

@@ -24,7 +24,7 @@ from checkpointd.cluster.machine.placement import NO_REPORT, Placement
 from checkpointd.cluster.machine.restart_policy import RestartPolicy
 from checkpointd.cluster.machine.standby_choice import ChoiceMemory, SetStandby, StandbyChoice
 from checkpointd.cluster.machine.stopped import StoppedGuest
-from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff
+from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, OutageGrace
 from checkpointd.cluster.reports import (
     CopyState,
     DomainState,
@@ -109,12 +109,13 @@ class Reconciler:
     def __init__(self) -> None:
         self._memory: dict[str, _Memory] = {}
         self._queue = MoveQueue()
+        self._grace = OutageGrace()
         self._deadline: int | None = None
 
     def step(self, view: a.View, now_ns: int, busy: AbstractSet[str] = frozenset()) -> list[a.Action]:
         """Return the next action of each guest that needs one. `busy`: the guests with an action in progress."""
         self._queue.observe(view, now_ns, busy)
-        step = _Step(view, now_ns, self._memory, self._queue)
+        step = _Step(view, now_ns, self._memory, self._queue, self._grace.until)
         actions: list[a.Action] = []
         if step.freeze and not view.cluster.frozen and step.freeze.uuid not in busy:
             memory = self._memory.setdefault(step.freeze.uuid, _Memory())
@@ -170,6 +171,10 @@ class Reconciler:
         else:
             retry = Backoff()
         in_term.retries[type(action)] = action, retry
+
+    def read_completed(self, began_ns: int, now_ns: int, *, quorum: bool) -> None:
+        """Take the duration and the result of a read of etcd, before the step that uses it."""
+        self._grace.observe(began_ns, now_ns, succeeded=quorum)
 
     def deadline(self) -> int | None:
         """Return when step() is due even if nothing changes. None: no timer is running."""
@@ -228,8 +233,9 @@ def _is_forced(stored: StoredRecord, record: TermRecord) -> bool:
 class _Step:
     """What the guests have in common in one step."""
 
-    def __init__(self, view: a.View, now: int, memory: dict[str, _Memory], queue: MoveQueue) -> None:
+    def __init__(self, view: a.View, now: int, memory: dict[str, _Memory], queue: MoveQueue, grace_end: int) -> None:
         self.view, self.now, self._memory, self.queue = view, now, memory, queue
+        self.grace_end = grace_end  # see OutageGrace
         self.freeze = self._detect_restore() if view.quorum else None
         self.member = view.cluster.hosts.get(view.host)
         # Why no record can change; None: they can.
@@ -390,7 +396,9 @@ class _GuestStep:
         if replica.state is not ReplicaState.PEER_LOST or self.spec.desired is not Desired.RUNNING:
             return None
         # Without quorum a claim would turn a short network fault into an outage until etcd is back.
-        return self._blocked(self.obstacle) if self.obstacle else a.Claim(self.uuid, self.record.term)
+        if self.obstacle or self._is_before(self.step.grace_end):
+            return self._blocked(self.obstacle)
+        return a.Claim(self.uuid, self.record.term)
 
     def _claim_without_memory(self) -> a.Action | None:
         """Boot the guest from disks that have every confirmed write, once the owner has lost it too."""
@@ -465,7 +473,7 @@ class _GuestStep:
                 return a.ResumeGuest(self.uuid)
             if local.output_blocked and local.domain in (DomainState.RUNNING, DomainState.PAUSED):
                 return a.UnblockOutput(self.uuid)
-        elif self._is_reboot_blocked(record.standby) and not self.obstacle:
+        elif self._is_reboot_blocked(record.standby):
             return self._standby_failed(record.standby, problems.standby_lost(self._name_of(record.standby)))
         if self.spec.desired is Desired.UNMANAGED:  # also with a preserved domain, whose shutdown never completes
             return self._unmanage()
@@ -555,13 +563,13 @@ class _GuestStep:
         local, previous = self.local, self.record.previous
         state = local.replica.state if local.replica else None
         former = self._report_of(previous) if previous and previous in self.view.cluster.hosts else NO_REPORT
-        awaits_former = former is None and not self._has_lasted("former owner unreachable", PEER_GRACE)
+        awaits_former = former is None and not self._has_lasted_with_quorum("former owner unreachable", PEER_GRACE)
         if state is ReplicaState.CLAIMED:
             return a.Promote(self.uuid, self.record)
-        if state not in (None, ReplicaState.FAILED) or awaits_former:
+        if state not in (None, ReplicaState.FAILED):
             return None
-        if obstacle := self.obstacle:
-            return self._blocked(obstacle)  # the secondary keeps trying meanwhile
+        if self.obstacle or awaits_former:
+            return self._blocked(self.obstacle)  # the secondary keeps trying meanwhile
         if local.domain is DomainState.RUNNING:  # an operator has unpaused it, so it may have replied to clients
             return self._compare_and_swap(self.view.host, None, Cause.BOOT)
         if not self.in_term.promotion_cancelled:
@@ -723,8 +731,9 @@ class _GuestStep:
                 return self._standby_failed(standby, problems.standby_lost(name))
             case EngineState.HANDED_OVER:
                 self.memory.switching = True
-                if self._has_lasted("handed over", PEER_GRACE):
+                if self._has_lasted_with_quorum("handed over", PEER_GRACE):
                     return self._standby_failed(standby, problems.NOT_TAKEN_OVER)
+                self.memory.problem = self.obstacle
             case EngineState.UNRESPONSIVE:
                 if self._has_lasted("engine hung", HUNG_LIMIT if self.local.output_blocked else PROCESS_LIMIT):
                     return a.StopEngine(self.uuid)
@@ -753,7 +762,8 @@ class _GuestStep:
             return False  # the domain exists, and the hypervisor does not respond
         peer = self.view.peers.get(standby)
         limit = PROCESS_LIMIT if peer and peer.secondary_ready else PEER_GRACE
-        return self.local.domain in (DomainState.ENDED, DomainState.UNKNOWN) and self._has_lasted("rebooting", limit)
+        is_between_domains = self.local.domain in (DomainState.ENDED, DomainState.UNKNOWN)
+        return is_between_domains and self._has_lasted_with_quorum("rebooting", limit)
 
     def _start_engine(self, standby: HostId) -> a.Action | None:
         local, name = self.local, self._name_of(standby)
@@ -779,6 +789,8 @@ class _GuestStep:
     def _standby_failed(self, standby: HostId, problem: Problem, first: int = BACKOFF_FIRST) -> a.Action | None:
         if self._awaits_takeover(standby):
             return self._blocked(self.obstacle or problems.REPLICA_KEPT)
+        if not (self.obstacle or self.step.is_removed(standby)) and self._is_before(self.step.grace_end):
+            return None
         if not self.in_term.standby_failed and not self.obstacle:
             self.in_term.standby_failed = True
             self.memory.host_failed(self.spec, standby, self.now, problem, first)
@@ -849,7 +861,7 @@ class _GuestStep:
 
     def _is_unavailable(self, target: HostId) -> bool:
         is_candidate = any(host.id == target for host in self.step.placement.candidates(self.uuid))
-        return not is_candidate and self._has_lasted("target unavailable", PEER_GRACE)
+        return not is_candidate and self._has_lasted_with_quorum("target unavailable", PEER_GRACE)
 
     def _switch_over(self, standby: Host) -> a.Action | None:
         """Hand a protected guest over to its standby, on request or because this host is drained."""
@@ -906,6 +918,10 @@ class _GuestStep:
         """Return whether every step for `duration` has checked this condition, which holds now."""
         since = self.in_term.timers[condition] = self._timers.get(condition, self.now)
         return not self._is_before(since + duration)
+
+    def _has_lasted_with_quorum(self, condition: str, duration: int) -> bool:
+        """Like _has_lasted(), for a wait for another host. An outage may be its cause, and restarts it."""
+        return not self.obstacle and self._has_lasted(condition, duration)
 
     def _is_before(self, time: int) -> bool:
         """Return whether `time` is in the future. If so, another step is due then."""

@@ -11,6 +11,8 @@ from checkpointd.util.problem import Problem
 BACKOFF_FIRST: Final = 2 * SECOND  # before a standby or a switchover is tried again; one poll, for new reports
 BACKOFF_MAX: Final = 30 * SECOND
 FAILURE_MEMORY: Final = MINUTE  # a failure is reported, and lengthens the next back-off, for this long
+ETCD_DELAY: Final = SECOND  # etcd replies this much later if one member is down; a longer delay may be an outage
+RECONNECT_MAX: Final = 3 * SECOND  # for a daemon to reconnect: a connect timeout, and the pause before the next attempt
 
 
 @dataclass(slots=True)
@@ -51,3 +53,24 @@ class HoldDown:
         is_repeated = self.length and now < self.until + self.longest
         self.length = min(2 * self.length, self.longest) if is_repeated else self.first
         self.until = now + self.length
+
+
+@dataclass(slots=True)
+class OutageGrace:
+    """The time after an outage of etcd in which a lost peer may still reconnect.
+
+    The network may have been the cause, and each connection recovers at its own next retransmission. Their interval
+    grows with the outage, so the grace does too. That keeps it short after an election.
+    """
+
+    until: int = 0
+    _failing_since: int | None = None
+    _was_slow: bool = False  # the last read
+
+    def observe(self, began: int, now: int, *, succeeded: bool) -> None:
+        """Take a read of etcd that has just ended."""
+        since = began if self._failing_since is None else self._failing_since
+        # Only the first of several slow reads counts, or a slow etcd would prevent every failover.
+        if succeeded and (self._failing_since is not None or not self._was_slow):
+            self.until = max(self.until, now + min(now - since - ETCD_DELAY, RECONNECT_MAX))
+        self._failing_since, self._was_slow = None if succeeded else since, now - began > ETCD_DELAY

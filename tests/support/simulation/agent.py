@@ -45,17 +45,22 @@ class Agent(Process):
         world, host = self.world, self.host
         self._poll_ns = world.now + round(POLL * SECOND)
         host.start_secondary()
-        self.quorum = host.can_write_etcd()
-        if self.quorum:
-            world.etcd.leases[host.id] = world.now + LEASE_TTL * SECOND
-        if host.can_read_etcd():
-            self._receive(world.etcd.read(), world.now)
-            self.members = world.etcd.members.probe(host.name)
+        self._read()
         if secondary := host.secondary:
             obstacle = host.standby_fitness.state_directory.problem or (self.state.frozen if self.quorum else TIMEOUT)
             secondary.call(lambda: secondary.agent_contact.polled(AgentPoll(obstacle, EVIDENCE_VALID_NS)))
         self.peers = {peer.id: peer.observe() for peer in self._reachable_peers()}
         self.step()
+
+    def _read(self) -> None:
+        world, host = self.world, self.host
+        self.quorum = host.can_write_etcd()
+        self.reconciler.read_completed(world.now, world.now, quorum=self.quorum)
+        if self.quorum:
+            world.etcd.leases[host.id] = world.now + LEASE_TTL * SECOND
+        if host.can_read_etcd():
+            self._receive(world.etcd.read(), world.now)
+            self.members = world.etcd.members.probe(host.name)
 
     def summary(self) -> ClusterSummary:
         """Return what the metrics show."""
@@ -70,12 +75,16 @@ class Agent(Process):
             if self.world.rng.random() < 0.5:
                 self.host.cached_state = state
 
-    def step(self) -> None:
+    def step(self, *, after_read: bool = False) -> None:
         if self.busy:
             return
         host = self.host
         view = a.View(host=host.id, cluster=self.state, quorum=self.quorum, local=host.observe(), peers=self.peers)
         for action in self.reconciler.step(view, self.world.now):
+            if a.needs_new_read(action) and not after_read:
+                self._read()
+                self.step(after_read=True)
+                return
             self.busy = True
             self.after(self.world.rng.uniform(1, 30) * LATENCY, partial(self._execute, action))
 
@@ -118,8 +127,14 @@ class Agent(Process):
             if ("etcd", "etcd", name) not in world.network.cut:
                 self.after(LATENCY, lambda: finish(state, now))
 
-        if ("etcd", name, "etcd") not in world.network.cut and world.etcd.members.serving(name):
-            world.etcd.write(action, applied)
+        def send() -> None:
+            if ("etcd", name, "etcd") in world.network.cut:  # the kernel retransmits, also after the timeout
+                if self.alive:
+                    world.after(1, send)
+            elif world.etcd.members.serving(name):
+                world.etcd.write(action, applied)
+
+        send()
         self.after(POLL, lambda: finish(None, 0))
 
     def _completed(self, action: a.Action, problem: Problem | None) -> None:

@@ -78,6 +78,7 @@ def test_drivers_change_a_machine_only_at_its_entry_point() -> None:
         "secondary/guest/driver.py: handle()",
         "secondary/guest/driver.py: inherit()",  # completes the construction, before the first event
         "checkpointd/cluster/agent/driver.py: completed()",  # the result of an action that step() has returned
+        "checkpointd/cluster/agent/driver.py: read_completed()",  # the duration of a read of etcd
         "checkpointd/cluster/agent/driver.py: step()",
     ]
 

@@ -266,8 +266,8 @@ def test_status_and_metrics_change_only_between_steps(cluster: Cluster, monkeypa
         reachable = 'checkpointd_cluster_etcd_reachable{role="agent"} 1.0' in alpha.metrics.text()
         return alpha.agent.status().quorum, reachable, not alpha.has_event("quorum-lost")
 
-    def observed(began: int, state: ClusterState | None, error: Problem | None) -> None:
-        on_read(began, state, error)
+    def observed(began: int, state: ClusterState | None, error: Problem | None, duration_ns: int) -> None:
+        on_read(began, state, error, duration_ns)
         if error:
             seen.append(observe())
 

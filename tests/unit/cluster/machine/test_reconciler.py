@@ -296,6 +296,46 @@ def test_guest_ended_by_host_shutdown_is_neither_stopped_nor_booted() -> None:
     assert Reconciler().step(current, 0) == []
 
 
+@pytest.mark.parametrize(
+    ("reads", "grace"),  # for each read its seconds, and whether it succeeds
+    [
+        ([(0, True)], 0),
+        ([(1, True)], 0),
+        ([(3, True)], 2),
+        ([(3, True), (0, True)], 2),
+        ([(1, False), (1, False), (0, True)], 1),
+        ([(6, False), (6, False), (2, True)], 3),
+        ([(3, True), (3, True)], 0),
+    ],
+    ids=["prompt", "member down", "short outage", "next read", "election", "long outage", "slow etcd"],
+)
+@pytest.mark.parametrize("host", [A, B], ids=["owner", "standby"])
+def test_lost_peer_after_an_outage_of_etcd_gets_time_to_reconnect(
+    host: Host, reads: list[tuple[int, bool]], grace: int
+) -> None:
+    reconciler, now = Reconciler(), 0
+    for seconds, quorum in reads:
+        reconciler.read_completed(now, now := now + seconds * SECOND, quorum=quorum)
+    owner = view(PAIRED, intent=6, engine=engine(EngineState.PEER_LOST))
+    standby = view(PAIRED, host=B, replica=ReplicaReport(state=ReplicaState.PEER_LOST, term=5))
+    action, time = first_action(owner if host is A else standby, reconciler, now)
+    assert (a.needs_new_read(action), time) == (True, now + grace * SECOND)
+
+
+@pytest.mark.parametrize(
+    "current",
+    [
+        pytest.param(view(PAIRED, engine=engine(EngineState.HANDED_OVER)), id="handover"),
+        pytest.param(view(PAIRED, domain=DomainState.UNKNOWN, engine=engine(EngineState.SYNCING)), id="reboot"),
+        pytest.param(view(WON, host=B, domain=DomainState.ABSENT, never_ran=True), id="relinquish"),
+    ],
+)
+def test_wait_for_another_host_starts_again_after_an_outage(current: a.View) -> None:
+    current, reconciler = replace(current, peers={}), Reconciler()
+    assert reconciler.step(replace(current, quorum=False), 0) == []
+    assert first_action(current, reconciler, 100 * SECOND)[1] == 100 * SECOND + r.PEER_GRACE
+
+
 def test_boot_grace_is_counted_from_quorum() -> None:
     current, reconciler = replace(view(PAIRED, domain=DomainState.ABSENT, permitted=False), peers={}), Reconciler()
     assert reconciler.step(replace(current, quorum=False), 0) == []
