@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, assert_never
 
+from checkpointd.daemon import poweroff
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
@@ -81,6 +82,7 @@ TICK_NS = 50_000_000
 MIN_TICKS_PER_TIMEOUT = 10  # a short --peer-timeout shortens the tick
 # ns; a reachable primary without progress raises an alarm after this time, well before its --stall-timeout of 60 s.
 STUCK_NS = 20_000_000_000
+POWEROFF_WAIT_NS = 10_000_000_000  # ns for the primaries to invalidate their replicas; that takes a round trip
 
 
 @dataclass(frozen=True, slots=True)
@@ -491,6 +493,8 @@ class SecondaryService:
         return self._domains.runs_other_domain(uuid, requester, promoted=promoted, quiet=quiet)
 
     def _may_exit(self) -> bool:
+        if self._clock() - self._stop_requested_ns >= POWEROFF_WAIT_NS and poweroff.has_begun(self._options.run_dir):
+            return True  # no agent is left to claim a replica, and it would not outlast the battery
         return not self.commands.busy and self._guests.may_exit(self._stop_requested_ns)
 
     def _tick(self) -> None:

@@ -258,6 +258,7 @@ class HostReport:
 
     version: str = ""  # of checkpointd
     secondary_ready: bool = False  # its secondary accepts sessions
+    powering_off: bool = False  # see daemon/poweroff.py
     failed_links: tuple[str, ...] = ()  # addresses at which it cannot reach an agent that replies at another one
     free_memory: int = 0  # bytes that a further replica can use, rounded down to 64 MiB
     certificates: Mapping[str, int] = field(default_factory=dict)  # the Unix time of each one's expiry, by description

@@ -21,6 +21,7 @@ from tests.support import ROOT
 from tests.support.simulation import bugs
 from tests.support.simulation.cluster import Cluster
 from tests.support.simulation.event_loop import ViolationError
+from tests.support.simulation.schedules import apply_all
 
 
 @pytest.fixture
@@ -225,6 +226,28 @@ def test_guest_reboots_on_isolated_owner_standby_resumes(world: Cluster) -> None
     assert (world.serving(20), a.domain) == ([b], None)
     world.repair()
     assert (world.settle(), causes(world)) == (b, [Cause.FAILOVER])
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ("announce-reboot a; announce-reboot b", ""),
+        ("quorum lost", ""),
+        ("quorum lost", "quorum regained"),
+        ("quorum lost; power-off b", ""),
+        ("cut a - all; cut b - all", ""),
+        ("quorum lost; kill a agent", "start-agent a"),
+    ],
+)
+def test_poweroff_shuts_guest_down_and_it_boots_with_its_host(world: Cluster, before: str, after: str) -> None:
+    a, _, c = world.hosts
+    c.power_off()
+    apply_all(world, f"{before}; begin-poweroff a; begin-poweroff b; wait 3; {after}; wait 8")
+    assert (world.guest_was_shut_down, [host.domain for host in world.hosts]) == (True, [None] * 3)
+    apply_all(world, "power-off a; power-off b")
+    world.repair()
+    assert (world.etcd.spec.desired, a.domain) == (Desired.RUNNING, None)
+    world.settle()
 
 
 def test_both_hosts_lose_power_owner_boots(world: Cluster) -> None:

@@ -1,7 +1,8 @@
 """The commands drain and undrain. Each changes one host in etcd, and then watches the agents move the guests.
 
 A drain by an operator is complete when the guests are protected without the host. The drain of a shutdown only keeps
-them running: the host is expected back sooner than their disks could be copied.
+them running: the host is expected back sooner than their disks could be copied. That of a poweroff has a time
+limit, because the host may run on a battery.
 """
 
 from __future__ import annotations
@@ -10,14 +11,15 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from checkpointd.admin.cluster.client import UNCHANGED, Survey
 from checkpointd.admin.cluster.guest_commands import Operations
 from checkpointd.cluster.machine import lifecycle
-from checkpointd.cluster.reports import DomainState
+from checkpointd.cluster.reports import DomainState, HostReport
 from checkpointd.cluster.summary import GuestSummary
-from checkpointd.daemon import systemd
+from checkpointd.daemon import poweroff, systemd
 from checkpointd.daemon.states import GuestState
 from checkpointd.ha.schema import Drain, Host
 from checkpointd.util.errors import ClusterError, ProtectionLostError
@@ -25,6 +27,9 @@ from checkpointd.util.errors import ClusterError, ProtectionLostError
 # s without progress, after which a shutdown takes its guests down. It allows for the reboot of their standby, or of
 # an etcd member.
 STALL_LIMIT: Final = 600.0
+# s for the two phases of a poweroff. Their sum is below TimeoutStopSec of checkpointd.service.
+MOVE_LIMIT: Final = 60.0  # a guest waits up to 20 s for its turn, and its switchover takes seconds
+GUEST_SHUTDOWN_LIMIT: Final = 180.0  # a guest's systemd allows each of its services 90 s
 
 
 class Maintenance(Operations):
@@ -123,6 +128,36 @@ class Maintenance(Operations):
             self._deadline.sleep(self.interval, f"{host.name} has the only copy of a stopped guest.")
             survey = self._client.survey()
         self._output.line(f"{host.name} {'runs no guest' if survey.guests_on(host.id) else 'is empty'}.")
+
+    def drain_for_poweroff(self, run_dir: Path) -> None:
+        """Announce this host's poweroff, and wait up to MOVE_LIMIT while its guests can move. Then have the agent shut
+        down the others, which boot again with this host. Raises ClusterError after GUEST_SHUTDOWN_LIMIT.
+        """
+        end, survey = time.monotonic() + MOVE_LIMIT, self._client.survey()
+        if (host := survey.state.hosts.get(self._client.host)) is None:
+            return
+        owned = _owned(survey, host)
+        self._output.plan(f"drain {host.name}, and shut down the guests that cannot move")
+        self._announce_reboot(survey)
+        while _can_drain_now(survey, host) and time.monotonic() < end:
+            self._deadline.sleep(self.interval, f"{host.name} is not empty yet.")
+            survey = self._client.survey()
+            self._announce_reboot(survey)
+            self._report_moves(survey, host, owned)
+
+        poweroff.begin(run_dir)
+        self._output.changed = True
+        end = time.monotonic() + GUEST_SHUTDOWN_LIMIT
+        # Only this host is queried: without quorum, each survey takes seconds.
+        while (report := self._client.query([host])[0].get(host.id)) is None or not _is_idle(report):
+            if time.monotonic() >= end:
+                raise ClusterError(
+                    f"Not all guests of {host.name} have shut down within {GUEST_SHUTDOWN_LIMIT:g} s. The poweroff "
+                    "continues, so they may crash. After the next boot, check their logs and `checkpointd history`."
+                )
+            self._output.progress(f"Waiting for the guests of {host.name} to shut down")
+            self._deadline.sleep(self.interval, f"The guests of {host.name} have not shut down yet.")
+        self._output.line(f"{host.name} runs no guest. Those that have not moved boot when it is back.")
 
     def _announce_reboot(self, survey: Survey) -> None:
         """Mark this host as shutting down, if etcd accepts that now. `undrain` cannot cancel a shutdown."""
@@ -237,6 +272,27 @@ def _may_move(survey: Survey, guest: GuestSummary, host: Host) -> bool:
     runs = host.id not in survey.reports or survey.report(host.id, guest.uuid).domain is not DomainState.ABSENT
     others = (each for each in survey.state.hosts.values() if each.id != host.id)
     return guest.host == host.name and runs and any(it.id in survey.reports or it.is_shutting_down for it in others)
+
+
+def _can_drain_now(survey: Survey, host: Host) -> bool:
+    """Return whether a running guest depends on a host, and can leave it without the return of etcd or of a host."""
+    if not survey.summary.etcd.quorum or survey.state.frozen:
+        return False
+    stays_up = any(each.id != host.id and not each.is_shutting_down for each in survey.hosts_up)
+    running = (each for each in survey.summary.guests if each.state is not GuestState.STOPPED)
+    return stays_up and not all(_has_left(survey, each, host) for each in running)
+
+
+def _is_idle(report: HostReport) -> bool:
+    """Return whether the agent of a host that powers off has nothing left to complete.
+
+    With quorum, it may still take a guest over or back. It cannot shut down a domain that an operator has paused.
+    """
+    for guest in report.guests.values():
+        is_ending = guest.engine if guest.domain is DomainState.ABSENT else guest.domain is not DomainState.PAUSED
+        if guest.stored and (is_ending or (not report.etcd_problem and (guest.replica or guest.held))):
+            return False
+    return True
 
 
 def _outcome(survey: Survey, guest: GuestSummary, host: Host, *, protected: bool) -> str | None:

@@ -37,7 +37,7 @@ from checkpointd.cluster.reports import (
     ReplicaState,
     StoredRecord,
 )
-from checkpointd.daemon import options, paths, registry
+from checkpointd.daemon import options, paths, poweroff, registry
 from checkpointd.daemon.agent_wake import wake_agent
 from checkpointd.daemon.config import PER_GUEST, PrimaryOptions, SecondaryOptions
 from checkpointd.daemon.control import send_command
@@ -280,6 +280,7 @@ class LocalHost:
         return HostReport(
             version=checkpointd.__version__,
             secondary_ready=daemons.secondary_ready,
+            powering_off=poweroff.has_begun(self._run_dir),
             free_memory=free_memory // MEMORY_STEP * MEMORY_STEP,
             guests=guests,
             state_problem=daemons.state_problem,

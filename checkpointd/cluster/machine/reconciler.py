@@ -285,7 +285,8 @@ class _GuestStep:
         self.uuid, self.spec, self.record, self.memory = uuid, guest.spec, guest.record, memory
         self.local = step.view.local.guests.get(uuid, NO_REPORT)
         self.drain = step.member.drain if step.member else None
-        self.is_shutting_down = step.member is not None and step.member.is_shutting_down
+        self.powering_off = step.view.local.powering_off  # without quorum, this host's entry does not show it
+        self.is_shutting_down = self.powering_off or (step.member is not None and step.member.is_shutting_down)
         self._frozen = step.view.cluster.frozen_guests.get(uuid)
         self._obstacle = self._frozen or step.obstacle
         term = self.local.stored.record.term if self.local.stored else 0
@@ -482,13 +483,16 @@ class _GuestStep:
         if local.domain is DomainState.ENDED and local.engine is None:
             if record.standby and self._has_better_copy(record.standby):  # the supervisor has to read why it has ended
                 return self._blocked(problems.REPLICA_KEPT)
-            if self.spec.shutdown and self.view.quorum:  # its configuration may restart or preserve it
+            if self.powering_off or (self.spec.shutdown and self.view.quorum):  # xl may restart or preserve it
                 return a.DestroyGuest(self.uuid)
             return None if self._is_restart_delayed() else a.CompleteShutdown(self.uuid)
         if local.domain is DomainState.ABSENT:
             return self._without_domain()
+        if self.powering_off and (request := self._request_shutdown()):
+            return request
         action = self._replicate(record.standby) if record.standby else None
-        if action or self.in_term.standby_failed or self.memory.problem is problems.REPLICA_KEPT:
+        # A guest that completed that shutdown on another host would be recorded as stopped, so it no longer moves.
+        if action or self.powering_off or self.in_term.standby_failed or self.memory.problem is problems.REPLICA_KEPT:
             return action
         if self.spec.shutdown or self.spec.change:  # a standby is chosen once the spec describes the next domain
             return self._update_spec() or self._shut_down()
@@ -506,11 +510,13 @@ class _GuestStep:
         if local.domain is DomainState.PAUSED:
             return self._write_spec(lifecycle.cancelled(spec, problems.SHUTDOWN_PAUSED))
         is_late = self._has_lasted("shutting down", SHUTDOWN_LIMIT)
-        if local.domain is not DomainState.RUNNING:
-            return None
-        if is_late:
+        if is_late and local.domain is DomainState.RUNNING:
             return self._write_spec(lifecycle.cancelled(spec, problems.SHUTDOWN_TIMEOUT))
-        return None if self._is_before(self.in_term.next_shutdown_request) else a.ShutDownGuest(self.uuid)
+        return self._request_shutdown()
+
+    def _request_shutdown(self) -> a.Action | None:
+        is_due = self.local.domain is DomainState.RUNNING and not self._is_before(self.in_term.next_shutdown_request)
+        return a.ShutDownGuest(self.uuid) if is_due else None
 
     def _record_crash(self) -> a.Action | None:
         """Record a crash that the hypervisor or the spec does not reflect yet, so that the guest is booted again."""

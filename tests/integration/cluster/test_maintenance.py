@@ -25,3 +25,15 @@ def test_guest_keeps_running_through_a_drain_and_the_reboots_of_both_its_hosts(s
             cluster.shut_down(host)
             cluster.boot(host)
         cluster.assert_undisturbed()
+
+
+@pytest.mark.slow
+@in_box()
+def test_poweroff_of_all_hosts_shuts_the_guest_down_and_it_boots_again(short_tmp_path: Path) -> None:
+    with MaintainedCluster(short_tmp_path) as cluster:
+        guest = cluster.add_guest(cluster.hosts[0])
+        guest.wait_served()
+        cluster.power_down(*cluster.hosts)
+        for host in cluster.hosts:
+            cluster.boot(host)
+        assert (cluster.settle(), cluster.violations(), cluster.boots(guest)) == ([], [], 2)

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from checkpointd.daemon import poweroff
 from checkpointd.ha import requests
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
@@ -287,6 +288,15 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
     until(lambda: not lives(), "the end")
     ((info, memory, _),) = hypervisor.started
     assert (info, page_of(memory, 1)) == (INFO.in_term(2), b"\1" * 4096)
+
+
+def test_stop_during_a_poweroff_does_not_wait_for_the_only_copy(lab: SecondaryLab) -> None:
+    lab.secondary.hypervisor.start_error = HypervisorError("not enough free memory")
+    lab.engine().protect().close()
+    lab.secondary.expire(SecondaryState.FAILED)
+    poweroff.begin(lab.secondary.service._options.run_dir)
+    lab.secondary.service.stop()
+    lab.secondary.expire_until(lambda: not lab.secondary._thread.is_alive(), "the end")
 
 
 def test_missing_fence_is_reported_at_session_start(lab: SecondaryLab) -> None:

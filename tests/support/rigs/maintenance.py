@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest.mock import patch
 
@@ -51,6 +52,19 @@ class MaintainedCluster(Cluster):
         host.power_off()
         for guest in self.guests:
             guest.wait_served()
+
+    def power_down(self, *hosts: Host) -> None:
+        """Do what systemd does at a poweroff, on these hosts at the same time."""
+        job = "412 poweroff.target start waiting"
+        self._systemctl.write_text(f"#!/bin/sh\n[ $1 = list-jobs ] && echo {job} || echo stopping\n")
+
+        def run(host: Host) -> None:
+            with patch.dict(host.environment, PATH=f"{self._systemctl.parent}:{os.environ['PATH']}"):
+                host.run("drain", "--shutdown")
+            host.power_off()
+
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(run, hosts))
 
     def boot(self, host: Host) -> None:
         """Power a host on, and wait only for its agent. The guests are not protected by it yet."""

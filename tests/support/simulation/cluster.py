@@ -128,6 +128,8 @@ class Cluster(World):
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.OPERATOR)
             case ["announce-reboot", name]:
                 etcd.hosts[host(name).id] = replace(host(name).member, drain=Drain.SHUTDOWN)
+            case ["begin-poweroff", name]:
+                host(name).powering_off = True
             case ["undrain", name]:
                 etcd.hosts[host(name).id] = host(name).member
             case ["volume", name, state]:
@@ -182,6 +184,7 @@ class ClusterHost(Host):
         self.agent: Agent | None = None
         self.learner: LearnerSender | None = None
         self.copy_state = CopyState.INTACT  # of a complete copy on working storage
+        self.powering_off = False  # the marker of daemon/poweroff.py
         self._permit = False
         self._booting: DomainInfo | None = None  # the definition, during BootGuest
         self._end: EndReason | None = None  # of the last domain
@@ -256,6 +259,7 @@ class ClusterHost(Host):
     def power_off(self) -> None:
         super().power_off()
         self.agent, self.learner, self._permit, self._end = None, None, False, None
+        self.powering_off = False
 
     def start_agent(self) -> None:
         if self.powered and self.agent is None:
@@ -335,6 +339,7 @@ class ClusterHost(Host):
         ready = self.secondary is not None and not self.secondary.is_frozen
         return HostReport(
             secondary_ready=ready,
+            powering_off=self.powering_off,
             guests={UUID: guest} if guest.stored or domain else {},
             etcd_problem=None if self.agent and self.agent.quorum else TIMEOUT,
             etcd_members=self.agent.members if self.agent else {},

@@ -109,6 +109,19 @@ def reboot_host(site: Site) -> None:
 
 
 @step(after=protect)
+def poweroff_hosts(site: Site) -> None:
+    """A poweroff of both hosts shuts the guest down cleanly. It boots when the power returns."""
+    a, b = site.a, site.b
+    with a.logs("continues without b"):  # otherwise the guest may move first
+        b.run("systemctl --no-block poweroff")
+    a.run("systemctl --no-block poweroff")
+    until(lambda: not (a.is_on or b.is_on), "the poweroff")
+    a.power_on()
+    a.run("journalctl --boot -1 --unit checkpointd --lines 40", "a runs no guest")
+    site.served_by(a, booted=True)
+
+
+@step(after=protect)
 def third_host(site: Site) -> None:
     """A third Xen host joins."""
     install_package(site, site.c)

@@ -37,7 +37,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.cluster.rpc import RpcServer
 from checkpointd.cluster.store import frozen_key
-from checkpointd.daemon import systemd, waiting
+from checkpointd.daemon import poweroff, systemd, waiting
 from checkpointd.daemon.dispatch import Handlers
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.history import StateChange
@@ -978,6 +978,49 @@ def test_drain_for_shutdown_outlasts_an_outage_of_etcd(protected: FakeCluster, m
     monkeypatch.setattr(store.ClusterStore, "probe", lambda it: outage if protected.monotonic() < back else probe(it))
     monkeypatch.setattr("checkpointd.cluster.local.services.is_shutting_down", lambda: True)
     assert protected.run("drain --shutdown") == (0, "web -> beta.\ngamma is empty.\n")
+
+
+@pytest.mark.parametrize(
+    ("obstacle", "moving", "shuts_down"),  # `moving`: s until the agent is to shut the guests down
+    [
+        ("shutdowns", 0, True),
+        ("no quorum", 0, True),
+        ("refusal", maintenance.MOVE_LIMIT, True),
+        ("shutdowns", 0, False),
+    ],
+)
+def test_drain_for_poweroff_of_a_guest_that_cannot_move_is_bounded(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, obstacle: str, moving: float, *, shuts_down: bool
+) -> None:
+    assert protected.run("switchover web --to gamma")[0] == 0
+    protected.problem, began, marked = problems.no_standby(None), protected.monotonic(), []
+    if obstacle == "shutdowns":
+        for agent in (protected.alpha, protected.beta):
+            protected.store.update_host(agent.host, replace(agent.host, drain=Drain.SHUTDOWN))
+    elif obstacle == "no quorum":
+        monkeypatch.setattr(store.ClusterStore, "probe", lambda it: (None, problems.NO_QUORUM))
+
+    def begin(_: Path) -> None:
+        marked.append(protected.monotonic() - began)
+        if shuts_down:
+            monkeypatch.setattr(protected.gamma, "_report_of", lambda guest: GuestReport())
+
+    monkeypatch.setattr(poweroff, "begin", begin)
+    for name in ("is_shutting_down", "is_powering_off"):
+        monkeypatch.setattr(f"checkpointd.cluster.local.services.{name}", lambda: True)
+    assert (protected.run("drain --shutdown")[0], marked) == (0 if shuts_down else 22, [moving])
+    assert protected.monotonic() - began == moving + (0 if shuts_down else maintenance.GUEST_SHUTDOWN_LIMIT)
+
+
+def test_drain_for_poweroff_moves_the_guest_to_a_host_that_stays_up(
+    protected: FakeCluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    assert protected.run("switchover web --to gamma")[0] == 0
+    monkeypatch.setenv("CHECKPOINTD_RUN_DIR", str(tmp_path / "run"))
+    for name in ("is_shutting_down", "is_powering_off"):
+        monkeypatch.setattr(f"checkpointd.cluster.local.services.{name}", lambda: True)
+    code, output = protected.run("drain --shutdown")
+    assert (code, "web -> beta" in output) == (0, True)
 
 
 CHANGES = ("protect web --interval 1s", "unprotect web", "start web", "switchover web", "drain alpha", "undrain alpha")

@@ -9,7 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.cluster.local.services import SECONDARY, ChildServices, Service, SystemdServices, choose_services
+from checkpointd.cluster.local.services import (
+    SECONDARY,
+    ChildServices,
+    Service,
+    SystemdServices,
+    choose_services,
+    is_powering_off,
+)
 from checkpointd.util.errors import DaemonError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script
@@ -115,5 +122,12 @@ def test_agent_stops_before_what_a_drain_needs() -> None:
 def test_systemd_does_not_end_a_drain_that_advances() -> None:
     agent = (UNITS / "checkpointd.service").read_text()
     assert "\nNotifyAccess=exec\n" in agent  # otherwise ExecStop cannot extend its timeout
-    for target in ("reboot", "poweroff"):
-        assert "\nJobTimeoutSec=1d\n" in (UNITS / f"{target}.target.d/checkpointd.conf").read_text()
+    assert "\nJobTimeoutSec=1d\n" in (UNITS / "reboot.target.d/checkpointd.conf").read_text()
+
+
+@pytest.mark.usefixtures("services")
+@pytest.mark.parametrize(("target", "stays_off"), [("poweroff", True), ("halt", True), ("reboot", False)])
+def test_poweroff_is_distinguished_from_reboot(tmp_path: Path, target: str, *, stays_off: bool) -> None:
+    jobs = f"412 {target}.target start waiting", "431 checkpointd.service stop running"
+    script(tmp_path / "systemctl", "\n".join(f"echo {job}" for job in jobs))
+    assert is_powering_off() is stays_off

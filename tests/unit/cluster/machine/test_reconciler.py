@@ -291,6 +291,11 @@ def test_preserved_domain_can_leave_the_cluster() -> None:
     assert first_action(current) == (a.Unmanage(UUID), 0)
 
 
+def test_domain_that_ends_during_a_poweroff_is_not_restarted() -> None:
+    current = replace(view(ALONE, domain=DomainState.ENDED, end=EndReason.REBOOT), quorum=False)
+    assert first_action(replace(current, local=replace(current.local, powering_off=True))) == (a.DestroyGuest(UUID), 0)
+
+
 def test_guest_ended_by_host_shutdown_is_neither_stopped_nor_booted() -> None:
     current = drained(view(ALONE, domain=DomainState.ABSENT, end=EndReason.POWEROFF), A, Drain.SHUTDOWN)
     assert Reconciler().step(current, 0) == []
