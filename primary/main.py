@@ -1,4 +1,4 @@
-"""The primary's process: runs one engine after another for a guest, across reboots, resizes and new terms."""
+"""The primary's process: runs one engine after another for a guest, across reboots, changed devices and new terms."""
 
 from __future__ import annotations
 
@@ -61,6 +61,8 @@ REBOOT_TIMEOUT = 60.0  # s; time for the toolstack to create the new domain afte
 RECREATE_TIMEOUT = 10.0
 REBOOT_POLL = 0.05  # s; there is no event to wait for
 DESTROY_TIMEOUT = 10.0  # s; time for a destroyed domain to release its volumes
+ATTACH_TIMEOUT = 60.0  # s; libxl allows the hotplug script of a new disk 40 s, and then removes the disk
+ATTACH_POLL = 0.5  # s; each poll starts xl
 
 SHUTDOWN_EFFECT = "the secondary invalidates its replica, then the guest continues unprotected"  # logged on a signal
 
@@ -133,7 +135,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     return status.exit_code
             if status.guest is EndReason.CRASH and not arbiter.handles_crash():
                 return status.exit_code
-            if action is not NextAction.RESIZE:
+            if action not in (NextAction.RESIZE, NextAction.REATTACH):
                 hypervisor.handle_shutdown(info, status.guest)
             if status.guest is EndReason.CRASH and _await_domain(
                 hypervisor, info.uuid, lambda: stop.requested, 0.0, other_than=info.domid
@@ -144,6 +146,8 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     return status.exit_code
                 case NextAction.RESIZE:
                     info = _resize(hypervisor, options.run_dir, info)
+                case NextAction.REATTACH:
+                    info = _await_disks(hypervisor, info, lambda: stop.requested)
                 case NextAction.NEW_TERM:
                     log.info("Restarting protection in term %d.", records.load(info.uuid).term)
                 case NextAction.AWAIT_REBOOT:
@@ -192,6 +196,23 @@ def _resize(hypervisor: Hypervisor, run_dir: Path, info: DomainInfo) -> DomainIn
     except HypervisorError as error:
         log.error("Protection resumes. %s", error)
     return info
+
+
+def _await_disks(hypervisor: Hypervisor, old: DomainInfo, stopped: Callable[[], bool]) -> DomainInfo:
+    """Return the description of a domain whose devices have changed; `old` if stopped. The toolstack lists a disk
+    before it has attached the volume. Raises NoSuchDomainError, and HypervisorError after ATTACH_TIMEOUT.
+    """
+    deadline = time.monotonic() + ATTACH_TIMEOUT
+    while not stopped():
+        try:
+            info = hypervisor.find(domid=old.domid, uuid=old.uuid)
+            with hypervisor.open_volumes(info):
+                return info
+        except HypervisorError as error:
+            if isinstance(error, NoSuchDomainError) or time.monotonic() >= deadline:
+                raise
+        time.sleep(ATTACH_POLL)
+    return old
 
 
 def lock_guest(state_dir: Path, info: DomainInfo) -> DaemonLock:

@@ -17,6 +17,7 @@ class NextAction(Enum):
     LEAVE = auto()  # exit without the toolstack's shutdown actions, because nothing may be started here
     EXIT = auto()
     RESIZE = auto()  # grow the guest's disks
+    REATTACH = auto()  # protect the same domain with its new devices
     NEW_TERM = auto()  # protect the same domain in a later term
     AWAIT_REBOOT = auto()  # wait for the guest's next domain
 
@@ -35,6 +36,7 @@ class ExitStatus:
     yielded: bool = False  # the switchover took no last checkpoint, so this host's volumes may have later writes
     detached: bool = False  # the cluster's agent has ended the engine, and does all that follows
     resize: bool = False  # the engine was stopped in order to grow the guest's disks
+    devices_changed: bool = False  # the engine was aborted because a device was attached or detached
     split_brain: Problem | None = None  # as described by the secondary
 
     def next_action(self, *, stop_requested: bool) -> NextAction:
@@ -46,6 +48,8 @@ class ExitStatus:
         # With a guest, exit code 1 only means that INVALIDATE got no reply.
         if self.resize and guest_exists and self.exit_code <= 1 and not stop_requested:
             return NextAction.RESIZE
+        if self.devices_changed and guest_exists and not stop_requested:
+            return NextAction.REATTACH
         return NextAction.AWAIT_REBOOT if self.guest is EndReason.REBOOT else NextAction.EXIT
 
     def is_deliberate(self, *, stop_requested: bool) -> bool:

@@ -845,7 +845,8 @@ class PrimaryMachine:
             return
         problem = problems.protection_aborted(cause)
         self._emit(e.Alarm(problem))
-        self._stop(cause, ExitStatus(exit_code, problem), in_session=in_session)
+        status = ExitStatus(exit_code, problem, devices_changed=cause.code == "devices-changed")
+        self._stop(cause, status, in_session=in_session)
 
     def _stop(self, reason: Problem, status: ExitStatus, *, in_session: bool = False) -> None:
         """Stop, and leave the guest running unprotected. `in_session`: notify the secondary even without a replica."""
@@ -918,9 +919,8 @@ class PrimaryMachine:
             return
         blocked = self.output.buffering and not self._end_sent
         reason = problems.invalidation_unconfirmed(shutdown.status.reason, blocked=blocked)
-        self._exit(
-            ExitStatus(max(shutdown.status.exit_code, 1), reason), None if shutdown.withheld else shutdown.request
-        )
+        status = replace(shutdown.status, exit_code=max(shutdown.status.exit_code, 1), reason=reason)
+        self._exit(status, None if shutdown.withheld else shutdown.request)
 
     def _exit(self, status: ExitStatus, unanswered: e.SendInvalidate | e.SendEnd | None = None) -> None:
         self._enter(PrimaryState.STOPPED, status.reason)

@@ -90,10 +90,11 @@ class XenDomain:
         *,
         output_limit: int | None = None,
         late: float = 0.0,
+        devices: tuple[Device, ...] | None = None,
     ) -> None:
         """Attach to the guest, and take ownership of `lock`. `output_limit`: see Hypervisor.attach(). `late`: seconds
-        during which the guest may still act on a dead engine's suspend request; this engine then resumes it. Raises
-        HypervisorError after undoing all steps.
+        during which the guest may still act on a dead engine's suspend request; this engine then resumes it. `devices`:
+        those that `info` describes; None: the present ones. Raises HypervisorError after undoing all steps.
         """
         self._info = info
         self._libs = libs
@@ -131,7 +132,7 @@ class XenDomain:
         try:
             is_hvm = json.loads(str(info.config.get("xl", "{}"))).get("c_info", {}).get("type") == "hvm"
             self._device_model = device_model.pid_of(self._store, info.domid) if is_hvm else None
-            self._devices = devices_of(self._store, info.domid)
+            self._devices = devices_of(self._store, info.domid) if devices is None else devices
             # Why vifs cannot be buffered; None: no buffering was requested.
             self._obstacles = None if output_limit is None else obstacles_for(info.domid, self._devices)
             self.unsafe = require_supported(self._devices, allow, self._obstacles)
@@ -488,7 +489,7 @@ class XenDomain:
                 "devices-changed",
                 f"The devices of domain {self._info.domid} have changed: {'; '.join(changes)}. A failover would "
                 "restore the previous devices.",
-                _RESTART,
+                "Protection resumes with a full sync. Check it with `checkpointd status`.",
             )
         return None
 

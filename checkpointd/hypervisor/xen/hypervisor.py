@@ -35,6 +35,7 @@ from checkpointd.hypervisor.xen import inspection, preflight, tested_releases
 from checkpointd.hypervisor.xen.core import libraries, migration_detect, versions
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, each_domain, end_reason, ffi, lib, open_libs
 from checkpointd.hypervisor.xen.devices import device_model, disk_config, virtio, virtio_config
+from checkpointd.hypervisor.xen.devices.attached import described_devices
 from checkpointd.hypervisor.xen.domain import XenDomain
 from checkpointd.hypervisor.xen.drill.copy import XenDrills
 from checkpointd.hypervisor.xen.drill.state import CopyState
@@ -167,14 +168,24 @@ class XenHypervisor:
         lock = engine_state.DomainLock(self._run_dir, domid)
         try:
             late = self._clean_up(domid)
-            info = self.find(domid=domid)
+            with closing(Xenstore(self._libs)) as store:
+                info, devices = described_devices(store, domid, lambda: self.find(domid=domid))
             if info.name.endswith(migration_detect.INCOMING):  # the guest itself still runs on another host
                 raise HypervisorError(
                     f"Domain {domid} ({info.name}) is still being migrated to this host. Try again when it is running."
                 )
             self._refuse(info, late=bool(late))
             self._require_evidence()
-            return XenDomain(info, self._libs, self._run_dir, lock, self._allow, output_limit=output_limit, late=late)
+            return XenDomain(
+                info,
+                self._libs,
+                self._run_dir,
+                lock,
+                self._allow,
+                output_limit=output_limit,
+                late=late,
+                devices=devices,
+            )
         except BaseException:
             lock.close()
             raise

@@ -220,13 +220,13 @@ def pair_toolstack(site: Site) -> None:
 
 @step(after=pair_protect)
 def pair_hotplug(site: Site) -> None:
-    """`xl block-attach` ends the protection, and the next primary includes the disk. `xl pause` is not undone."""
+    """After `xl block-attach`, the same primary protects the new disk too. `xl pause` is not undone."""
     a, b, volume = site.a, site.b, "/srv/xen/web/second.img"
     in_parallel(lambda host: host.run(f"truncate --size 2M {volume}"), a, b)
     b.checkpointd(f"disk assign web {volume}")
-    with a.logs(f"{PRIMARY}.service: Failed with result"):
+    with a.logs("(?s)have changed.*syncing -> protected"):
         a.run(f"xl block-attach web format=raw,vdev=xvdb,access=rw,script=block-checkpointd,target={volume}")
-    a.run(f"systemctl start {PRIMARY}")
+    a.run(f"systemctl show --property NRestarts {PRIMARY}", "=0")
     assert site.protected_on(a)["primary"]["disks"]["bytes"] == debian.SIZE + (2 << 20)
     a.run("xl pause web; sleep 6; xl list web; xl unpause web", " --p")
 

@@ -178,6 +178,21 @@ def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
     assert terms == ([] if replicated else [3])
 
 
+def test_primary_protects_an_attached_disk_once_its_volume_is_open(tmp_path: Path) -> None:
+    grown = replace(guest("xen"), disks={"xvdb": 1 << 20})
+    hypervisor = Mock(records=OwnershipStore, find=Mock(return_value=grown))
+    hypervisor.open_volumes.side_effect = [HypervisorError("The hotplug script still runs."), nullcontext()]
+    changed = ExitStatus(14, Problem("devices-changed", "xvdb was added."), devices_changed=True)
+    protect = Mock(side_effect=[changed, ExitStatus(0, Problem("guest-ended", "It has ended."), EndReason.POWEROFF)])
+    with patch.multiple(
+        main, choose_hypervisor=lambda *_: hypervisor, _find=lambda *_: guest("xen"), _protect=protect, ATTACH_POLL=0
+    ):
+        code = main.run_primary(Reloader(lambda _: PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path), {}))
+    assert (code, [call.args[2] for call in protect.call_args_list]) == (0, [guest("xen"), grown])
+    assert hypervisor.open_volumes.call_count == 2
+    hypervisor.handle_shutdown.assert_called_once_with(grown, EndReason.POWEROFF)
+
+
 def test_find_crashed_guest_that_xl_restarts_waits(find: Callable[..., DomainInfo], records: OwnershipStore) -> None:
     records.update(UUID, lambda old: replace(old, replicated=False, crashed=True))
     assert find(Toolstack(None, returns=True, gap=5)).domid == 5

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import KW_ONLY, dataclass, field, replace
 from typing import TYPE_CHECKING, Final, Protocol
 
@@ -24,7 +24,7 @@ from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.devices.net.checks import InterfaceProblems
-    from checkpointd.hypervisor.base import UnsafeOptions
+    from checkpointd.hypervisor.base import DomainInfo, UnsafeOptions
 
 DISK: Final = "vbd"
 NETWORK: Final = "vif"
@@ -95,6 +95,21 @@ def devices_of(store: StoreReader, domid: int) -> tuple[Device, ...]:
         before, now = now, _read_all(store, domid)
         if not device_changes(before, now):
             return now
+
+
+def described_devices(
+    store: StoreReader, domid: int, describe: Callable[[], DomainInfo]
+) -> tuple[DomainInfo, tuple[Device, ...]]:
+    """Return the result of `describe`, and the devices that the domain had throughout that call.
+
+    A disk that was attached between the two would neither be replicated, nor be detected as a change.
+    """
+    now = devices_of(store, domid)
+    while True:
+        before, info = now, describe()
+        now = devices_of(store, domid)
+        if not device_changes(before, now):
+            return info, now
 
 
 def _read_all(store: StoreReader, domid: int) -> tuple[Device, ...]:

@@ -306,7 +306,7 @@ def test_throttle_under_flood_admits_burst_and_then_fixed_rate() -> None:
 
 @pytest.mark.parametrize(("kind", "ident"), [("vbd", "51728"), ("vif", "0")])
 @pytest.mark.parametrize("comes", [True, False])
-def test_device_change_ends_protection(
+def test_device_change_ends_the_engine(
     dom0: Dom0, attach: Callable[..., Attached], kind: str, ident: str, *, comes: bool
 ) -> None:
     """The secondary would build the domain with the previous devices."""

@@ -11,7 +11,7 @@ from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus, NextAction
 from checkpointd.primary.machine.problems import HOST_LOST, LATER_TERM, STOPPED
-from checkpointd.util.problem import Problem
+from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.rigs.primary_machine import protected
 
 
@@ -54,3 +54,14 @@ def test_exit_is_deliberate_only_after_an_operator_has_ended_protection_or_the_g
     assert ends == {EndReason.POWEROFF, EndReason.DESTROYED, EndReason.MOVED}
     assert ExitStatus(0, reason).is_deliberate(stop_requested=True)
     assert not ExitStatus(0, reason, detached=True).is_deliberate(stop_requested=True)
+
+
+@pytest.mark.parametrize("confirmed", [True, False])
+@pytest.mark.parametrize("code", ["devices-changed", "devices-unsupported"])
+def test_abort_for_changed_devices_starts_another_engine(code: ProblemCode, *, confirmed: bool) -> None:
+    machine = protected()
+    machine.handle(e.Unprotectable(Problem(code, "A device was added.")), 0)
+    last = machine.handle(e.InvalidatedReceived() if confirmed else e.Tick(), machine.deadline() or 0)[-1]
+    assert isinstance(last, e.Exit)
+    expected = NextAction.REATTACH if code == "devices-changed" else NextAction.EXIT
+    assert [last.status.next_action(stop_requested=stops) for stops in (False, True)] == [expected, NextAction.EXIT]

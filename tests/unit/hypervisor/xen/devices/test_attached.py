@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 import pytest
 
@@ -10,6 +11,7 @@ from checkpointd.hypervisor.base import UnsafeOptions
 from checkpointd.hypervisor.xen.devices.attached import (
     Device,
     check_devices,
+    described_devices,
     device_changes,
     devices_of,
     interfaces_of,
@@ -76,6 +78,18 @@ def found(*parts: dict[str, str]) -> tuple[Device, ...]:
 
 def test_devices_of_guest_without_devices_is_empty() -> None:
     assert found({"/libxl/5/device/vif/0/backend": "another's"}) == ()
+
+
+def test_device_attached_during_the_description_repeats_it() -> None:
+    nodes = dict(VIF)
+    both: Any = found(VIF, disk())
+
+    def describe() -> Any:
+        described = found(nodes)
+        nodes.update(disk())
+        return described
+
+    assert described_devices(FakeStore(nodes), 4, describe) == (both, both)
 
 
 def test_device_str_has_name_and_target() -> None:
