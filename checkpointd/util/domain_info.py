@@ -174,10 +174,17 @@ class DomainInfo:
         """The version of the guest's QEMU, from Hypervisor.with_requirements(). "": unknown; None: none is required."""
         return str(self.config["emulator"]) if "emulator" in self.config else None
 
-    def requiring(self, cpu: CpuPolicy, emulator: str | None) -> DomainInfo:
-        """Return this description with these values of `cpu` and `emulator`."""
+    @property
+    def needs_same_series(self) -> bool:
+        """Whether a later release series than `emulator` would give the guest another machine type."""
+        return bool(self.config.get("same_series"))
+
+    def requiring(self, cpu: CpuPolicy, emulator: str | None, *, same_series: bool = False) -> DomainInfo:
+        """Return this description with these values of `cpu`, `emulator` and `needs_same_series`."""
         features, leaves = (":".join(f"{word:08x}" for word in words) for words in (cpu.features, cpu.leaves))
         config = {**self.config, "cpu_features": features, "cpu_leaves": leaves}
+        if same_series:
+            config["same_series"] = True
         return replace(self, config=config if emulator is None else {**config, "emulator": emulator})
 
     @property

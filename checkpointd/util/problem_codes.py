@@ -116,7 +116,7 @@ ProblemCode: TypeAlias = (
         "standby-not-ready",
     ], "Secondary is not ready"]
     | Annotated[Literal[
-        "context-rejected", "peer-version-older", "cpu-features-missing",
+        "context-rejected", "peer-version-older", "peer-machine-differs", "cpu-features-missing",
     ], "Secondary cannot load the guest's state"]
     | Annotated[Literal[
         "checkpoint-overdue", "primary-stuck", "capture-failed", "send-failed", "commit-failed",

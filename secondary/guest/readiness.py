@@ -84,7 +84,7 @@ def assess(guest: DomainInfo, host: HostFacts, *, colo: bool = False) -> Iterato
         yield _version("Xen", guest.xen_version, host.capacity.xen)
         yield _cpu(guest.cpu, host.capacity.cpu)
     if guest.emulator is not None and host.emulator is not None:
-        yield _version("QEMU", guest.emulator, host.emulator)
+        yield _version("QEMU", guest.emulator, host.emulator, same_series=guest.needs_same_series)
     if host.obstacle:
         yield _refused("restore", host.obstacle)
     yield from (_refused("disk space", problem) for problem in _disk_shortages(guest, host))
@@ -198,11 +198,13 @@ def _secondary_vm_memory(guest: DomainInfo, options: SecondaryOptions) -> int:
     return COMPARATOR_MEMORY + (options.disk_journal if guest.disks else 0) + guest.ram_pages * PAGE_SIZE
 
 
-def _version(program: str, guests: str, hosts: str) -> CheckResult:
-    """Xen and QEMU load only the state that the same or an earlier version has saved."""
+def _version(program: str, guests: str, hosts: str, *, same_series: bool = False) -> CheckResult:
+    """Xen and QEMU load only the state that the same or an earlier release series has saved, such as 7.2. Its patch
+    releases do not change that state. `same_series`: see DomainInfo.needs_same_series.
+    """
 
     def numbers(version: str) -> list[int]:
-        return [int(part[:9]) for part in version.split(".") if part.isdecimal()]
+        return [int(part[:9]) for part in version.split(".")[:2] if part.isdecimal()]
 
     if not guests or not hosts:
         message = f"One of the hosts does not report its version of {program}."
@@ -210,6 +212,10 @@ def _version(program: str, guests: str, hosts: str) -> CheckResult:
     if numbers(hosts) < numbers(guests):
         message = f"{program} {hosts} on the secondary is older than the guest's {guests}, and cannot restore it."
         return _refused(program, Problem("peer-version-older", message, f"Upgrade {program} on that host."))
+    if same_series and numbers(hosts) != numbers(guests):
+        message = f"{program} {hosts} on the secondary emulates another machine than the guest's {guests}."
+        hint = f"Install the same release of {program} on both hosts, and restart the guest."
+        return _refused(program, Problem("peer-machine-differs", message, hint))
     return ok(f"peer {program}", f"{program} {hosts} on the secondary can restore a guest of {program} {guests}.")
 
 

@@ -282,7 +282,7 @@ class XenHypervisor:
         """See Hypervisor. xen-blkback does this by itself."""
         if virtio_config.is_virtio(json.loads(info.restore_config)):
             sizes = {path: info.disks[disk] for path, disk in virtio.disk_devices(info).items() if disk in info.disks}
-            virtio.set_disk_sizes(Path(EMULATORS.decode(), f"qmp-libxl-{info.domid}"), sizes)
+            virtio.set_disk_sizes(_monitor_of(info), sizes)
 
     def redefine(self, old: DomainInfo, edit: Edit) -> Definition:
         if edit.xl_config is None:
@@ -367,8 +367,11 @@ class XenHypervisor:
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
         cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed
-        is_hvm = xl.XlConfig.of(str(info.config["xl"])).kind == "hvm"
-        return info.requiring(cpu, self.emulator_version() if is_hvm else None)
+        if xl.XlConfig.of(info.restore_config).kind != "hvm":
+            return info.requiring(cpu, None)
+        # The process is not newer than the installed program, unless the package was downgraded.
+        version = device_model.running_version(_monitor_of(info)) or self.emulator_version()
+        return info.requiring(cpu, version, same_series=device_model.has_unversioned_machine(info.restore_config))
 
     def capacity(self) -> Capacity:
         host = inspection.inspect_host()  # first, so that a domain that grows meanwhile is not counted twice
@@ -555,6 +558,11 @@ class XenHypervisor:
 def _volumes_of(info: DomainInfo) -> dict[str, Path]:
     paths = disk_config.paths_of(str(info.config["xl"])) if info.disks else {}
     return {disk: paths[disk] for disk in info.disks if disk in paths}
+
+
+def _monitor_of(info: DomainInfo) -> Path:
+    """Return the QMP socket that libxl uses. An engine occupies the other one."""
+    return Path(EMULATORS.decode(), f"qmp-libxl-{info.domid}")
 
 
 def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:

@@ -1,4 +1,4 @@
-"""The process of an HVM guest's device model, and its use of dom0's memory.
+"""The process of an HVM guest's device model: its version, and its use of dom0's memory.
 
 QEMU leaks a timer of 64 bytes whenever it continues a Xen guest (xen_main_loop_prepare), and so at each checkpoint.
 That is 276 MB a day at 50 checkpoints a second.
@@ -6,9 +6,15 @@ That is 276 MB a day at 50 checkpoints a second.
 
 from __future__ import annotations
 
+import json
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from checkpointd.hypervisor.capacity import available_memory, total_memory
+from checkpointd.hypervisor.xen.devices import virtio_config
 from checkpointd.util.check_result import MIB, mib
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
@@ -19,12 +25,50 @@ if TYPE_CHECKING:
 
 MIN_BYTES: Final = 128 * MIB  # replacing a smaller QEMU would free little
 LOW_SHARE: Final = 0.2  # of dom0's memory. Many device models can exhaust it together, while each is small
+GREETING_TIMEOUT: Final = 10.0  # s; QEMU serves one client at a time, and libxl allows each of its commands this long
+_REPLY_MAX: Final = 1 << 20  # bytes; query-block returns about 1 KiB per disk
 
 
 def pid_of(store: Xenstore, domid: int) -> int:
     """Return the pid of the QEMU that libxl has started for a domain; 0: unknown. Raises HypervisorError."""
     pid = store.read(f"/local/domain/{domid}/image/device-model-pid") or ""
     return int(pid) if pid.isdecimal() else 0
+
+
+def running_version(monitor: Path) -> str:
+    """Return the version of the QEMU at this QMP socket, such as "7.2.22"; "": it does not respond. The installed
+    program may have been upgraded since that process started.
+    """
+    try:
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(GREETING_TIMEOUT)
+            connection.connect(str(monitor))
+            greeting = json.loads(next(qmp_lines(connection, GREETING_TIMEOUT)))
+        return ".".join(f"{greeting['QMP']['version']['qemu'][part]:d}"[:9] for part in ("major", "minor", "micro"))
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return ""
+
+
+def has_unversioned_machine(config: str) -> bool:
+    """Return whether libxl starts this guest with the alias `pc`, which is another machine in each release series of
+    QEMU. The alias `xenfv` and the machine of a virtio guest do not change. `config`: libxl's JSON.
+    """
+    fields = json.loads(config)
+    hvm = fields.get("b_info", {}).get("type.hvm", {})
+    return hvm.get("xen_platform_pci") == "False" and not virtio_config.is_virtio(fields)
+
+
+def qmp_lines(connection: socket.socket, timeout: float) -> Iterator[bytes]:
+    """Yield lines for `timeout` s, and then raise OSError. The socket's timeout is not enough: a guest can cause
+    endless events.
+    """
+    deadline, rest = time.monotonic() + timeout, b""
+    while time.monotonic() < deadline and len(rest) < _REPLY_MAX:
+        if not (data := connection.recv(_REPLY_MAX)):
+            raise ConnectionResetError("QEMU has closed the connection")
+        *lines, rest = (rest + data).split(b"\n")
+        yield from lines
+    raise TimeoutError("QEMU has not completed its reply")
 
 
 def check_memory(pid: int) -> Problem | None:

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import json
 import socket
-import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from checkpointd.devices.block import dm
-from checkpointd.hypervisor.xen.devices import virtio_config
+from checkpointd.hypervisor.xen.devices import device_model, virtio_config
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.fs import text_or_empty
 from checkpointd.util.problem import Problem
 
 QMP_TIMEOUT: Final = 60.0  # s for all replies; a resize waits for the disk's requests in flight
-_REPLY_MAX: Final = 1 << 20  # bytes; query-block returns about 1 KiB per disk
 
 
 def check_hotplug(info: DomainInfo, pid: int) -> Problem | None:
@@ -69,7 +67,7 @@ def set_disk_sizes(monitor: Path, sizes: Mapping[str, int]) -> None:
 
 def _resize(connection: socket.socket, sizes: Mapping[str, int]) -> None:
     """Raises OSError and ValueError."""
-    lines = _lines(connection, time.monotonic() + QMP_TIMEOUT)
+    lines = device_model.qmp_lines(connection, QMP_TIMEOUT)
 
     def execute(command: str, **arguments: object) -> Any:
         connection.sendall(json.dumps({"execute": command, "arguments": arguments}).encode())
@@ -85,14 +83,3 @@ def _resize(connection: socket.socket, sizes: Mapping[str, int]) -> None:
                 execute("block_resize", device=drive["device"], size=size)
     except (LookupError, TypeError, AttributeError, RecursionError):
         raise ValueError("QEMU has sent an invalid reply") from None
-
-
-def _lines(connection: socket.socket, deadline: float) -> Iterator[bytes]:
-    """Yield lines, and then raise OSError. The socket's timeout is not enough: a guest can cause endless events."""
-    rest = b""
-    while time.monotonic() < deadline and len(rest) < _REPLY_MAX:
-        if not (data := connection.recv(_REPLY_MAX)):
-            raise ConnectionResetError("QEMU has closed the connection")
-        *lines, rest = (rest + data).split(b"\n")
-        yield from lines
-    raise TimeoutError("QEMU has not completed its reply")

@@ -42,7 +42,7 @@ def redefine(old: DomainInfo, text: str, allowed: AllowLists) -> Definition:
             volumes[disk] = disk_config.measure(path)
         except OSError as error:
             raise VolumeError(f"Cannot use {path} for {disk}: {error.strerror}. Create or activate it.") from error
-    settings = {key: value for key, value in old.config.items() if key != "emulator"}
+    settings = {key: value for key, value in old.config.items() if key not in ("emulator", "same_series")}
     settings |= {"xl": new.text, MAX_PAGES: new.max_pages, "vcpus": new.vcpus}
     info = replace(
         old,

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -46,7 +48,7 @@ from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.local_host import POLL
 from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import disk, virtio_config, xl_config
-from tests.support.harness.processes import until
+from tests.support.harness.processes import TIMEOUT, until
 
 NAME = f"/local/domain/{DOMID}/name"
 DEAD = HostIdentity("an earlier boot", 1, 1)
@@ -523,6 +525,42 @@ def test_description_has_cpu_policy_and_qemu_version(
     reported = described(local, info, monkeypatch).guests[UUID].info
     assert reported == local.describe_guest(UUID)
     assert (reported.config["cpu_features"], reported.config.get("emulator")) == ("00000003", emulator)
+
+
+@pytest.mark.parametrize(
+    ("changes", "same_series"),
+    [({}, False), ({"b_info/device_model": None}, True), ({"b_info/device_model": None, "b_info/type.hvm": {}}, False)],
+    ids=["virtio", "pc", "xenfv"],
+)
+@pytest.mark.parametrize(
+    ("greeting", "version"),
+    [
+        (b'{"QMP": {"version": {"qemu": {"micro": 18, "minor": 2, "major": 7}, "package": ""}}}\r\n', "7.2.18"),
+        (b'{"QMP": {"version": {"qemu": {"micro": "\\n", "minor": 2, "major": 7}}}}\r\n', "10.0.2"),
+        (b"", "10.0.2"),
+    ],
+    ids=["valid", "invalid", "closed"],
+)
+def test_requirements_are_those_of_the_running_qemu_after_an_upgrade(
+    hypervisor: XenHypervisor,
+    monkeypatch: pytest.MonkeyPatch,
+    short_tmp_path: Path,
+    *,
+    changes: dict[str, object],
+    same_series: bool,
+    greeting: bytes,
+    version: str,
+) -> None:
+    monkeypatch.setattr(requirements, "device_model_version", lambda: "10.0.2")
+    monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: Mock(cpu=CpuPolicy()))
+    monkeypatch.setattr(hypervisors, "EMULATORS", bytes(short_tmp_path))
+    info, path = replace(info_of(), config={"xl": virtio_config(changes)}), short_tmp_path / f"qmp-libxl-{DOMID}"
+    with socket.create_server(str(path), family=socket.AF_UNIX) as monitor, ThreadPoolExecutor() as threads:
+        result = threads.submit(hypervisor.with_requirements, info)
+        monitor.settimeout(TIMEOUT)
+        with monitor.accept()[0] as client:
+            client.sendall(greeting)
+        assert (result.result().emulator, result.result().needs_same_series) == (version, same_series)
 
 
 @pytest.mark.parametrize("nr_pfns", [0, 1 << 40])

@@ -150,9 +150,15 @@ def test_colo_on_xen_needs_dom0_memory_only_for_its_own_checkpoint(xen: Mock, mo
 def test_xen_and_qemu_must_not_be_older() -> None:
     assert (codes(xen="4.20"), codes(xen="4.9")) == ([], ["peer-version-older"])
     hvm = GUEST.requiring(CPU, "7.2.22")
-    found = [codes(hvm, replace(HOST, emulator=version)) for version in ("7.2.9", "7.2.22", "10.0.8", "")]
-    assert found == [["peer-version-older"], [], [], ["version-unknown"]]
+    found = [codes(hvm, replace(HOST, emulator=version)) for version in ("7.1.30", "7.2.9", "7.2.22", "10.0.8", "")]
+    assert found == [["peer-version-older"], [], [], [], ["version-unknown"]]
     assert codes(host=replace(HOST, emulator="")) == []
+
+
+def test_unversioned_machine_needs_the_same_release_series_of_qemu() -> None:
+    hvm = GUEST.requiring(CPU, "7.2.22", same_series=True)
+    found = [codes(hvm, replace(HOST, emulator=version)) for version in ("7.2.9", "7.2.30", "10.0.8")]
+    assert found == [[], [], ["peer-machine-differs"]]
 
 
 @pytest.mark.parametrize(

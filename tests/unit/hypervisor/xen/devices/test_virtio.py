@@ -40,6 +40,7 @@ def test_set_disk_sizes_changes_only_the_given_disks(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("data", [b'{"event": "RTC_CHANGE"}\n', b" ", b"1\n", b'{"return": [1]}\n', b'{"error": {}}\n'])
 def test_resize_with_endless_or_invalid_replies_fails(monkeypatch: pytest.MonkeyPatch, data: bytes) -> None:
-    monkeypatch.setattr(virtio, "time", Mock(monotonic=itertools.count(0, virtio.QMP_TIMEOUT / 10).__next__))
+    clock = Mock(monotonic=itertools.count(0, virtio.QMP_TIMEOUT / 10).__next__)
+    monkeypatch.setattr("checkpointd.hypervisor.xen.devices.device_model.time", clock)
     with pytest.raises((TimeoutError, ValueError), match="QEMU has"):
         virtio._resize(Mock(recv=Mock(side_effect=[data] * 20)), {})
