@@ -74,7 +74,7 @@ from checkpointd.util.errors import (
     UsageError,
 )
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import HostIdentity, is_exiting, is_this_boot, machine_boot
+from checkpointd.util.proc import HostIdentity, is_this_boot, machine_boot
 
 DESTROY_TIMEOUT: Final = 30.0  # s; `xl destroy` waits for the backends of the devices
 
@@ -120,9 +120,14 @@ class XenHypervisor:
 
     def find(self, *, domid: int | None = None, uuid: str | None = None) -> DomainInfo:
         """Find the guest with this domid or UUID. Waits for its xl configuration, because Xen's data on a domain under
-        construction is incomplete.
+        construction is incomplete. Raises UnsupportedGuestError if its device model has exited.
         """
         found = self._search(domid, uuid)
+        if self._has_no_configuration(found.domid):
+            raise UnsupportedGuestError(
+                f"The device model of domain {found.domid} ({found.name}) has exited, so the guest cannot be "
+                "checkpointed or saved. See `checkpointd runbook device-model-lost`."
+            )
         known = xl.configuration(found.domid)
         return self._with_config(self._search(found.domid, found.uuid), known)
 
@@ -229,6 +234,8 @@ class XenHypervisor:
     def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
         if reason is not None:
             self._last.ended(info.uuid, reason)
+            if "xl" not in info.config and self._has_no_configuration(info.domid):
+                info = replace(info, config={"xl": "{}"})  # each action defaults to `destroy`
         applied = lifecycle.handle_shutdown(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
         if reason is not None and applied is lifecycle.ShutdownAction.DESTROY:
             self._last.ended(info.uuid, reason, is_final=True)
@@ -272,7 +279,7 @@ class XenHypervisor:
         output = output_state.load(output_state.path_of(self._run_dir, info.domid))
         blocked = output is not None and output.uuid == info.uuid and bool(output.links)
         state = DomainState.PAUSED if paused else DomainState.RUNNING
-        lost = not paused and _has_lost_device_model(domain, store)  # `xl destroy` pauses before it kills that process
+        lost = not paused and bool(lib.xen_has_emulator(domain)) and device_model.has_exited(store, info.domid)
         return LocalGuest(state, info, output_blocked=blocked, abandoned=abandoned, device_model_lost=lost)
 
     def shut_down(self, info: DomainInfo) -> None:
@@ -304,6 +311,11 @@ class XenHypervisor:
         guest = self.guests().get(uuid)
         if guest and guest.info and guest.device_model_lost:
             check(lib.xen_crash(self._libs, guest.info.domid), f"Cannot shut down domain {guest.info.domid}")
+            # Xen ignores that during a dead engine's suspend, which never completes if a vCPU waits for QEMU.
+            if self.ended(uuid) is None:
+                self._last.ended(uuid, EndReason.CRASH)
+                self.destroy(guest.info)
+                self._last.ended(uuid, EndReason.CRASH, is_final=True)
 
     def pause(self, info: DomainInfo) -> None:
         if not self._is_paused(info):  # Xen counts pauses
@@ -542,6 +554,16 @@ class XenHypervisor:
                 f"If none is running, resume the guest with `checkpointd recover --domid {info.domid} --force`."
             )
 
+    def _has_no_configuration(self, domid: int) -> bool:
+        """Return whether `xl list -l` omits the domain for good. It queries an HVM guest's QEMU for the vCPUs
+        (libxl_retrieve_domain_configuration()), and prints the same after a failure as during the domain's creation.
+        """
+        state = ffi.new("struct xen_dominfo *")
+        if lib.xen_domain_state(self._libs, domid, state) or not lib.xen_has_emulator(state):
+            return False
+        with closing(Xenstore(self._libs)) as store:
+            return device_model.has_exited(store, domid)
+
     def _is_paused(self, info: DomainInfo) -> bool:
         """Raises NoSuchDomainError if the domid no longer belongs to this guest."""
         for found in self._xl_domains().all_of(info.uuid):
@@ -563,14 +585,6 @@ def _volumes_of(info: DomainInfo) -> dict[str, Path]:
 def _monitor_of(info: DomainInfo) -> Path:
     """Return the QMP socket that libxl uses. An engine occupies the other one."""
     return Path(EMULATORS.decode(), f"qmp-libxl-{info.domid}")
-
-
-def _has_lost_device_model(domain: Any, store: Xenstore) -> bool:
-    """Return whether the QEMU that libxl has started for this `struct xen_dominfo *` is known to have exited."""
-    if not lib.xen_has_emulator(domain):
-        return False
-    pid = device_model.pid_of(store, domain.domain)
-    return pid != 0 and is_exiting(pid)
 
 
 def _is_shell(info: DomainInfo) -> bool:

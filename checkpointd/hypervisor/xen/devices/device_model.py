@@ -1,4 +1,4 @@
-"""The process of an HVM guest's device model: its version, and its use of dom0's memory.
+"""The process of an HVM guest's device model: its exit, its version, and its use of dom0's memory.
 
 QEMU leaks a timer of 64 bytes whenever it continues a Xen guest (xen_main_loop_prepare), and so at each checkpoint.
 That is 276 MB a day at 50 checkpoints a second.
@@ -18,7 +18,7 @@ from checkpointd.hypervisor.xen.devices import virtio_config
 from checkpointd.util.check_result import MIB, mib
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import anonymous_memory
+from checkpointd.util.proc import anonymous_memory, is_exiting
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.core.lib import Xenstore
@@ -33,6 +33,15 @@ def pid_of(store: Xenstore, domid: int) -> int:
     """Return the pid of the QEMU that libxl has started for a domain; 0: unknown. Raises HypervisorError."""
     pid = store.read(f"/local/domain/{domid}/image/device-model-pid") or ""
     return int(pid) if pid.isdecimal() else 0
+
+
+def has_exited(store: Xenstore, domid: int) -> bool:
+    """Return whether that QEMU is known to have exited. Raises HypervisorError.
+
+    `xl destroy` pauses a domain before it kills QEMU. So this is a fault only if the domain is not paused afterwards.
+    """
+    pid = pid_of(store, domid)
+    return pid != 0 and is_exiting(pid)
 
 
 def running_version(monitor: Path) -> str:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
+from checkpointd.util.proc import is_exiting
 from checkpointd.util.spawn import module_command
 from tests.support import ROOT
 from tests.support.fakes.xen_host import ROOT_VARIABLE
@@ -61,7 +62,10 @@ class Toolstack:
         self.file(domid, "json").write_text(config)
 
     def listing(self, domid: int) -> list[dict[str, Any]]:
-        """Return the output of `xl list -l`, which omits a domain under construction."""
+        """Return the output of `xl list -l`, which omits a domain under construction, or whose QEMU has exited."""
+        if (pid := self.read(f"/local/domain/{domid}/image/device-model-pid")) and is_exiting(int(pid)):
+            print(f"libxl: error: Domain {domid}:Failed to connect to QMP socket: Connection refused", file=sys.stderr)
+            return []
         with suppress(FileNotFoundError, ValueError):
             config = json.loads(self.file(domid, "json").read_text())
             config["c_info"]["name"] = self.read(f"/local/domain/{domid}/name")

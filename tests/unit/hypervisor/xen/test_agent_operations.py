@@ -458,6 +458,28 @@ def test_only_a_running_hvm_domain_whose_device_model_has_exited_is_crashed(
     assert guest(local).end is (EndReason.CRASH if condition == "dead" else None)
 
 
+def test_find_without_device_model_fails_at_once(
+    dom0: Dom0, hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dom0.guest.emulated = True
+    dom0.put(DEVICE_MODEL, NO_PROCESS)
+    monkeypatch.setattr(xl, "configuration", Mock(side_effect=AssertionError("it would wait for a minute")))
+    with pytest.raises(UnsupportedGuestError, match="has exited"):
+        XenHypervisor.find(hypervisor, uuid=UUID)
+
+
+def test_domain_without_device_model_is_destroyed_if_xen_ignores_the_crash(
+    dom0: Dom0, local: LocalHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    own(local)
+    dom0.guest.emulated = True
+    dom0.put(DEVICE_MODEL, NO_PROCESS)
+    monkeypatch.setattr(local.hypervisor, "ended", lambda _: None)
+    monkeypatch.setattr(local.hypervisor, "destroy", lambda _: setattr(dom0.guest, "gone", True))
+    assert local.execute(a.CrashGuest(UUID)) is None
+    assert (guest(local).domain, guest(local).end) == (DomainState.ABSENT, EndReason.CRASH)
+
+
 def test_hypervisor_error_makes_domain_unknown(
     local: LocalHost, hypervisor: XenHypervisor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
