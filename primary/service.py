@@ -155,6 +155,7 @@ class PrimaryService:
             storage=self._storage.evidence if self._storage else lambda: OK,
             state_directory=self._state_probe.evidence,
             client_network=self._network_monitor.evidence,
+            device_model=domain.device_model_evidence,
         )
         self._control = ControlLink(
             links.context,

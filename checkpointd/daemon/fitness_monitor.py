@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from checkpointd.util.errors import BUG_HINT
-from checkpointd.util.fitness import UNKNOWN, Condition, Evidence, Fitness, Resource
+from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence, Fitness, Resource
 from checkpointd.util.problem import Problem
 from checkpointd.util.threads import Poller
 
@@ -98,15 +98,20 @@ class FitnessMonitor:
     """Combines one source for each resource, and detects their failures and recoveries."""
 
     def __init__(
-        self, *, storage: EvidenceSource, state_directory: EvidenceSource, client_network: EvidenceSource
+        self,
+        *,
+        storage: EvidenceSource,
+        state_directory: EvidenceSource,
+        client_network: EvidenceSource,
+        device_model: EvidenceSource = lambda: OK,
     ) -> None:
-        self._sources = storage, state_directory, client_network
+        self._sources = storage, state_directory, client_network, device_model
         self._failed: set[Resource] = set()  # reported, and not ok since
 
     def read(self) -> Fitness:
         """Return the fitness as of now. Thread-safe and non-blocking."""
-        storage, state_directory, client_network = self._sources
-        return Fitness(storage(), state_directory(), client_network())
+        storage, state_directory, client_network, device_model = self._sources
+        return Fitness(storage(), state_directory(), client_network(), device_model())
 
     def report(self, fitness: Fitness, guest: str, alarm: Callable[[Problem], object]) -> None:
         """Raise one alarm for each resource that has newly failed, and log each recovery. Event loop only."""

@@ -206,7 +206,7 @@ class GuestMetrics(Metrics, Generic[Status]):
         yield _family_of(
             GaugeMetricFamily,
             "resource_failed",
-            "1 if this host's storage, state directory or client network has failed for the guest.",
+            "1 if this host's storage, state directory, client network or device model has failed for the guest.",
             "resource",
             {resource.value: evidence.failed for resource, evidence in fitness.items()},
         )

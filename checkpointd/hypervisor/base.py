@@ -32,6 +32,7 @@ from checkpointd.util.domain_info import DomainState as DomainState
 from checkpointd.util.domain_info import EndReason as EndReason
 from checkpointd.util.domain_info import HostIdentity as HostIdentity
 from checkpointd.util.errors import HypervisorError, StateError
+from checkpointd.util.fitness import Evidence
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
@@ -282,6 +283,12 @@ class Domain(Protocol):
 
     def suspends_itself(self) -> bool:
         """Return whether the guest's kernel is known to take part in each suspend. Thread-safe; never blocks."""
+        ...
+
+    def device_model_evidence(self) -> Evidence:
+        """Return a failure once ended() has found that the guest has lost its device model, which also sets `problem`.
+        No epoch is captured afterwards. Thread-safe; never blocks.
+        """
         ...
 
     def device_model_warning(self) -> Problem | None:

@@ -17,6 +17,7 @@ class Resource(StrEnum):
     STORAGE = "storage"
     STATE_DIRECTORY = "state-directory"
     CLIENT_NETWORK = "client-network"
+    DEVICE_MODEL = "device-model"
 
 
 class Condition(StrEnum):
@@ -76,19 +77,21 @@ class Fitness:
     storage: Evidence = UNKNOWN  # the guest's volumes
     state_directory: Evidence = UNKNOWN  # the directories with its ownership record and journal
     client_network: Evidence = UNKNOWN  # the path between the guest and its clients
+    device_model: Evidence = OK  # the guest's QEMU on the owner. A standby starts a new one
 
     def by_resource(self) -> dict[Resource, Evidence]:
-        return dict(zip(_RESOURCES, (self.storage, self.state_directory, self.client_network), strict=True))
+        evidence = self.storage, self.state_directory, self.client_network, self.device_model
+        return dict(zip(_RESOURCES, evidence, strict=True))
 
     @property
     def ok(self) -> bool:
         """Whether there is positive evidence about every resource."""
-        return self.storage.ok and self.state_directory.ok and self.client_network.ok
+        return self.storage.ok and self.state_directory.ok and self.client_network.ok and self.device_model.ok
 
     @property
     def fault(self) -> Fault | None:
         """The first resource that has failed."""
-        if not (self.storage.problem or self.state_directory.problem or self.client_network.problem):
+        if self.ok:
             return None  # the usual case
         resources = self.by_resource().items()
         return next((Fault(name, each.problem) for name, each in resources if each.failed and each.problem), None)

@@ -105,7 +105,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "protection-stopped", "guest-ended", "sync-abandoned", "stalled",
         "receive-buffer-too-small", "epoch-not-reserved", "devices-changed", "devices-unsupported", "output-bypass",
-        "device-model-lost", "memory-map-grown", "write-log-deleted",
+        "memory-map-grown", "write-log-deleted",
     ], "Protection has ended"]
     | Annotated[Literal[
         "no-fence", "fence-not-executable", "fence-misconfigured", "fence-check-failed", "record-unwritable",
@@ -184,6 +184,7 @@ ProblemCode: TypeAlias = (
     ], "Check reports a warning"]
     | Annotated[Literal["guest-throttled"], "Guest is throttled"]
     | Annotated[Literal["suspend-dominates"], "Guest's suspend dominates"]
+    | Annotated[Literal["device-model-lost"], "Device model has exited"]
     | Annotated[Literal["device-model-memory"], "Device model uses too much memory"]
     | Annotated[Literal[
         "guest-restarted", "evicted", "unknown-session", "fenced-after-end", "stop-requested", "later-term",

@@ -193,7 +193,7 @@ groups:
         labels: {severity: warning}
         annotations:
           runbook_url: "{{ $externalURL }}/consoles/checkpointd-runbook.html#guest-stays-on-an-unfit-host"
-          summary: "The storage, state directory, client network or secondary of {{ $labels.host }} has failed"
+          summary: "The storage, state directory, client network, secondary or a QEMU of {{ $labels.host }} has failed"
           description: >-
             Its guests move if their standby is fit. Run `checkpointd status` and `checkpointd history` for the cause.
 

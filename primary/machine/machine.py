@@ -206,7 +206,7 @@ class PrimaryMachine:
 
     @property
     def keeps_replica(self) -> bool:
-        """Whether the secondary may have a better copy than this host, whose storage has failed."""
+        """Whether the secondary may have a better copy than this host, whose storage or device model has failed."""
         return self.output.replicated and self._yield.replica_is_better
 
     @property
@@ -396,9 +396,9 @@ class PrimaryMachine:
             self._abort(self._yield.damage)
             return
         self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
-        if self.awaits_storage:
+        if self._awaits_yield:
             self._delay_limit.postpone(self._now)
-        if self.awaits_storage or self._yield.storage_failed:
+        if self._awaits_yield or self._yield.storage_failed:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
@@ -418,12 +418,17 @@ class PrimaryMachine:
 
     @property
     def awaits_storage(self) -> bool:
-        """Whether missing checkpoints are due to this host's storage, so that no timeout may end the replica."""
+        """Whether this host's volumes may be worse than the replica's, so that the guest must not boot from them."""
+        return self._awaits_yield and self._yield.storage_suspect
+
+    @property
+    def _awaits_yield(self) -> bool:
+        """Whether missing checkpoints are due to a fault of this host, so that no timeout may end the replica."""
         return self.output.replicated and self._yield.replica_may_be_better
 
     @property
     def _is_overdue(self) -> bool:
-        return self._next.is_overdue(self._now) and not (self.awaits_storage or self._switchover.ends_capture)
+        return self._next.is_overdue(self._now) and not (self._awaits_yield or self._switchover.ends_capture)
 
     def _check_heartbeat(self, last_contact_ns: int) -> None:
         """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return."""
@@ -573,6 +578,8 @@ class PrimaryMachine:
     def _capture_stopped(self) -> bool:
         """Whether nothing could be captured even with a free arena and a connected secondary."""
         if self._yield.damage or self._yield.end_deferred or self._switchover.ends_capture:
+            return True
+        if self._yield.device_model_lost and self._next.phase is not CapturePhase.DRAIN:
             return True
         if self._yield.storage_failed and (self.acked_epoch is None or self._next.has_resync):
             return True  # a resync overwrites a consistent copy, and can hide the guest's I/O errors

@@ -337,7 +337,7 @@ YIELD_WITHOUT_REPLICA = Problem(
 )
 REPLICA_KEPT = Problem(
     "replica-kept",
-    "The replica was not invalidated, because this host's storage has failed. Network output stays blocked.",
+    "The replica was not invalidated, because this host cannot run the guest. Network output stays blocked.",
     "Start `checkpointd primary` again, or see `checkpointd runbook replica-kept`.",
 )
 

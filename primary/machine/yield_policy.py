@@ -57,12 +57,16 @@ class YieldPolicy:
     @property
     def replica_is_better(self) -> bool:
         """Whether a replica, if one exists, must be kept at the cost of blocked output."""
-        return self.storage_failed and self._replica_is_sound
+        return (self.storage_failed or self.device_model_lost) and self._replica_is_sound
 
     @property
     def replica_may_be_better(self) -> bool:
         """The same until it is known whether the storage has hung, which takes longer than --max-output-delay."""
-        return (self.storage_failed or self._storage_waiting) and self._replica_is_sound
+        return (self.storage_suspect or self.device_model_lost) and self._replica_is_sound
+
+    @property
+    def storage_suspect(self) -> bool:
+        return self.storage_failed or self._storage_waiting
 
     @property
     def _replica_is_sound(self) -> bool:
@@ -75,6 +79,9 @@ class YieldPolicy:
         self.own, self.peer = own, peer
         # Each event reads these several times.
         self._own_fault, self._own_ok, self._own_storage_failed = own.fault, own.ok, own.storage.failed
+        self.device_model_lost = own.device_model.failed  # like `damage`, it never ends
+        if own.device_model.problem and self.device_model_lost and not own.storage.failed:
+            self._own_fault = Fault(Resource.DEVICE_MODEL, own.device_model.problem)  # the others can wait
 
     def storage_polled(self, *, waiting: bool, peer_responds: bool = False) -> None:
         """Record whether requests to a volume of this host make no progress. `peer_responds`: see Tick."""
@@ -106,15 +113,16 @@ class YieldPolicy:
             self._shared_until_ns = now + SHARED_RECOVERY_NS
 
     def stop_capture(self) -> None:
-        """Make the present storage fault final, because the guest cannot be checkpointed again."""
-        self.damage = self.damage or self._resync_fault or self.own.storage.problem
+        """Make any present storage fault final, because the guest cannot be checkpointed again."""
+        if self.storage_failed:
+            self.damage = self.damage or self._resync_fault or self.own.storage.problem
 
     def defer_end(self, end: EndReason, *, replicated: bool) -> bool:
         """Record that the guest has ended, and return whether its replica must stay. A guest crashes or reboots when
         its disk fails, possibly before that counts as hung. `replicated`: a replica may exist.
         """
         self.end_deferred = replicated and self.replica_may_be_better and end in (EndReason.CRASH, EndReason.REBOOT)
-        if self.end_deferred and self.storage_failed:
+        if self.end_deferred:
             self.stop_capture()
         return self.end_deferred
 
@@ -137,16 +145,20 @@ class YieldPolicy:
             return problems.yield_to_unfit_standby(self.peer.failure)
         if self._is_held_down(fault, now):
             return problems.yield_held_down(self._policy.hold_down_ns)
-        if now < self._shared_until_ns and not self.damage:
+        if now < self._shared_until_ns and not (self.damage or self.device_model_lost):
             return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
         if self._failure and now < self._retry_ns:
             return problems.yield_failed(self._failure)
+        if fault.resource is Resource.DEVICE_MODEL:
+            return None  # it cannot recover, and the standby cannot share that fault
         confirmed_ns = self._confirmed_ns.get(fault.resource)
         return problems.YIELD_UNCONFIRMED if confirmed_ns is None or now < confirmed_ns else None
 
     def _is_held_down(self, fault: Fault, now: int) -> bool:
-        """Failed storage endangers data, so only an earlier yield for storage delays its yield."""
-        last = self._last
-        if last is None or (fault.resource is Resource.STORAGE and last.resource is not Resource.STORAGE):
+        """Failed storage endangers data, and a lost device model the guest's memory. So only an earlier yield for the
+        same resource delays their yields.
+        """
+        last, is_urgent = self._last, fault.resource in (Resource.STORAGE, Resource.DEVICE_MODEL)
+        if last is None or (is_urgent and last.resource is not fault.resource):
             return False
         return now < last.at_ns + self._policy.hold_down_ns

@@ -49,6 +49,8 @@ FAILOVER_LIMIT: Final = 300 * SECOND
 HUNG_LIMIT: Final = 10 * SECOND
 # For a process to start or exit on an overloaded host. An engine takes up to 30 s to send a guest's last writes.
 PROCESS_LIMIT: Final = 60 * SECOND
+# For a guest without its device model to be handed over. That includes the primary's longest delay before a retry.
+YIELD_LIMIT: Final = 90 * SECOND
 SHUTDOWN_LIMIT: Final = 600 * SECOND  # for a guest to power off; systemd allows each of its services 90 s
 SHUTDOWN_REPEAT: Final = 30 * SECOND  # between two requests for that; a guest that is booting may miss one
 ENGINE_STARTS_MAX: Final = 3  # in one term without reaching protection; then the standby may be the cause
@@ -478,6 +480,10 @@ class _GuestStep:
             return self._standby_failed(record.standby, problems.standby_lost(self._name_of(record.standby)))
         if self.spec.desired is Desired.UNMANAGED:  # also with a preserved domain, whose shutdown never completes
             return self._unmanage()
+        if record.standby and self._has_lost_device_model() and not self.obstacle:
+            # The volumes here are intact, so a boot is better than a long wait for the guest's memory.
+            is_late = self._has_lasted("device model lost", YIELD_LIMIT)
+            return self._remove_standby() if is_late or not self._may_fail_over() else None
         if action := self._record_crash():
             return action
         if local.domain is DomainState.ENDED and local.engine is None:
@@ -517,6 +523,13 @@ class _GuestStep:
     def _request_shutdown(self) -> a.Action | None:
         is_due = self.local.domain is DomainState.RUNNING and not self._is_before(self.in_term.next_shutdown_request)
         return a.ShutDownGuest(self.uuid) if is_due else None
+
+    def _has_lost_device_model(self) -> bool:
+        """Return whether the guest's domain has lost its device model, and has not been handed over yet."""
+        local, engine = self.local, self.local.engine
+        if local.domain is DomainState.ABSENT or (engine and engine.state is EngineState.HANDED_OVER):
+            return False
+        return local.device_model_lost or (engine is not None and engine.fitness.device_model.failed)
 
     def _record_crash(self) -> a.Action | None:
         """Record a crash that the hypervisor or the spec does not reflect yet, so that the guest is booted again."""

@@ -41,6 +41,7 @@ from checkpointd.hypervisor.embedded.volume import NAME
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.util import codec, failpoints
 from checkpointd.util.errors import BUG_HINT, HypervisorError
+from checkpointd.util.fitness import OK, Evidence
 from checkpointd.util.problem import Problem
 
 ERA = 1.0  # s; the host flushes every batch of writes anyway, so short eras cost little
@@ -349,6 +350,9 @@ class EmbeddedDomain:
 
     def suspends_itself(self) -> bool:
         return False
+
+    def device_model_evidence(self) -> Evidence:
+        return OK  # it is part of the guest's process
 
     def device_model_warning(self) -> Problem | None:
         return None

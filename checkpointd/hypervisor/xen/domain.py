@@ -33,8 +33,9 @@ from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHand
 from checkpointd.hypervisor.xen.toolstack.adjust_config import page_limit, with_memory_for
 from checkpointd.hypervisor.xen.toolstack.eligibility import SMALLER_P2M, ahci_problem
 from checkpointd.util.errors import BUG_HINT, HypervisorError, UnsupportedGuestError
+from checkpointd.util.fitness import OK, Evidence
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import identify, start_time
+from checkpointd.util.proc import identify, is_exiting, start_time
 
 log = logging.getLogger(__name__)
 
@@ -108,6 +109,7 @@ class XenDomain:
         self._ended: EndReason | None = None  # the first reason found: a rebooting domain is soon destroyed
         self._ended_lock = threading.Lock()  # the monitor thread also calls ended()
         self._problem: Problem | None = None
+        self._device_model_evidence = OK
         self._monitor_error: HypervisorError | None = None  # the error that terminated the monitor thread
         self._log_on = False
         self._closed = False
@@ -130,8 +132,10 @@ class XenDomain:
         self._stop = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # stops the monitor thread
         self._monitor = threading.Thread(target=self._run_monitor, name=f"domain-{info.domid}", daemon=True)
         try:
-            is_hvm = json.loads(str(info.config.get("xl", "{}"))).get("c_info", {}).get("type") == "hvm"
-            self._device_model = device_model.pid_of(self._store, info.domid) if is_hvm else None
+            self._is_hvm = json.loads(str(info.config.get("xl", "{}"))).get("c_info", {}).get("type") == "hvm"
+            # The pid of its QEMU; 0: none. A PVH guest has one for some backends, and can be protected without it.
+            pid = device_model.pid_of(self._store, info.domid)
+            self._device_model = 0 if pid and is_exiting(pid) else pid
             self._devices = devices_of(self._store, info.domid) if devices is None else devices
             # Why vifs cannot be buffered; None: no buffering was requested.
             self._obstacles = None if output_limit is None else obstacles_for(info.domid, self._devices)
@@ -304,10 +308,13 @@ class XenDomain:
         return _SUSPEND_STATES[lib.xen_suspend_state(self._attached())]
 
     def suspends_itself(self) -> bool:
-        return self._device_model is None or bool(lib.xen_can_self_suspend(self._libs, self._info.domid) > 0)
+        return not self._is_hvm or bool(lib.xen_can_self_suspend(self._libs, self._info.domid) > 0)
+
+    def device_model_evidence(self) -> Evidence:
+        return self._device_model_evidence
 
     def device_model_warning(self) -> Problem | None:
-        return device_model.check_memory(self._device_model) if self._device_model else None
+        return device_model.check_memory(self._device_model) if self._is_hvm and self._device_model else None
 
     def vcpu_times_ns(self) -> list[int]:
         info = ffi.new("struct xen_dominfo *")
@@ -398,23 +405,27 @@ class XenDomain:
 
     def _find_end(self) -> EndReason | None:
         """Check whether the guest has terminated or migrated. Sets `problem` if its p2m grew or its QEMU died."""
+        # Before the query: see device_model.has_exited(). A checkpoint does not notice the exit if a vCPU waits for
+        # QEMU, because its suspend then times out before any command is sent.
+        status = self._status_of(self._attached())
+        is_lost = status.emulator_lost or (self._device_model and is_exiting(self._device_model))
         info = ffi.new("struct xen_dominfo *")
         rc = lib.xen_domain_state(self._libs, self._info.domid, info)
         if rc == -errno.ESRCH:
             return EndReason.DESTROYED
         check(rc, f"Cannot query domain {self._info.domid}")
         reason = end_reason(info.flags)
-        status = self._status_of(self._attached())
         if reason is None and (status.foreign or status.thefts):
             return EndReason.MOVED
         if status.suspicions:
             if reason is None and migration_detect.helper_of(self._info.domid) is not None:
                 return EndReason.MOVED
             lib.xen_log_resolve(self._attached(), status.suspicions)
-        if status.emulator_lost and self._problem is None:
+        if is_lost and reason is None and not info.flags & lib.XEN_STATE_PAUSED and self._device_model_evidence.ok:
             message = f"The device model of domain {self._info.domid} has exited or closed its connection."
-            hint = f"If it has exited, shut down or destroy the guest, and boot it again. {_RESTART}"
-            self._fail(Problem("device-model-lost", message, hint))
+            problem = Problem("device-model-lost", message, "See `checkpointd runbook device-model-lost`.")
+            self._device_model_evidence = Evidence.of(problem)  # first, because it keeps the replica
+            self._fail(problem)
         if status.grown and self._problem is None:
             message = (
                 f"The memory map of domain {self._info.domid} has grown beyond the {self._info.nr_pfns} pages that it "

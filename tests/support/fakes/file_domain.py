@@ -101,6 +101,9 @@ class FileDomain:
             raise HypervisorError("it cannot be paused")
         self.set("paused")
 
+    def has_lost_device_model(self, domid: int) -> bool:
+        return False
+
     def foreign_saver(self, domid: int) -> str | None:
         return "xl save" if self.has("saver") else None
 

@@ -93,6 +93,6 @@ def check_memory(pid: int) -> Problem | None:
     return Problem(
         "device-model-memory",
         f"The guest's QEMU uses {mib(used)}, and grows with each checkpoint. dom0 has {mib(available)} left. When that "
-        "is exhausted, the kernel may kill QEMU, which ends the guest.",
+        "is exhausted, the kernel may kill QEMU, which ends a guest without a replica.",
         "Run `checkpointd switchover GUEST`, which starts a new QEMU. See `checkpointd runbook device-model-memory`.",
     )

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from checkpointd.hypervisor.xen.core import migration_detect
+from checkpointd.hypervisor.xen.devices import device_model
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.util.errors import CheckpointdError, DomainBusyError, HypervisorError
 from checkpointd.util.proc import HostIdentity, ProcessWatch, identify, kill
@@ -86,6 +87,10 @@ class DomainOps(Protocol):
         ...
 
     def pause(self, domid: int) -> None: ...
+
+    def has_lost_device_model(self, domid: int) -> bool:
+        """Return whether the domain's QEMU has exited, other than for `xl destroy`."""
+        ...
 
     def foreign_saver(self, domid: int) -> str | None:
         """Return the name of another tool that is saving or migrating the domain, and so owns its suspend and its dirty
@@ -188,6 +193,12 @@ class XenDomainOps:
             return  # Xen counts pauses, and the next engine undoes only one if a handover is declined
         rc = self._xen.lib.xen_pause(self._libs, domid)
         self._xen.check(rc, f"Cannot pause domain {domid}")
+
+    def has_lost_device_model(self, domid: int) -> bool:
+        lib, info = self._xen.lib, self._xen.ffi.new("struct xen_dominfo *")
+        if not device_model.has_exited(self._store, domid) or lib.xen_domain_state(self._libs, domid, info):
+            return False
+        return not info.flags & (lib.XEN_STATE_PAUSED | lib.XEN_STATE_DYING)
 
     def foreign_saver(self, domid: int) -> str | None:
         helper = migration_detect.helper_of(domid)

@@ -45,6 +45,7 @@ FINAL_MESSAGE_TIMEOUT: Final = 600.0
 FINAL_MESSAGE_INTERVAL: Final = 1.0  # s
 SELF_SUSPENDED: Final = "the guest is suspended, but not by the engine (`checkpointd recover --force` resumes it)"
 AWAITS_DEVICE_MODEL: Final = "the guest is stalled, and its device model may hang"
+DEVICE_MODEL_LOST: Final = "the guest's device model has exited"
 
 
 class SupervisorState(Enum):
@@ -140,6 +141,7 @@ class DomainPolled:
     suspended: bool  # and not for a save or migration by another tool
     io_error: bool = False  # it has ended, and may have received an error from a volume before
     has_device_model: bool = False
+    device_model_lost: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,9 +421,12 @@ class SupervisorMachine:
         by_engine = not self._cleaned or self._late_until is not None
         guest = GuestCondition.STRANDED if self._frozen or (suspended and by_engine) else GuestCondition.RUNNING
         remarks = [SELF_SUSPENDED] if suspended and not by_engine else []
-        # A guest can also make its device model block the cleanup, so that is no evidence against this host.
+        # A guest can also make its device model hang or exit, so that is no evidence against this host.
         if guest is GuestCondition.STRANDED and domain.has_device_model and self._peer_fences:
             guest, remarks = GuestCondition.RUNNING, [AWAITS_DEVICE_MODEL]
+        if domain.device_model_lost:
+            guest = GuestCondition.RUNNING if self._peer_fences else GuestCondition.STRANDED
+            remarks = [DEVICE_MODEL_LOST]
         return [SendToPeer(EngineLost(self._uuid, guest, ", ".join([self._cause, *self._done, *remarks])))]
 
     def _on_reply(self, message: Message) -> list[SupervisorInstruction]:

@@ -317,8 +317,17 @@ class EngineMonitor:
         suspended = domain.suspended and not self._is_being_saved()
         io_error = domain.ended is not None and self._has_io_error()
         return m.DomainPolled(
-            domain.ended, suspended=suspended, io_error=io_error, has_device_model=domain.has_device_model
+            domain.ended,
+            suspended=suspended,
+            io_error=io_error,
+            has_device_model=domain.has_device_model,
+            device_model_lost=domain.has_device_model and self._has_lost_device_model(),
         )
+
+    def _has_lost_device_model(self) -> bool:
+        with contextlib.suppress(HypervisorError):
+            return self._ops.has_lost_device_model(self._domid)
+        return False
 
     def _has_io_error(self) -> bool:
         with contextlib.suppress(OSError):  # the devices are being removed

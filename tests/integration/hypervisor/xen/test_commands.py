@@ -125,6 +125,10 @@ def assert_resumed(host: XenHost, value: int) -> None:
     assert host.write() == host.on_disk
 
 
+def kill_qemu(host: XenHost) -> None:
+    os.kill(int(host.toolstack.read(f"/local/domain/{host.domid}/image/device-model-pid")), signal.SIGKILL)
+
+
 def resize(owner: XenHost, operator: XenHost) -> None:
     """Grow the volume on both hosts, and run `disk resize` on the second."""
     size = owner.volume.stat().st_size + DISK_BYTES
@@ -254,6 +258,17 @@ def test_pair_guest_is_recovered_after_the_death_of_primary_and_supervisor(xen_p
     assert not a.kernel.tap_of(a.interface)
 
 
+@covers("history", kinds=["virtio"], quick=["virtio"])
+def test_pair_guest_without_its_qemu_fails_over_without_a_fence(xen_pair: Hosts) -> None:
+    a, b = xen_pair
+    primary = start_primary(a)
+    value = a.write()
+    kill_qemu(a)
+    assert (primary.wait(), a.toolstack.domains()) == (0, {})
+    assert_resumed(b, value)
+    assert "device model" in b.run("history", "web")
+
+
 @covers("check --mode", "primary --mode", "reload --mode", kinds=["pvh"])  # COLO mode supports no other
 def test_pair_in_colo_mode_moves_the_guest(xen_pair: Hosts) -> None:
     a, b = xen_pair
@@ -351,6 +366,22 @@ def test_cluster_without_etcd_and_owner_fails_over_by_force(cluster: Hosts, etcd
     b.run("failover", "web", "--force")
     until(lambda: b.status("secondary")["domains"][0]["state"] == "active", "the promotion")
     assert_resumed(b, value)
+
+
+@covers("protect", kinds=["virtio"])
+def test_cluster_guest_without_its_qemu_fails_over_and_is_booted_without_a_replica(cluster: Hosts) -> None:
+    a, b = cluster
+    a.run("protect", "web")
+    value = a.write()
+    kill_qemu(a)
+    until(lambda: "web" in b.toolstack.domains() and "web" not in a.toolstack.domains(), "the failover")
+    assert_resumed(b, value)
+
+    b.run("drain", "a")
+    value, domid = b.write(), b.domid
+    kill_qemu(b)
+    until(lambda: b.toolstack.domains().get("web", domid) != domid, "the boot")
+    assert (b.in_memory, b.on_disk) == (0, value)
 
 
 @covers("standalone --force", kinds=["virtio"])

@@ -381,6 +381,24 @@ def test_guest_without_its_device_model_is_crashed_only_if_it_can_boot_again() -
     assert first_action(unmanaged) == (a.Unmanage(UUID), 0)
 
 
+@pytest.mark.parametrize("state", [None, EngineState.PROTECTED, EngineState.PEER_LOST])
+def test_guest_without_its_device_model_waits_for_a_takeover_only_while_one_is_possible(
+    state: EngineState | None,
+) -> None:
+    current = view(PAIRED, device_model_lost=True, output_blocked=True, engine=state and engine(state))
+    remove_standby = a.StoreIntent(UUID, 6)
+    assert first_action(current) == (remove_standby, 0)
+    assert first_action(replace(current, peers={})) == (remove_standby, r.PEER_GRACE)
+    assert first_action(with_replica(current)) == (remove_standby, r.YIELD_LIMIT)
+
+
+def test_wait_for_a_takeover_without_device_model_starts_again_with_the_quorum() -> None:
+    lost = replace(engine(EngineState.PROTECTED), fitness=replace(FIT, device_model=Evidence.of(REFUSAL)))
+    current, reconciler = with_replica(view(PAIRED, output_blocked=True, engine=lost)), Reconciler()
+    assert reconciler.step(current, 0) == reconciler.step(replace(current, quorum=False), SECOND) == []
+    assert first_action(current, reconciler, r.YIELD_LIMIT)[1] == 2 * r.YIELD_LIMIT
+
+
 def test_unmanaged_guest_still_completes_its_shutdown() -> None:
     current = view(ALONE, replace(SPEC, desired=Desired.UNMANAGED), stored=None, domain=DomainState.ENDED)
     assert first_action(current) == (a.CompleteShutdown(UUID), 0)

@@ -8,6 +8,7 @@ import socket
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,6 +36,7 @@ from checkpointd.hypervisor.xen.core import versions
 from checkpointd.hypervisor.xen.devices import virtio
 from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.recovery import engine_state
+from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
 from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl, xl_log
 from checkpointd.hypervisor.xen.toolstack.last_domain import RECREATE_TIMEOUT, LastDomains
@@ -43,7 +45,7 @@ from checkpointd.util import codec
 from checkpointd.util.domain_info import CpuPolicy, DomainInfo
 from checkpointd.util.errors import DomainBusyError, HypervisorError, NoSuchDomainError, UnsupportedGuestError
 from checkpointd.util.proc import HostIdentity, identify
-from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Dom0, info_of
+from tests.support.fakes.dom0 import NOTHING, SUSPEND, UUID, VERSION, Attached, Dom0, info_of
 from tests.support.fakes.libxen import DOMID
 from tests.support.fakes.local_host import POLL
 from tests.support.fakes.scripts import script
@@ -456,6 +458,23 @@ def test_only_a_running_hvm_domain_whose_device_model_has_exited_is_crashed(
     assert guest(local).device_model_lost is (condition == "dead")
     assert local.execute(a.CrashGuest(UUID)) is None
     assert guest(local).end is (EndReason.CRASH if condition == "dead" else None)
+
+
+@pytest.mark.parametrize("flags", [0, PAUSED], ids=["killed", "xl destroy"])
+def test_exit_of_qemu_is_a_fault_unless_the_domain_is_being_destroyed(
+    dom0: Dom0, ops: XenDomainOps, tmp_path: Path, flags: int
+) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as qemu:
+        dom0.put(DEVICE_MODEL, str(qemu.pid))
+        with closing(Attached(dom0, tmp_path)) as engine:
+            assert (engine.domain.ended(), engine.domain.device_model_evidence().ok) == (None, True)
+            assert not ops.has_lost_device_model(DOMID)
+            dom0.guest.flags = flags
+            qemu.kill()
+            qemu.wait()
+            assert engine.domain.ended() is None
+            assert engine.domain.device_model_evidence().failed == ops.has_lost_device_model(DOMID) == (not flags)
+            assert engine.domain.problem == engine.domain.device_model_evidence().problem
 
 
 def test_find_without_device_model_fails_at_once(

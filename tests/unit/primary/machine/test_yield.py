@@ -21,6 +21,7 @@ CAUSE = Problem("volume-error", "The cause.")
 NO_STORAGE = replace(FIT, storage=Evidence.of(CAUSE))
 NO_STATE = replace(FIT, state_directory=Evidence.of(CAUSE))
 NO_NETWORK = replace(FIT, client_network=Evidence.of(CAUSE))
+NO_QEMU = replace(FIT, device_model=Evidence.of(CAUSE))
 DUE = CONFIRMATION_NS
 HOUR = 3_600_000 * MS
 
@@ -96,9 +97,15 @@ def test_yield_that_the_standby_refuses_is_reported_and_retried() -> None:
         (Resource.STORAGE, NO_NETWORK, True),
         (Resource.STORAGE, NO_STORAGE, True),
         (Resource.CLIENT_NETWORK, NO_STORAGE, False),
+        (Resource.DEVICE_MODEL, NO_QEMU, True),
+        (Resource.DEVICE_MODEL, NO_STORAGE, False),
+        (Resource.STORAGE, NO_QEMU, False),
+        (Resource.CLIENT_NETWORK, replace(NO_QEMU, client_network=NO_NETWORK.client_network), False),
     ],
 )
-def test_hold_down_delays_all_but_the_first_storage_fault(last: Resource, own: Fitness, held: bool) -> None:
+def test_hold_down_delays_all_but_the_first_fault_of_storage_or_device_model(
+    last: Resource, own: Fitness, held: bool
+) -> None:
     policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(last, 0))
     policy.fitness_changed(own, FIT)
     policy.update(0, disconnected=False)
@@ -264,3 +271,39 @@ def test_full_run_directory_keeps_the_better_replica_and_the_yield_is_retried() 
     assert hands_over(machine, DUE)
     assert kinds(machine.handle(e.HandoverNotStored(CAUSE), DUE)) == [e.SwitchoverFailed]
     assert hands_over(machine, DUE + FIRST_RETRY_NS)
+
+
+def test_lost_device_model_hands_over_the_acked_epoch_at_once() -> None:
+    machine = unfit(FIT)
+    assert kinds(machine.handle(e.FitnessChanged(NO_QEMU, FIT), 0)) == [e.Warn, e.SendSwitchoverRequest]
+    assert machine.handle(e.Unprotectable(CAUSE), 0) == []
+    assert machine.handle(e.SwitchoverAnswered(None), 0) == [e.StoreHandover(machine.acked_epoch or 0, NO_QEMU.fault)]
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        e.Tick(2 * HOUR, waiting_ns=4 * HOUR),
+        e.Unprotectable(CAUSE),
+        e.GuestEnded(EndReason.CRASH),
+        e.GuestEnded(EndReason.REBOOT),
+    ],
+    ids=repr,
+)
+def test_lost_device_model_keeps_the_replica_until_the_standby_is_fit(event: e.PrimaryEvent) -> None:
+    machine = unfit(NO_QEMU, NO_NETWORK)
+    assert machine.handle(event, 2 * HOUR) == []
+    assert not machine.awaits_storage, "a cluster may boot the guest from the volumes here"
+    assert e.SendSwitchoverRequest in kinds(machine.handle(e.FitnessChanged(NO_QEMU, FIT), 2 * HOUR))
+
+
+@pytest.mark.parametrize(("peer", "lossless"), [(NO_STORAGE, True), (FIT, False)])
+def test_lost_device_model_without_a_sound_replica_ends_protection(peer: Fitness, lossless: bool) -> None:
+    machine = unfit(NO_QEMU, peer, lossless_failover=lossless)
+    machine.handle(e.Unprotectable(CAUSE), 0)
+    assert machine.state is PrimaryState.STOPPING
+
+
+def test_guest_that_is_destroyed_without_its_device_model_sends_its_last_writes() -> None:
+    machine = unfit(NO_QEMU, NO_NETWORK)
+    assert kinds(machine.handle(e.GuestEnded(EndReason.DESTROYED), 0)) == [e.CaptureDisks]

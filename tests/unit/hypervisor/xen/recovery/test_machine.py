@@ -244,6 +244,16 @@ def test_hung_device_model_causes_a_failover_only_without_fencing(result: m.Supe
     assert message.guest is (GuestCondition.RUNNING if fences else GuestCondition.STRANDED)
 
 
+@pytest.mark.parametrize("fences", [True, False])
+def test_lost_device_model_causes_a_failover_only_without_fencing(fences: bool) -> None:
+    machine = monitoring(has_peer=False)
+    for event in (m.SessionStarted(fences), m.EngineDied(), m.RetryTick(), m.CleanupDone([], 0)):
+        machine.handle(event, 0)
+    polled = m.DomainPolled(None, suspended=False, has_device_model=True, device_model_lost=True)
+    (message,) = sent(machine.handle(polled, 1))
+    assert message.guest is (GuestCondition.RUNNING if fences else GuestCondition.STRANDED)
+
+
 def test_late_suspend_is_polled_until_its_window_ends() -> None:
     machine = recovering()
     complete_cleanup(machine, 0, late=5)
