@@ -326,6 +326,7 @@ class PrimaryStatus(GuestStatus):
     suspend_p50_ns: int | None = None  # median time that the guest takes to suspend itself; null if its host stops it
     suspend_advice: Problem | None = None  # `suspend-dominates`, if that is the main cost; the health is unaffected
     device_model_warning: Problem | None = None  # `device-model-memory`, if the guest's QEMU endangers dom0
+    device_model_needs_renewal: bool = False  # that warning is approaching, so a cluster switches the guest over
     last_failure: Failure | None = None  # the last failure of a sync or of its checkpoint, until the guest is protected
     dirty_pages: int | None = None  # pages changed in the last epoch
     copied_pages: int = 0  # progress of the full sync of memory

@@ -291,6 +291,12 @@ class Domain(Protocol):
         """
         ...
 
+    def device_model_needs_renewal(self) -> bool:
+        """Return whether device_model_warning() is approaching, and a switchover would avert it. Thread-safe; never
+        blocks.
+        """
+        ...
+
     def device_model_warning(self) -> Problem | None:
         """Return how the guest's device model endangers this host. Thread-safe; never blocks."""
         ...

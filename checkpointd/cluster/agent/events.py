@@ -59,6 +59,8 @@ def describe_action(state: ClusterState, action: a.Action) -> str:
             text = "ending the copy of its disks"
         case a.UnblockOutput():
             text = "unblocking its output"
+        case a.StartSwitchover(renews_device_model=True):
+            text = "handing it over to its standby, because its device model has grown and dom0 is short of memory"
         case a.StartSwitchover():
             text = "handing it over to its standby"
         case a.BootGuest():

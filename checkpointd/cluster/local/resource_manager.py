@@ -135,6 +135,7 @@ class _Daemons:
             unfit=bool(status.fitness.fault),
             awaits_storage=status.awaits_storage,
             standby_slow=status.standby_slow,
+            device_model_needs_renewal=status.device_model_needs_renewal,
             remaining_bytes=status.sync.remaining_bytes if status.sync else 0,
             sync_rate=parse_size(rate) if (rate := status.options.in_effect.get("sync-rate")) else None,
             options=status.options.overrides,

@@ -171,6 +171,7 @@ class StartSwitchover:
     """Have the engine take the last epoch and send HANDOVER. Completes once it has done so, or has failed."""
 
     uuid: str
+    renews_device_model: bool = False  # its only purpose; for the log
 
 
 @dataclass(frozen=True, slots=True)

@@ -883,13 +883,14 @@ class _GuestStep:
         return not is_candidate and self._has_lasted_with_quorum("target unavailable", PEER_GRACE)
 
     def _switch_over(self, standby: Host) -> a.Action | None:
-        """Hand a protected guest over to its standby, on request or because this host is drained."""
+        """Hand a protected guest over to its standby, on request, for a drain, or to renew its device model."""
         engine, target = self.local.engine, self.spec.move_to
         if self.is_shutting_down:  # any host that stays up is better than this one
             is_due = not standby.is_shutting_down
         else:
             is_due = not standby.drain and (target == standby.id or (target is None and self.drain is not None))
-        if not is_due or engine is None or engine.state is not EngineState.PROTECTED:
+        renews = not (is_due or target or standby.drain) and self._may_renew_device_model(standby.id)
+        if not (is_due or renews) or engine is None or engine.state is not EngineState.PROTECTED:
             return None
         report = self._report_of(standby.id)  # only its agent can claim, and it commits the first epoch after the ack
         if report is None:
@@ -901,7 +902,14 @@ class _GuestStep:
                 return None
             if (action := self.choice.request_turn()) or not self.choice.has_turn:
                 return action
-        return a.StartSwitchover(self.uuid)
+        return a.StartSwitchover(self.uuid, renews_device_model=renews)
+
+    def _may_renew_device_model(self, standby: HostId) -> bool:
+        """Return whether the device model has grown, and the standby is fit. It can wait for hours."""
+        engine = self.local.engine
+        if engine is None or not engine.device_model_needs_renewal:
+            return False
+        return self.local.is_protecting and (self._report_of(standby) or NO_REPORT).is_protecting
 
     def _has_obsolete_learner(self) -> bool:
         """Return whether a copy of the disks has to be ended. Counts its failure."""

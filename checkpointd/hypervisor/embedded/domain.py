@@ -354,6 +354,9 @@ class EmbeddedDomain:
     def device_model_evidence(self) -> Evidence:
         return OK  # it is part of the guest's process
 
+    def device_model_needs_renewal(self) -> bool:
+        return False
+
     def device_model_warning(self) -> Problem | None:
         return None
 

@@ -313,6 +313,9 @@ class XenDomain:
     def device_model_evidence(self) -> Evidence:
         return self._device_model_evidence
 
+    def device_model_needs_renewal(self) -> bool:
+        return bool(self._is_hvm and self._device_model) and device_model.needs_renewal(self._device_model)
+
     def device_model_warning(self) -> Problem | None:
         return device_model.check_memory(self._device_model) if self._is_hvm and self._device_model else None
 

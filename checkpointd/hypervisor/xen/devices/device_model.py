@@ -7,6 +7,7 @@ That is 276 MB a day at 50 checkpoints a second.
 from __future__ import annotations
 
 import json
+import os
 import socket
 import time
 from collections.abc import Iterator
@@ -18,13 +19,16 @@ from checkpointd.hypervisor.xen.devices import virtio_config
 from checkpointd.util.check_result import MIB, mib
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
-from checkpointd.util.proc import anonymous_memory, is_exiting
+from checkpointd.util.proc import anonymous_memory, is_exiting, start_time
 
 if TYPE_CHECKING:
     from checkpointd.hypervisor.xen.core.lib import Xenstore
 
 MIN_BYTES: Final = 128 * MIB  # replacing a smaller QEMU would free little
 LOW_SHARE: Final = 0.2  # of dom0's memory. Many device models can exhaust it together, while each is small
+RENEWAL_MARGIN: Final = 1.5  # 43 MiB or more before the warning: hours, in which ten guests can move in turn
+# s; a guest whose QEMU is large from its start must not move all the time. The leak adds 69 MB in this time.
+RENEWAL_AGE: Final = 6 * 3600.0
 GREETING_TIMEOUT: Final = 10.0  # s; QEMU serves one client at a time, and libxl allows each of its commands this long
 _REPLY_MAX: Final = 1 << 20  # bytes; query-block returns about 1 KiB per disk
 
@@ -80,16 +84,29 @@ def qmp_lines(connection: socket.socket, timeout: float) -> Iterator[bytes]:
     raise TimeoutError("QEMU has not completed its reply")
 
 
-def check_memory(pid: int) -> Problem | None:
-    """Return a warning if this QEMU has grown, and dom0 is running out of memory. None also if it has exited."""
+def needs_renewal(pid: int) -> bool:
+    """Return whether this QEMU should be replaced, so that check_memory() never warns. False if it has exited."""
+    if not _shortage(pid, RENEWAL_MARGIN) or (started := start_time(pid)) is None:
+        return False
+    return time.clock_gettime(time.CLOCK_BOOTTIME) - started / os.sysconf("SC_CLK_TCK") >= RENEWAL_AGE
+
+
+def _shortage(pid: int, margin: float = 1.0) -> tuple[int, int] | None:
+    """Return the bytes that QEMU uses and that dom0 has left, if both are within a factor `margin` of their limits."""
     try:
-        if (used := anonymous_memory(pid)) < MIN_BYTES:
+        if margin * (used := anonymous_memory(pid)) < MIN_BYTES:
             return None
         available = available_memory()
     except (OSError, HypervisorError):
         return None
-    if available >= max(used, LOW_SHARE * total_memory()):
+    return (used, available) if available < margin * max(used, LOW_SHARE * total_memory()) else None
+
+
+def check_memory(pid: int) -> Problem | None:
+    """Return a warning if this QEMU has grown, and dom0 is running out of memory. None also if it has exited."""
+    if not (shortage := _shortage(pid)):
         return None
+    used, available = shortage
     return Problem(
         "device-model-memory",
         f"The guest's QEMU uses {mib(used)}, and grows with each checkpoint. dom0 has {mib(available)} left. When that "

@@ -28,6 +28,7 @@ from checkpointd.cluster.reports import (
 )
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import STANDBY_SLOW
+from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.status_snapshot import HUNG
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha.schema import ClusterState, Desired, Drain, Guest, GuestSpec, Host
@@ -397,6 +398,25 @@ def test_wait_for_a_takeover_without_device_model_starts_again_with_the_quorum()
     current, reconciler = with_replica(view(PAIRED, output_blocked=True, engine=lost)), Reconciler()
     assert reconciler.step(current, 0) == reconciler.step(replace(current, quorum=False), SECOND) == []
     assert first_action(current, reconciler, r.YIELD_LIMIT)[1] == 2 * r.YIELD_LIMIT
+
+
+def with_grown_device_model(spec: GuestSpec = SPEC) -> a.View:
+    return with_replica(
+        view(PAIRED, spec, engine=replace(engine(EngineState.PROTECTED), device_model_needs_renewal=True))
+    )
+
+
+def test_grown_device_model_is_renewed_by_a_switchover_in_its_turn() -> None:
+    queued = replace(SPEC, move_term=5)
+    assert first_action(with_grown_device_model()) == (a.UpdateSpec(UUID, SPEC, queued), 0)
+    assert first_action(with_grown_device_model(queued)) == (a.StartSwitchover(UUID, renews_device_model=True), 0)
+
+
+def test_grown_device_model_is_not_renewed_on_a_standby_that_is_drained_or_not_ready() -> None:
+    current = with_grown_device_model(replace(SPEC, move_term=5))
+    not_ready = ReplicaReport(state=ReplicaState.STANDBY, term=5, guest_state=GuestState.UNKNOWN)
+    for each in (drained(current, B), with_peer(current, B, replica=not_ready), replace(current, quorum=False)):
+        assert not any(isinstance(action, a.StartSwitchover) for action in Reconciler().step(each, 0))
 
 
 def test_unmanaged_guest_still_completes_its_shutdown() -> None:
