@@ -51,6 +51,8 @@ def corrections(config: Mapping[str, Any]) -> Iterator[str]:
         yield "Set xen_platform_pci=0."
     if hvm.get("hdtype") == "ahci":
         yield "Remove hdtype."
+    if hvm.get("bios", "seabios") != "seabios":  # Xen's build of OVMF has no virtio driver, and neither has rombios
+        yield "Remove bios and firmware, and install GRUB for a BIOS: only SeaBIOS can boot from a virtio disk."
     # They could add an AHCI controller, whose DMA bypasses the dirty log, or change the virtio devices by -global.
     if build.get("extra") or build.get("extra_hvm"):
         yield "Remove device_model_args."

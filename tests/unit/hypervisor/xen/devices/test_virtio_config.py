@@ -27,6 +27,10 @@ def test_each_kind_of_disk_is_accepted() -> None:
     assert not eligibility.problems(XlConfig.of(virtio_config({"disks": [ROOT, SCRATCH, IMAGE, CD, disk("sdc")]})))
 
 
+def test_default_firmware_is_accepted_by_its_name() -> None:
+    assert not eligibility.problems(XlConfig.of(virtio_config({"b_info/type.hvm/bios": "seabios"})))
+
+
 @pytest.mark.parametrize(
     ("changes", "remedy"),
     [
@@ -40,6 +44,7 @@ def test_each_kind_of_disk_is_accepted() -> None:
         ({"c_info/type": "pvh"}, 'type="hvm"'),
         ({"b_info/type.hvm": {}}, "xen_platform_pci"),
         ({"b_info/type.hvm/hdtype": "ahci"}, "hdtype"),
+        *(({"b_info/type.hvm/bios": name}, "only SeaBIOS") for name in ("ovmf", "rombios")),
         ({"b_info/extra": ["-device", "ich9-ahci"]}, "device_model_args"),
         ({"b_info/extra_hvm": ["-global", "virtio-scsi-device.packed=on"]}, "device_model_args"),
         ({"b_info/device_model": "/usr/local/bin/qemu-checkpointd"}, "device_model_override"),
