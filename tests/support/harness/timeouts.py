@@ -56,6 +56,7 @@ LENGTHENED = {
     "hypervisor.embedded.incoming": ("BIND_CHECK_TIMEOUT", "BIND_TIMEOUT", "START_CHECK_TIMEOUT"),
     "hypervisor.embedded.protocol": ("TIMEOUT",),
     "hypervisor.embedded.toolstack": ("EXIT_TIMEOUT",),
+    "hypervisor.xen.devices.device_model": ("GREETING_TIMEOUT",),
     "hypervisor.xen.devices.hotplug": ("TIMEOUT",),
     "hypervisor.xen.devices.virtio": ("QMP_TIMEOUT",),
     "hypervisor.xen.recovery.engine_state": ("LOCK_TIMEOUT",),
