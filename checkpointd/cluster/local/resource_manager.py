@@ -47,6 +47,7 @@ from checkpointd.daemon.registry import DaemonEntry
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import GuestStatus, LearnerStatus, PrimaryStatus, ReplicaStatus, SecondaryStatus
 from checkpointd.daemon.units import parse_size
+from checkpointd.devices.block.tracking.change_log import ChangeLog
 from checkpointd.devices.block.tracking.write_evidence import Extents
 from checkpointd.ha import consent, permits, requests, start_gate
 from checkpointd.ha.containment import SourceCopy
@@ -563,6 +564,9 @@ class LocalHost:
             case a.UnblockOutput():
                 self._require_alone(uuid)
                 self.hypervisor.unblock_output(self._domain(uuid))
+                for volume in self.records.load(uuid).volumes:
+                    with suppress(OSError):  # at worst, a crash of this host is then taken for a restore
+                        ChangeLog(self.records.host_dir, uuid, volume.disk).end_sync()
             case a.StartSwitchover():
                 self._start_switchover(uuid)
             case a.BootGuest(spec=spec):

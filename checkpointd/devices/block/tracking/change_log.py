@@ -321,6 +321,12 @@ class ChangeLog:
         """Store whether the standby has all writes but those whose output is still buffered."""
         self._update(era_file, lambda record: replace(record, in_sync=in_sync))
 
+    def end_sync(self) -> None:
+        """Clear `in_sync` for an engine that has ended with its output blocked, once the guest continues alone."""
+        with self._ignoring_damage():
+            if (record := self.load()) and record.in_sync and (era_file := self.era_file(record)):
+                self.set_in_sync(era_file, in_sync=False)
+
     def extend(self, era_file: Path, points: SyncPoints) -> None:
         """Add epochs that the guest reaches in this run to the sync points. If their session is already there, only its
         last epoch changes.

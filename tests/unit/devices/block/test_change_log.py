@@ -459,6 +459,15 @@ def test_unverified_regions_stay_dirty_for_each_peer_and_explain_no_difference(
     assert [dirty(changes.baseline(each)) for each in changes.record.peers] == [[3, 5]]
 
 
+def test_report_after_a_crash_names_no_peer_once_the_guest_has_continued_alone(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.log.set_in_sync(host.era_file, in_sync=True)
+    host.log.end_sync()
+    reboot(monkeypatch)
+    assert host.log.report(host.volume, [(0, 512)]).since_crash == ("", ())
+
+
 @pytest.mark.parametrize("in_sync", [False, True])
 def test_report_after_a_crash_in_sync_has_the_regions_written_since_until_that_peer_accepts_a_session(
     host: Host, monkeypatch: pytest.MonkeyPatch, in_sync: bool
