@@ -126,7 +126,7 @@ class CommandHandler:
         label, state = (driver.label, driver.state) if driver else (guest, SecondaryState.QUARANTINED)
         raise OwnershipError(
             f"The secondary still uses its copy of {label} (state {state}). Ownership is unchanged. Stop the guest's "
-            "primary, check `checkpointd status`, and retry."
+            "primary, check `checkpointd status`, and retry. If this host's storage hangs, repair that first."
         )
 
     def claim(self, guest: str, term: int) -> None:
