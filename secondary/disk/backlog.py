@@ -24,7 +24,7 @@ MIN_WINDOW: Final = 64 << 10  # bytes; a database's commit fits
 TARGET: Final = 0.5  # s; further writes wait while a device has more. The writes of one epoch come on top
 MAX_DELAY: Final = 1.0  # s for which that delays the last part of an epoch, and with it the guest's clients
 LIMIT: Final = 3.0  # s; with more, the guest is not protected. A failover's peer timeout hides most of this
-TAKEOVER_FLUSHES: Final = 15  # in a row, for the journal, the change logs and the ownership record; measured
+TAKEOVER_FLUSHES: Final = 15  # for the journal, the change logs and the ownership record; estimated from timings
 FLUSH_SAMPLES: Final = 3  # the shortest of so many flushes counts, because single ones are slow on any busy disk
 SLOW_FLUSH: Final = Problem(
     "standby-behind",
