@@ -283,7 +283,8 @@ class SecondaryService:
         self, peer: Peer, header: Header, request: messages.StartRequest, disks: GuestDisks | None
     ) -> None:
         with self._guests.reporting(request.uuid):
-            volumes = OverwriteCheck(self._records, self._hypervisor, request.uuid).probe_for_boot(disks)
+            check = OverwriteCheck(self._records, self._hypervisor, request.uuid)
+            volumes = check.probe_for_boot(disks, request.unverified)
             self._events.put(VolumesProbed(peer, header, request, volumes))
 
     def _check(

@@ -255,6 +255,8 @@ def standalone(guest: StoredGuest, run_dir: Path, *, new_term: bool = False) -> 
         permits.update(records, run_dir, record.uuid, overridden)
         if running:
             running[0].unblock_output(running[1])
+            for disk in opened:
+                ChangeLog(records.host_dir, record.uuid, disk).end_sync()
     if running:
         report.data = "that of the running guest"
         report.result = f"{guest.quoted} continues here, unprotected. Start `checkpointd primary` for it again"
@@ -318,7 +320,7 @@ def _report_of(record: Ownership, objection: Problem | None) -> OverrideReport:
     detail = objection.message.removesuffix(".")
     if objection.code == RefusalCode.PEER_UNREACHABLE:
         return OverrideReport(unverified=[f"whether the secondary has failed over: {detail}", peer_is_off(peer)])
-    if objection.code in (RefusalCode.PEER_UNKNOWN, RefusalCode.PEER_UNVERIFIED):
+    if objection.code in (RefusalCode.PEER_UNKNOWN, RefusalCode.PEER_UNVERIFIED, RefusalCode.VOLUME_UNVERIFIED):
         return OverrideReport(unverified=[f"whether {peer} has WRITES THAT ARE MISSING HERE: {detail}"])
     # Unrelated histories do not show which is newer.
     has = "has" if objection.code in (RefusalCode.STALE, RefusalCode.VOLUME_CHANGED) else "may have"

@@ -6,7 +6,8 @@ result is *contained* only with positive evidence for each of these:
     record    this host's last generation is among the source's, and each disk has the same ID there (ownership.py)
     volumes   each volume here still has what its journal or change log describes, so the record applies to it
     content   the source has each sample of this host's last writes, or its guest has written to that region since.
-              If the source has crashed while this host was in sync, only a write after that explains the newest one
+              If the source has crashed while this host was in sync, only a write after that explains the newest one.
+              A pair's source then boots only if it equals this copy wherever its change log cannot rule out a restore
 
 A volume needs none of that if it is blank, or still has the data that an operator has discarded (consent.py). The
 functions that destroy a volume require the result as a LossProof, which only this module creates.
@@ -47,7 +48,7 @@ class Reason(Enum):
     NEWER = Verdict.DIVERGED, "is newer than the primary's"
     BOTH_CHANGED = Verdict.DIVERGED, "and the primary's have both changed since they were last identical"
     WRITES_MISSING = Verdict.DIVERGED, "has writes that are missing from the primary's volume, as after a restore"
-    LAST_WRITE_DIFFERS = Verdict.UNKNOWN, "differs in its last write from the primary's volume, whose host has crashed"
+    DIFFERS_AFTER_CRASH = Verdict.UNKNOWN, "may have writes that are missing from the volume of the crashed primary"
     NO_RECORD = Verdict.UNKNOWN, "is of unknown origin: no current ownership record describes it"
     UNRELATED = Verdict.UNKNOWN, "has no history in common with the primary's (a clone, a restore, or a forced start)"
     UNBUFFERED = Verdict.UNKNOWN, "may have confirmed writes that were not replicated: its output was not buffered"
@@ -63,7 +64,7 @@ class Reason(Enum):
 
 
 # Writes are or may be missing from the source's volume, although its record descends from this host's.
-CONTENT_REASONS: Final = (Reason.WRITES_MISSING, Reason.LAST_WRITE_DIFFERS)
+CONTENT_REASONS: Final = (Reason.WRITES_MISSING, Reason.DIFFERS_AFTER_CRASH)
 
 
 class Comparison(NamedTuple):
@@ -86,6 +87,7 @@ class VolumeProbe:
     identity: str  # "": it does not exist
     blank: bool = False  # it has no data to lose
     evidence: VolumeEvidence = NO_EVIDENCE
+    differs_after_crash: bool = False  # it is a replica, and does not have all of the source's UnverifiedRegions
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,7 +179,8 @@ def _compare_volume(
         yield Reason.WRITES_MISSING
     else:
         final = known.content is VolumeContent.FINAL and source.generations[-1] == record.generations[-1]
-        yield from _compare_content(volume.evidence, report, final=final)
+        found = [*_compare_content(volume.evidence, report, final=final)]  # first: it can prove a restore
+        yield from found or [Reason.DIFFERS_AFTER_CRASH] * volume.differs_after_crash
 
 
 def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, final: bool) -> Iterator[Reason]:
@@ -202,7 +205,7 @@ def _compare_content(evidence: VolumeEvidence, report: ContentReport | None, *, 
     newest = next((each for each in evidence.last_writes if each.offset in unwritten), None)
     # Without one, the guest has booted and written to all of their regions. Some sample must still have matched.
     if not (newest in equal if newest else equal or report.crash_verified):
-        yield Reason.LAST_WRITE_DIFFERS
+        yield Reason.DIFFERS_AFTER_CRASH
 
 
 def _is_unwritten(reading: Reading, report: ContentReport, sessions: tuple[str, ...]) -> bool:

@@ -289,13 +289,13 @@ def objection(
         case Reason.WRITES_MISSING:
             hint = f"Put the right volume back, or run `checkpointd disk accept {guest}` to use this one."
             return Problem(RefusalCode.VOLUME_CHANGED, text, hint)
-        case Reason.LAST_WRITE_DIFFERS:
+        case Reason.DIFFERS_AFTER_CRASH:
             keep = f"`checkpointd disk accept {guest}`" if in_cluster else f"`checkpointd standalone {guest} --force`"
             hint = (
                 f"To boot from the replica, run `checkpointd failover {guest} --force` on its host. If the volume here "
                 f"was not restored, you can instead run {keep}."
             )
-            return Problem(RefusalCode.VOLUME_UNVERIFIED, f"{text} That volume may have been restored.", hint)
+            return Problem(RefusalCode.VOLUME_UNVERIFIED, f"{text} A restore cannot be ruled out.", hint)
         case Reason.UNRELATED if record.is_owner and 0 < term < record.term:
             # This host has taken the guest over. `disk accept` on the peer would waive SPLIT_BRAIN.
             return replace(split_brain(record.display_name, disks.reason, disks.path), code=RefusalCode.STALE)

@@ -18,7 +18,12 @@ from checkpointd.devices.block import regions
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.peer_bitmaps import PEERS_MAX
-from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, ContentReport, Reading
+from checkpointd.devices.block.tracking.write_evidence import (
+    SAMPLE_MAX,
+    UNVERIFIED_MAX,
+    ContentReport,
+    Reading,
+)
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, Verdict
 from checkpointd.util.codec import (
@@ -169,6 +174,10 @@ _ContentReport: TypeAlias = Annotated[
     ),
 ]
 _Content: TypeAlias = Annotated[Mapping[Identifier, _ContentReport], Length(0, DISKS_MAX)]
+_RegionChecksum: TypeAlias = tuple[_Offset, Annotated[int, Range(1, baseline.REGION_BYTES)], _U32]
+_Unverified: TypeAlias = Annotated[
+    Mapping[Identifier, Annotated[tuple[_RegionChecksum, ...], Length(0, UNVERIFIED_MAX)] | None], Length(0, DISKS_MAX)
+]
 _Ranges: TypeAlias = Annotated[
     tuple[tuple[_U32, _U32], ...], Length(0, RANGES_MAX), Require(_ascend_with_gaps, "is not ascending with gaps")
 ]
@@ -420,6 +429,7 @@ class StartRequest:
     # What the sender has read at StartReply.extents; empty in the first request. None: the guest has no disks.
     content: _Content | None = None
     disks: DiskLineage = field(default_factory=DiskLineage)  # as in Hello
+    unverified: _Unverified = field(default_factory=dict)  # see UnverifiedRegions
 
 
 # -------------------------------------------------------------------- from the secondary

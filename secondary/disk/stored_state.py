@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import reduce
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
+from zlib import crc32
 
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoState, mark_of
-from checkpointd.devices.block.write_set import WriteSet
+from checkpointd.devices.block.write_set import WriteSet, apply_extents
 from checkpointd.secondary.disk.files import DirectFile, OverlayFile
 from checkpointd.secondary.disk.fingerprint import VolumeFingerprint
 from checkpointd.secondary.disk.journal import Journal
@@ -19,6 +20,7 @@ from checkpointd.util.high_water import HighWaterMark
 from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
+    from checkpointd.secondary.disk.batch import Batch
     from checkpointd.secondary.disk.files import File, LogFile
 
 
@@ -56,9 +58,8 @@ def stored_state(
     newest = batches[-1] if batches else superblock
     state, undo = (DiskState.UNKNOWN, UndoState.NONE) if mismatch else (superblock.state, superblock.undo)
     samples = reduce(VolumeFingerprint.after, (batch.writes for batch in batches), samples_of(superblock))
-    overlay_log = OverlayLog(overlay_file, superblock.store, batches[-1].number if batches else superblock.version)
     with_overlay = None
-    for record in overlay_log.each_record(superblock.disks):
+    for record in _overlay_records(overlay_file, superblock, batches):
         with_overlay = (with_overlay or samples).after(record)
     return StoredDiskState(
         state, newest.epoch, newest.time, undo, mismatch, samples, name=superblock.store, with_overlay=with_overlay
@@ -76,12 +77,40 @@ def scan_journal(path: Path, paths: Mapping[str, str]) -> StoredDiskState | None
             for disk, volume in paths.items():
                 with suppress(OSError):  # the next session reports it
                     volumes[disk] = files.enter_context(closing(DirectFile(Path(volume), read_only=True)))
-            overlay = None
-            if path.with_suffix(f".{OverlayFile.kind}").exists():  # opening would create it
-                overlay = files.enter_context(closing(OverlayFile(path, read_only=True)))
-            return stored_state(journal, volumes, mark_of(path), overlay)
+            return stored_state(journal, volumes, mark_of(path), _open_overlay_log(path, files))
     except (OSError, StateError):
         return None
+
+
+def replica_has(path: Path, disk: str, volume: Path, checksums: Iterable[tuple[int, int, int]]) -> bool:
+    """Return whether a replica has these checksums (see ExtentSample) once the journal at `path` and its overlay log
+    are applied to the volume. False if that is not known. Takes no lock, so no session may add writes meanwhile.
+    """
+    with suppress(OSError, StateError), ExitStack() as files:
+        journal = Journal(files.enter_context(closing(DirectFile(path, read_only=True))), mark_of(path))
+        if (superblock := journal.superblock) is None:
+            return False
+        batches = [batch for _, batch in journal.read_batches()]  # before the volume, which a replay may be writing
+        if journal.is_damaged or any(batch.spilled.size for batch in batches):
+            return False
+        logged = _overlay_records(_open_overlay_log(path, files), superblock, batches)
+        writes = WriteSet.merged([*(batch.writes for batch in batches), *logged])
+        file = files.enter_context(closing(DirectFile(volume, read_only=True)))
+        return all(
+            crc32(apply_extents(bytearray(file.read(at, length)), at, writes.within(disk, at, at + length))) == crc
+            for at, length, crc in checksums
+        )
+    return False
+
+
+def _open_overlay_log(journal: Path, files: ExitStack) -> LogFile | None:
+    exists = journal.with_suffix(f".{OverlayFile.kind}").exists()  # opening would create it
+    return files.enter_context(closing(OverlayFile(journal, read_only=True))) if exists else None
+
+
+def _overlay_records(file: LogFile | None, superblock: Superblock, batches: Sequence[Batch]) -> Iterator[WriteSet]:
+    version = batches[-1].number if batches else superblock.version
+    return OverlayLog(file, superblock.store, version).each_record(superblock.disks)
 
 
 def samples_of(superblock: Superblock) -> VolumeFingerprint:

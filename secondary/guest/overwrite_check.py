@@ -23,6 +23,7 @@ from checkpointd.devices.block.tracking.write_evidence import (
     ContentReport,
     Extents,
     Integrity,
+    UnverifiedRegions,
 )
 from checkpointd.devices.block.volume import set_label
 from checkpointd.ha import consent, containment, start_gate, start_rules
@@ -31,7 +32,7 @@ from checkpointd.ha.ownership import REPLICAS, WITH_LINEAGE, Copy, Lineage, Owne
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.hypervisor.base import DomainInfo, Hypervisor
 from checkpointd.secondary.disk.baselines import Baselines
-from checkpointd.secondary.disk.stored_state import scan_journal
+from checkpointd.secondary.disk.stored_state import replica_has, scan_journal
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import SplitBrainError, StateError, VolumeError
 from checkpointd.wire.messages import Hello
@@ -65,8 +66,10 @@ class OverwriteCheck:
         self._require(record, unsampled, containment.compare(record, unsampled, source, {}))
         _require_unused(volumes, disks)
 
-    def probe_for_boot(self, disks: GuestDisks | None) -> list[VolumeProbe]:
-        """Return the volumes of this host's copy, which a boot on the other host must contain."""
+    def probe_for_boot(self, disks: GuestDisks | None, unverified: UnverifiedRegions) -> list[VolumeProbe]:
+        """Return the volumes of this host's copy, which a boot on the other host must contain. `unverified`: of that
+        host's volumes.
+        """
         try:
             self._records.check_versions(self._uuid)
             record = self._lease.record()
@@ -81,8 +84,20 @@ class OverwriteCheck:
             found = self.probe(record, paths, disks)
         except (VolumeError, OSError):
             return [VolumeProbe(each.disk, each.path, each.identity) for each in listed if not consent.is_valid(each)]
-        # A volume that is inactive, or whose file system is not mounted, still has its data.
-        return [replace(each, blank=each.blank and each.identity != "") for each in found]
+        return [
+            replace(
+                each,
+                blank=each.blank and each.identity != "",  # an inactive or unmounted volume still has its data
+                differs_after_crash=_content(record, each) in REPLICAS and self._differs(each, unverified),
+            )
+            for each in found
+        ]
+
+    def _differs(self, replica: VolumeProbe, unverified: UnverifiedRegions) -> bool:
+        if replica.disk not in unverified:
+            return False
+        journal, regions = journal_of(self._records.host_dir, self._uuid), unverified[replica.disk]
+        return regions is None or not replica_has(journal, replica.disk, Path(replica.path), regions)
 
     def begin(
         self, hello: Hello, address: str, disks: GuestDisks, content: Mapping[str, ContentReport]

@@ -56,6 +56,18 @@ def test_restored_owner_with_a_reachable_standby_does_not_boot(hosts: Hosts) -> 
     assert beta.read() == "newest"
 
 
+@pytest.mark.parametrize("where", [(1 << 20) - 1, (2 << 20) - 1])
+def test_crashed_owner_that_differs_outside_all_samples_does_not_boot(hosts: Hosts, where: int) -> None:
+    """So does a snapshot from between two writes of the last epoch, of which the replica samples only one."""
+    alpha, beta = hosts
+    lose_site(hosts, restore=False)
+    content = bytearray(alpha.volume.read_bytes())
+    content[where] ^= 1
+    alpha.volume.write_bytes(content)
+    beta.start_secondary()
+    assert_refused(alpha.try_boot(), f"checkpointd failover {NAME} --force")
+
+
 def test_restored_owner_that_has_booted_alone_never_overwrites_the_replica(hosts: Hosts) -> None:
     alpha, beta = hosts
     lose_site(hosts, restore=True)
@@ -78,6 +90,19 @@ def test_owner_that_has_overwritten_every_sample_does_not_overwrite_the_replica(
     alpha.write("later")
     beta.start_secondary()
     assert_split_brain(alpha, beta, "newest")
+
+
+def test_crashed_owner_with_an_unreplicated_write_is_protected_again_after_an_override(hosts: Hosts) -> None:
+    alpha, beta = hosts
+    lose_site(hosts, restore=False)
+    alpha.volume.write_bytes(alpha.volume.read_bytes()[:-1] + b"?")
+    beta.start_secondary()
+    assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")
+    alpha.run("standalone", NAME, "--force")
+    alpha.boot()
+    assert alpha.read() == "newest"
+    alpha.shut_down(alpha.protect(beta))
+    assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 
 
 @pytest.mark.parametrize("standby", ["first", "after the boot"])

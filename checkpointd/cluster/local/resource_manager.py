@@ -565,8 +565,7 @@ class LocalHost:
                 self._require_alone(uuid)
                 self.hypervisor.unblock_output(self._domain(uuid))
                 for volume in self.records.load(uuid).volumes:
-                    with suppress(OSError):  # at worst, a crash of this host is then taken for a restore
-                        ChangeLog(self.records.host_dir, uuid, volume.disk).end_sync()
+                    ChangeLog(self.records.host_dir, uuid, volume.disk).end_sync()
             case a.StartSwitchover():
                 self._start_switchover(uuid)
             case a.BootGuest(spec=spec):

@@ -67,6 +67,7 @@ VOLUMES = {
     "intact": (DISK, CONTAINED),
     "journal missing or corrupt": (replace(DISK, evidence=NO_EVIDENCE), UNKNOWN),
     "journal or volume stale": (replace(DISK, evidence=MODIFIED), DIVERGED),
+    "differs from a crashed source": (replace(DISK, differs_after_crash=True), UNKNOWN),
     "replaced": (replace(DISK, identity="LVM-2"), DIVERGED),
 }
 SOURCES = {
@@ -136,7 +137,7 @@ def test_compare_after_a_crash_finds_each_undone_write_that_the_guest_has_not_ov
     report = ContentReport(readings, "ours-1", since_crash=("ours", tuple(each.offset for each in samples[rewritten:])))
     evidence = EVIDENCE._replace(samples=samples, last_writes=samples)
     found = compare(RECORD, [replace(DISK, evidence=evidence)], LATER, {"xvda": report})
-    assert found.reason is (Reason.LAST_WRITE_DIFFERS if undone > rewritten or rewritten == len(samples) else None)
+    assert found.reason is (Reason.DIFFERS_AFTER_CRASH if undone > rewritten or rewritten == len(samples) else None)
     for arbiter in ArbiterKind:
         record = replace(RECORD, arbiter=arbiter)
         objection = start_rules.objection(record, found, running=False, replica=False, arbiter=arbiter, term=2)
@@ -154,7 +155,7 @@ def test_compare_needs_the_last_write_of_a_secondary_vm_only_after_a_crash(
     readings = (Reading(*logged[:2], crc, written=False), Reading(*SAMPLE, written=False))
     report = ContentReport(readings, "ours-1", since_crash=("ours" * crashed, (logged.offset, SAMPLE.offset)))
     assert compare(RECORD, [disk], LATER, {}).reason is Reason.NOT_COMPARED
-    expected = Reason.LAST_WRITE_DIFFERS if crashed and crc != logged.crc else None
+    expected = Reason.DIFFERS_AFTER_CRASH if crashed and crc != logged.crc else None
     assert compare(RECORD, [disk], LATER, {"xvda": report}).reason is expected
 
 

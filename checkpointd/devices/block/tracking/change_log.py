@@ -30,6 +30,7 @@ from itertools import dropwhile, repeat
 from pathlib import Path
 from typing import Annotated, Final, NamedTuple
 
+from checkpointd.devices.block import geometry
 from checkpointd.devices.block.journal_superblock import journal_of
 from checkpointd.devices.block.statx import file_id
 from checkpointd.devices.block.tracking import baseline as bitmaps
@@ -39,6 +40,7 @@ from checkpointd.devices.block.tracking.era_map import EraMapFormat
 from checkpointd.devices.block.tracking.peer_bitmaps import FORMER_OWNER, SESSIONS_MAX, PeerBitmap, peer_of
 from checkpointd.devices.block.tracking.samples import DatedSamples, first_unverified_era, matching, renewed
 from checkpointd.devices.block.tracking.write_evidence import (
+    UNVERIFIED_MAX,
     ContentReport,
     ExtentSample,
     Integrity,
@@ -212,6 +214,23 @@ class ChangeLog:
         clean = [(name, tuple(at for at, _ in extents if _is_clean(bitmap, at))) for name, bitmap in (crash, *peers)]
         return ContentReport(tuple(readings), since, tuple(clean[1:]), clean[0], verified)
 
+    def unverified_regions(self, volume: Path) -> tuple[ExtentSample, ...] | None:
+        """Return this disk's entry of UnverifiedRegions. It is empty unless the host has crashed while the standby was
+        in sync, and the guest has written nothing since. Changes and raises nothing.
+        """
+        with suppress(OSError, ValueError, state_file.NewerStateError):
+            if (record := self.load()) is None or self._is_open(record):
+                return ()
+            changes = self._recovered(record, volume)
+            if changes.record.since_crash is None or any(changes.baseline(changes.record.since_crash).dirty):
+                return ()
+            points, dirty = changes.baseline()
+            regions = bitmaps.resized(dirty if points else b"", bitmaps.region_count(geometry.measure(volume).size))
+            if len(regions) - regions.count(0) <= UNVERIFIED_MAX:
+                extents = ((number * REGION_BYTES, REGION_BYTES) for number, bit in enumerate(regions) if bit)
+                return tuple(write_evidence.sample(volume, extents))
+        return None
+
     def stored_changes(self, volume: Path) -> Changes | None:
         """Return the log of a volume without a running guest; None: start() and reopen() would drop its sync points.
         Changes nothing, and takes no lock. Raises ValueError.
@@ -322,8 +341,10 @@ class ChangeLog:
         self._update(era_file, lambda record: replace(record, in_sync=in_sync))
 
     def end_sync(self) -> None:
-        """Clear `in_sync` for an engine that has ended with its output blocked, once the guest continues alone."""
-        with self._ignoring_damage():
+        """Clear `in_sync` for an engine that has ended with its output blocked, once the guest continues alone. Raises
+        no OSError: at worst, a crash of this host is then taken for a restore.
+        """
+        with suppress(OSError), self._ignoring_damage():
             if (record := self.load()) and record.in_sync and (era_file := self.era_file(record)):
                 self.set_in_sync(era_file, in_sync=False)
 

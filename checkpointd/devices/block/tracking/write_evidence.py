@@ -18,6 +18,7 @@ from checkpointd.util.proc import machine_boot
 
 SAMPLE_BYTES: Final = 4096  # the largest sector size, so that a sample can be read with direct I/O
 SAMPLE_MAX: Final = 16 << 10  # bytes of a sample that another host reads; the largest page of a common database
+UNVERIFIED_MAX: Final = 128  # regions of a disk that both hosts read before a boot; 2 s on a hard disk
 CONTENT_SAMPLES: Final = 64  # spread over a volume for its ContentId; half a second of seeks on a hard disk
 CONTENT_HEAD: Final = 2 << 20  # bytes; has the superblock of the first file system, which each mount changes
 
@@ -58,6 +59,9 @@ INTACT: Final = VolumeEvidence(Integrity.INTACT)
 MODIFIED: Final = VolumeEvidence(Integrity.MODIFIED)
 
 Extents: TypeAlias = Mapping[str, tuple[tuple[int, int], ...]]  # offsets and lengths in bytes, by disk
+# Checksums of the regions in which a crashed owner's volume may have been rolled back, by disk; None: there are more
+# than UNVERIFIED_MAX, or one is unreadable.
+UnverifiedRegions: TypeAlias = Mapping[str, tuple[tuple[int, int, int], ...] | None]  # as in ExtentSample
 
 
 class Reading(NamedTuple):

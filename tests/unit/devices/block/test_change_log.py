@@ -16,7 +16,7 @@ import pytest
 
 from checkpointd.devices.block import loop
 from checkpointd.devices.block.journal_superblock import EpochId
-from checkpointd.devices.block.tracking import dm_era, era_map, samples, write_evidence
+from checkpointd.devices.block.tracking import change_log, dm_era, era_map, samples, write_evidence
 from checkpointd.devices.block.tracking.baseline import (
     REGION_BYTES,
     REGIONS_MAX,
@@ -466,6 +466,27 @@ def test_report_after_a_crash_names_no_peer_once_the_guest_has_continued_alone(
     host.log.end_sync()
     reboot(monkeypatch)
     assert host.log.report(host.volume, [(0, 512)]).since_crash == ("", ())
+
+
+@pytest.mark.parametrize("closed", [False, True])
+@pytest.mark.parametrize("sampled", [False, True])
+def test_unverified_regions_after_a_crash_in_sync_are_all_that_no_sample_proves_until_the_next_write(
+    host: Host, monkeypatch: pytest.MonkeyPatch, sampled: bool, closed: bool
+) -> None:
+    host.log.set_in_sync(host.era_file, in_sync=True)
+    assert host.log.unverified_regions(host.volume) == ()
+    if not sampled:
+        host.write(3)
+    reboot(monkeypatch)
+    if closed:
+        close_after_host_crash(host.state)
+    extents = [(region * REGION_BYTES, REGION_BYTES) for region in ([3, 5] if sampled else range(REGIONS))]
+    assert host.log.unverified_regions(host.volume) == tuple(write_evidence.sample(host.volume, extents))
+    monkeypatch.setattr(change_log, "UNVERIFIED_MAX", len(extents) - 1)
+    assert host.log.unverified_regions(host.volume) is None
+    host.start()
+    host.write(6)
+    assert host.log.unverified_regions(host.volume) == ()
 
 
 @pytest.mark.parametrize("in_sync", [False, True])

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
+from zlib import crc32
 
 import pytest
 
@@ -21,7 +22,7 @@ from checkpointd.secondary.disk import DirectFile, DiskError, DiskFailedError, f
 from checkpointd.secondary.disk.baselines import Baselines
 from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.disk.replica import GuestDisks
-from checkpointd.secondary.disk.stored_state import scan_journal
+from checkpointd.secondary.disk.stored_state import replica_has, scan_journal
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.secondary.receive.disk_records import UnchangedRegion
 from checkpointd.util import atomic, failpoints
@@ -260,6 +261,19 @@ def test_evidence_has_the_logged_write_as_the_last_until_the_next_checkpoint(
     evidence = Baselines(host.directory, UUID).evidence(journal, "xvda", host.volume)
     assert evidence.last_writes[0].offset == (512 if checkpointed else AT)
     assert AT not in [each.offset for each in evidence.samples]
+
+
+def test_replica_has_the_writes_of_its_overlay_log_before_its_volume_does(host: Host) -> None:
+    def has(content: bytes) -> bool:
+        return replica_has(journal_of(host.directory, UUID), "xvda", host.volume, [(0, len(content), crc32(content))])
+
+    host.disks.sync()
+    checkpoint = host.volume.read_bytes()
+    assert has(checkpoint)
+    host.disks.retain(host.overlay)
+    assert host.disks.log_overlay()
+    assert not has(checkpoint)
+    assert has(bytes(host.overlay.read("xvda", 0, len(checkpoint))))
 
 
 @pytest.mark.parametrize("then", ["nothing", "ack", "session", "interrupted resync", "interrupted recovery"])
