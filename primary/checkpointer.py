@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from checkpointd.devices.block import io_stall
 from checkpointd.ha.store import EpochAllocator
 from checkpointd.hypervisor.base import Domain, EndReason, SuspendState
 from checkpointd.native import TOO_MANY, CaptureResult
@@ -84,6 +85,8 @@ class Checkpointer:
         self._dirty_log_enabled = False
         self._suspend_state = SuspendState.RUNNING  # as last reported
         self._suspend_ns = 0  # how long the last suspend() has taken
+        self._suspend_progress = io_stall.Progress("the device model")  # of the guest's writes, while a suspend fails
+        self._awaits_suspend = False  # the last attempt has failed, and the guest has not suspended since
         self.sync = FullSync()
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # a native call is suspending the guest, or capturing a checkpoint
@@ -177,9 +180,13 @@ class Checkpointer:
 
     def _end_pause(self, outcome: CaptureResult) -> None:
         self.pausing = False
+        self._awaits_suspend = outcome.step == "suspend" and outcome.status in (-errno.ETIMEDOUT, -errno.EINPROGRESS)
         if outcome.step != "suspend":
             self._suspend_state = SuspendState.RUNNING
-        if outcome.resume_status not in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
+        if outcome.resume_status in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
+            return
+        # Without its device model the guest cannot run here, and the state machine hands it over.
+        if self._domain.ended() is not None or not self._domain.device_model_evidence().failed:
             # When this process exits, the guest is resumed with its output blocked (invariant 5).
             raise HypervisorError(
                 f"Cannot resume the guest: {outcome.problem} Exiting. If the guest stays suspended, run `checkpointd "
@@ -318,7 +325,16 @@ class Checkpointer:
         """Return an event if the state of a delayed suspend has changed. Call maintain() after handling it."""
         before, state = self._suspend_state, self._domain.suspend_state()
         self._suspend_state = SuspendState.RUNNING if state is SuspendState.SUSPENDED else state  # once it is resumed
+        self._awaits_suspend &= state is not SuspendState.SUSPENDED
         return None if state is before else e.SuspendDelayed(state)
+
+    def device_model_waiting(self) -> bool:
+        """Return whether a suspend that depends only on the device model has timed out, and no disk write has followed
+        for io_stall.WAITING. Call this at each tick.
+        """
+        busy = self._awaits_suspend and self._domain.has_device_model and not self._domain.suspends_itself()
+        written = self._disks.written if self._disks else 0
+        return io_stall.is_waiting(self._suspend_progress.observe(written, self._clock() / 1e9, busy=busy))
 
     def maintain(self) -> None:
         """Run MemoryCapture.maintain(), which resumes a guest that has suspended late. Raises DirtyLogLostError."""

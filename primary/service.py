@@ -453,6 +453,7 @@ class PrimaryService:
                 storage_waiting,
                 peer_storage_responds=ack is not None and ack.storage_responds,
                 write_window=ack.write_window if ack else None,
+                device_model_waiting=self._checkpointer.device_model_waiting(),
             )
             self._has_changed |= storage_waiting  # the agent acts on `awaits_storage`
         if isinstance(event, BaseException):

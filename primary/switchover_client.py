@@ -23,8 +23,6 @@ from checkpointd.util.proc import is_stopped
 log = logging.getLogger(__name__)
 
 POLL: Final = 0.02  # s between two queries; a switchover of a small guest takes a few times as long
-# For the new owner to start a session with this host. An agent takes seconds; in a pair, an operator types a command.
-RETENTION_NS: Final = 120_000_000_000
 # A guest that the secondary has returned continues in a later term, with a new engine that has no result to report.
 _ENGINE_REPLACED: Final = Problem(
     "handover-declined", "The handover was declined or overridden.", "`checkpointd history` shows why."
@@ -61,7 +59,7 @@ def retain_memory(run_dir: Path, info: DomainInfo, cancelled: Callable[[], bool]
     it no longer needs the domain. Returns False if `cancelled` ends that wait; a later call continues it. An error is
     only logged.
     """
-    request = requests.RetainMemory(info.uuid, identity_of(info), int(RETENTION_NS * timeout_factor))
+    request = requests.RetainMemory(info.uuid, identity_of(info))
     try:
         for entry in registry.running(run_dir):
             if entry.role == "secondary" and not is_stopped(entry.pid):

@@ -75,6 +75,7 @@ class CommandHandler:
         self.busy = False  # the control thread waits for the server thread, which must not exit meanwhile
         self._records = host.records
         self._run_dir = host.options.run_dir
+        self._retentions = host.retentions
         self._guests = guests
         self._drills = drills
         self._learners = learners
@@ -102,6 +103,7 @@ class CommandHandler:
             requests.Promote: self.promote,
             requests.CancelPromotion: self.cancel_promotion,
             requests.DropReplica: self.drop_replica,
+            requests.FreeRetainedMemory: self.free_retained_memory,
             requests.Quiesce: self.quiesce,
             requests.RenewQuiesce: self.renew_quiesce,
             requests.Unquiesce: self.unquiesce,
@@ -121,6 +123,7 @@ class CommandHandler:
         """
         with suppress(DaemonError):
             if self._drop(requests.Evict(guest, reason, replica), EVICT_TIMEOUT):
+                self.free_retained_memory(guest)
                 return
         driver = self._guests.drivers.get(guest)
         label, state = (driver.label, driver.state) if driver else (guest, SecondaryState.QUARANTINED)
@@ -159,6 +162,10 @@ class CommandHandler:
             )
         if guest in self._guests.drivers:
             self._drop(requests.DropReplica(guest, arbiter, term), DROP_TIMEOUT)
+
+    def free_retained_memory(self, guest: str) -> None:
+        """Handle a FreeRetainedMemory request."""
+        self._retentions.free([guest], DROP_TIMEOUT)
 
     def quiesce(self, guest: str, timeout_ns: int) -> dict[str, Any]:
         """Return the reply of VolumeQuiescer.quiesce() for `guest`, a UUID. Raises StateError and UsageError."""

@@ -157,6 +157,7 @@ class GuestTable:
             record.uuid,
             self.new_disks(record.uuid, buffer),
             OverwriteCheck(self._records, self._hypervisor, record.uuid),
+            retentions=self._host.retentions,
             spill_dir=self._options.state_dir,
             exporter=self._exporter,
             clock=self._clock,

@@ -32,6 +32,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
     from checkpointd.daemon.metrics import SecondaryMetrics
     from checkpointd.ha.failover_log import FailoverLog
     from checkpointd.secondary.machine import SecondaryState
+    from checkpointd.secondary.orphans import schedule_removal
     from checkpointd.secondary.service import SecondaryService
 
     with ExitStack() as stack:
@@ -47,7 +48,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
             hypervisor.require_secondary_host()
         stack.enter_context(DaemonLock(options.state_dir))
         JobThread("change-logs").start(partial(close_after_host_crash, hypervisor.records(options.state_dir).host_dir))
-        hypervisor.destroy_orphaned_vms(failover_log)
+        orphans = hypervisor.adopt_orphans(failover_log)
         if not failover_log.unfinished():  # which must not wait for this; the next drill also removes them
             hypervisor.drills.remove_orphans()
         context = new_context(SERVER_BULK_THREADS)
@@ -58,6 +59,9 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
         clock = Clock(uptime_ns)  # includes a suspend of this host, during which the replicas age
         service = SecondaryService(options, hypervisor, keys=keys, context=context, metrics=metrics, clock=clock)
         stack.callback(service.close)  # before context.term(), which waits for every socket
+        service.may_leave_memory = partial(schedule_removal, options)
+        for uuid, acquire in orphans.items():
+            service.retentions.add(uuid, acquire)
         serve(
             stack,
             options,
@@ -71,7 +75,7 @@ def run_secondary(options: SecondaryOptions, load: Callable[[], SecondaryOptions
                 requests.Metrics: metrics.text,
                 requests.Status: service.status,
                 requests.AgentPoll: service.agent_poll,
-                requests.RetainMemory: service.retentions.retain,
+                requests.RetainMemory: service.retentions.retain_domain,
                 requests.ReloadSyncRate: partial(reload.reload, load, service.syncs),
                 **service.commands.handlers(),
             },

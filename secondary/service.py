@@ -126,6 +126,7 @@ class SecondaryService:
     ) -> None:
         self.on_ready: Callable[[], object] | None = None  # called once run() serves
         self.on_state: Callable[[StateChange], None] | None = None  # called when a guest's state changes
+        self.may_leave_memory: Callable[[], bool] = lambda: False  # see Retentions.close()
         self._options = options
         self._hypervisor = hypervisor
         self._records = RecordWriter(hypervisor.records(options.state_dir))
@@ -142,7 +143,7 @@ class SecondaryService:
         self._preflight = JobThread("preflight")
         self._stopping = False
         self._stop_requested_ns = 0
-        # By UUID: HELLOs that are retried at each tick, until the hypervisor reports whether the guest runs here.
+        # By UUID: HELLOs that are retried at each tick, until the hypervisor responds, or memory or volumes are free.
         self._unanswered: dict[str, tuple[Peer, messages.Hello]] = {}
         tick_ns = min(TICK_NS, options.peer_timeout // MIN_TICKS_PER_TIMEOUT)
         if options.keep_images:
@@ -215,8 +216,9 @@ class SecondaryService:
         with ExitStack() as stack:
             stack.callback(self._state_probe.close)
             stack.callback(self._records.close)
+            stack.callback(self.retentions.close, self.may_leave_memory)
             stack.callback(self._guests.close)
-            stack.callback(self.retentions.close)
+            stack.callback(self.retentions.stop)
             stack.callback(self._drills.close)
             stack.callback(self._learners.close)
             stack.callback(self._server.close)
@@ -458,6 +460,10 @@ class SecondaryService:
                 return  # the next process answers
             admitted = failed_over or (driver is not None and driver.ram_pages >= info.ram_pages)
             problem = self._readiness.problem_without_blocking(info, admitted=admitted)
+            if not (problem or admitted) and (displaced := self._readiness.displaced_by(info)):
+                self.retentions.free(displaced[:1], timeout=0)
+                self._unanswered[uuid] = (peer, hello)
+                return
             if problem and problem.code == "insufficient-memory" and self._drills.release_memory(info.name):
                 return  # the engine repeats it
             # The primary of an earlier session may have blocked output. It must unblock that and retry, not exit.
@@ -500,7 +506,7 @@ class SecondaryService:
 
     def _tick(self) -> None:
         if self._stopping:
-            self.retentions.cancel()
+            self.retentions.stop()
         if self._stopping and self._may_exit():  # first, so that no driver starts a fence
             self._server.stop()
             return

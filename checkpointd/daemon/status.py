@@ -449,7 +449,7 @@ class SecondaryStatus:
     unsafe: tuple[Problem, ...] = ()
     receive_buffer: int = 0  # bytes
     receive_buffer_used: int = 0  # bytes
-    # The memory of guests that have switched over to another host, until their replicas here take it; by UUID.
+    # The memory that is kept for each guest's next replica (secondary/replica/retention.py), by UUID.
     retained_bytes: Mapping[str, int] = field(default_factory=dict)
     dropped: Mapping[str, int] = field(default_factory=dict)  # messages of unknown sessions, by kind
     stopping: bool = False

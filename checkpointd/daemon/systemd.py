@@ -19,6 +19,11 @@ def extend_timeout(seconds: float) -> str:
     return f"EXTEND_TIMEOUT_USEC={round(seconds * 1e6)}"
 
 
+def is_service() -> bool:
+    """Return whether this is the main process of a service."""
+    return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
+
+
 def notify(*messages: str) -> bool:
     """Send messages such as READY to systemd. Return False if they cannot be sent, as without systemd."""
     address = os.environ.get("NOTIFY_SOCKET", "")

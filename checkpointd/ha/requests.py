@@ -177,7 +177,13 @@ class RetainMemory(Request[bool]):
 
     guest: str
     domain: str  # see identity_of()
-    timeout_ns: int  # after which the memory is freed, unless a replica has it
+
+
+@dataclass(frozen=True)
+class FreeRetainedMemory(Request[None]):
+    """Free the memory that is retained for a guest, if any. The reply does not wait for more than a second."""
+
+    guest: str
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager
 from dataclasses import KW_ONLY, dataclass, field
 from enum import Enum, auto
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from checkpointd.daemon.paths import STORAGE_PATHS
 from checkpointd.daemon.waiting import Output
@@ -283,6 +283,11 @@ class Domain(Protocol):
 
     def suspends_itself(self) -> bool:
         """Return whether the guest's kernel is known to take part in each suspend. Thread-safe; never blocks."""
+        ...
+
+    @property
+    def has_device_model(self) -> bool:
+        """Whether a separate process emulates the guest's devices, and takes part in each suspend."""
         ...
 
     def device_model_evidence(self) -> Evidence:
@@ -576,9 +581,10 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
-        """Destroy the secondary VMs that dead secondary processes have left, except those of an unfinished failover,
-        which Restorer.resume() handles. Call this before any guest has a Restorer. Logs errors.
+    def adopt_orphans(self, failover_log: FailoverLog) -> Mapping[str, MapPages]:
+        """Destroy the secondary VMs that earlier secondary processes have left, and return by UUID how to retain the
+        memory of their replicas. The caller must call each, or that memory is not freed. The domain of an unfinished
+        failover is left to Restorer.resume(). Call this before any guest has a Restorer. Logs errors.
         """
         ...
 
@@ -676,6 +682,14 @@ class ReplicaMemory(Protocol):
         """
         ...
 
+    def is_destroyed(self) -> bool:
+        """Return whether an operator has destroyed the domain that has the pages. Raises HypervisorError."""
+        ...
+
+    def leave(self) -> None:
+        """Have close() leave the pages for adopt_orphans(), if possible. May block. Never raises."""
+        ...
+
     def close(self) -> None:
         """Unmap the memory, and free it with its domain unless the guest was started in it. Called without `lock`. May
         block. Idempotent. Logs errors.
@@ -700,9 +714,21 @@ class RetainedMemory(Protocol):
         """
         ...
 
+    def is_destroyed(self) -> bool:
+        """As in ReplicaMemory. False if the pages were retained in order to outlast their domain."""
+        ...
+
+    def leave(self) -> None:
+        """As in ReplicaMemory."""
+        ...
+
     def close(self) -> None:
         """Drop the reference to the pages that were not moved. Call it once. May block. Never raises."""
         ...
+
+
+# Like Hypervisor.retain_memory(), with its `cancelled`.
+MapPages: TypeAlias = Callable[[Callable[[], bool]], RetainedMemory]
 
 
 class ReplicaView(Protocol):

@@ -17,13 +17,13 @@ class LocalMemory:
     inherited the descriptor keeps the pages after close().
     """
 
-    def __init__(self, name: str, nr_pfns: int) -> None:
-        """`name` appears in /proc/PID/maps. Raises NoSpaceError."""
+    def __init__(self, name: str, nr_pfns: int, fd: int | None = None) -> None:
+        """`name` appears in /proc/PID/maps. `fd`: an empty file to take in place of the memfd. Raises NoSpaceError."""
         self.lock = threading.RLock()
         self._nr_pfns = nr_pfns
         self.fd = -1
         try:
-            self.fd = syscalls.memfd_create(f"checkpointd-{name}")
+            self.fd = syscalls.memfd_create(f"checkpointd-{name}") if fd is None else fd
             os.ftruncate(self.fd, nr_pfns * PAGE_SIZE)
             self._map = mmap.mmap(self.fd, nr_pfns * PAGE_SIZE)
         except (OSError, OverflowError) as error:
@@ -55,6 +55,12 @@ class LocalMemory:
 
     def release(self, extent: int) -> None:
         self.free(extent * EXTENT_PAGES, EXTENT_PAGES)
+
+    def is_destroyed(self) -> bool:
+        return False
+
+    def leave(self) -> None:
+        """Do nothing: a memfd ends with its process."""
 
     def close(self) -> None:
         if not self._map.closed:

@@ -13,6 +13,8 @@ from pathlib import Path
 from checkpointd.util.errors import StateError
 
 _PUNCH_HOLE = 3  # FALLOC_FL_PUNCH_HOLE | FALLOC_FL_KEEP_SIZE
+_TMPFS_MAGIC = 0x01021994  # linux/magic.h
+_STATFS_WORDS = 32  # more than a struct statfs, whose first word is the type
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
@@ -79,6 +81,12 @@ def try_lock(fd: int, mode: int = fcntl.LOCK_EX) -> bool:
 def lock_failed(path: Path, error: OSError) -> StateError:
     """Return the error for a flock(2) that has failed although no other process holds the lock."""
     return StateError(f"Cannot lock {path}: {error.strerror}. Use a directory on a file system that supports locks.")
+
+
+def is_tmpfs(path: Path) -> bool:
+    """Return whether a path is known to be on a file system in memory."""
+    found = (ctypes.c_long * _STATFS_WORDS)()
+    return _LIBC.statfs(os.fsencode(path), found) == 0 and found[0] == _TMPFS_MAGIC
 
 
 def punch_hole(fd: int, offset: int, length: int) -> None:

@@ -199,7 +199,7 @@ _SHAPES: Final = {
     Kind.HELLO: _json(),
     Kind.HEARTBEAT: _shape("epoch flags", low=32, high=CONTROL_PAYLOAD_MAX),
     Kind.QUERY: _shape("epoch part"),
-    Kind.INVALIDATE: _json("flags"),
+    Kind.INVALIDATE: _json(),
     Kind.END: _json("flags"),
     Kind.ENGINE_LOST: _json(),
     Kind.REGIONS_REQUEST: _shape(low=24, high=24),

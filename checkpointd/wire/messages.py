@@ -18,12 +18,7 @@ from checkpointd.devices.block import regions
 from checkpointd.devices.block.tracking import baseline
 from checkpointd.devices.block.tracking.baseline import Baseline, SyncPoints
 from checkpointd.devices.block.tracking.peer_bitmaps import PEERS_MAX
-from checkpointd.devices.block.tracking.write_evidence import (
-    SAMPLE_MAX,
-    UNVERIFIED_MAX,
-    ContentReport,
-    Reading,
-)
+from checkpointd.devices.block.tracking.write_evidence import SAMPLE_MAX, UNVERIFIED_MAX, ContentReport, Reading
 from checkpointd.util import codec
 from checkpointd.util.check_result import CheckResult, Verdict
 from checkpointd.util.codec import (
@@ -251,7 +246,6 @@ class Invalidate:
     """Ends protection. The secondary invalidates the replica and never promotes it."""
 
     reason: _Text
-    keep_pages: bool = False  # a new session follows immediately, and sends only the pages that have changed
     split_brain: _Problem | None = None  # the scrub has found that the volumes have diverged
 
 
@@ -793,7 +787,7 @@ _HEADER_FIELDS: Final = {
     kind: [each.name for each in fields(cls) if each.name in ("session", "term", "epoch", "part")]
     for kind, cls in _CLASSES.items()
 }
-_FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.INVALIDATE: "keep_pages", Kind.END: "disks", Kind.ACK: "final"}
+_FLAG_FIELDS: Final = {Kind.HEARTBEAT: "link_down", Kind.END: "disks", Kind.ACK: "final"}
 
 _HEARTBEAT: Final = struct.Struct("<QQQHBBI")
 _HEARTBEAT_ACK: Final = struct.Struct("<QQQQqQBBHI")

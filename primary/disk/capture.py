@@ -105,6 +105,11 @@ class DiskCapture:
         return self._write_log.untaken
 
     @property
+    def written(self) -> int:
+        """Grows with the guest's writes."""
+        return self._write_log.head
+
+    @property
     def is_half_full(self) -> bool:
         return self._write_log.used > self._write_log.ring_bytes // 2
 

@@ -36,6 +36,7 @@ class Tick:
     _: KW_ONLY
     peer_storage_responds: bool = False  # as in the last HEARTBEAT_ACK
     write_window: int | None = None  # the same
+    device_model_waiting: bool = False  # it keeps the guest from suspending, and is not flushing writes
 
 
 @dataclass(frozen=True, slots=True)
@@ -564,7 +565,6 @@ class SendInvalidate:
     """Ask the secondary to invalidate its replica. Result: Invalidated."""
 
     reason: Problem
-    keep_pages: bool = False  # a full sync follows, which can skip the pages that the secondary has
 
 
 @dataclass(frozen=True, slots=True)

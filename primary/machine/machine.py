@@ -396,6 +396,7 @@ class PrimaryMachine:
             self._abort(self._yield.damage)
             return
         self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
+        self._yield.device_model_polled(waiting=event.device_model_waiting)
         if self._awaits_yield:
             self._delay_limit.postpone(self._now)
         if self._awaits_yield or self._yield.storage_failed:
@@ -737,6 +738,8 @@ class PrimaryMachine:
         """Repeat a pending INVALIDATE, or send one if output has been buffered for longer than --max-output-delay."""
         limit_ns, interval_ns = self.policy.max_output_delay_ns, self.scheduler.longest_wait_ns
         waiting_ns = self._next.without_progress(waiting_ns, self._now, draining=self._switchover.ends_capture)
+        if waiting_ns and self.acked_epoch is None and self._earlier_epoch and self.policy.sync_exceeds_delay:
+            waiting_ns += limit_ns  # the client would wait that long in vain
         if self._invalidation is not None:
             self._repeat_request(self._invalidation)
         elif (
@@ -747,7 +750,7 @@ class PrimaryMachine:
             cause = problems.SUSPEND_TIMEOUT if self._next.suspend.problem else problems.OUTPUT_DELAY_EXCEEDED
             self._emit(e.Alarm(problems.releasing_output(cause)))
             reason, backoff_ns = self._delay_limit.exceeded(cause, self._now)
-            self._invalidate(PendingInvalidation(e.SendInvalidate(cause, keep_pages=True), reason, backoff_ns))
+            self._invalidate(PendingInvalidation(e.SendInvalidate(cause), reason, backoff_ns))
 
     def _invalidate(self, invalidation: PendingInvalidation) -> None:
         if self.state not in (*REPLICATING, *INTERRUPTED):

@@ -23,6 +23,7 @@ SUSPEND_FRACTION = 0.4
 # Lower bound of --max-output-delay. Output normally waits for one interval and an ack, and one epoch may be late.
 MIN_INTERVALS = 3
 THROTTLE_TIMEOUT_FACTOR = 2  # times --peer-timeout; enough to replace a failed link and to resume the session
+COMPARE_NS = 3_000  # for a full sync to compare one page by its digest: 0.8 s per GiB
 INVALIDATE_TIMEOUT_NS = 5_000_000_000  # at shutdown. The secondary has to wait for at most one commit
 
 
@@ -69,6 +70,11 @@ class PrimaryPolicy:
     def checkpoint_bytes(self) -> float:
         """The most dirty memory that one checkpoint can take. Infinite if an arena holds the entire guest."""
         return self.arena_pages * PAGE_SIZE if self.arena_pages < self.ram_pages else math.inf
+
+    @property
+    def sync_exceeds_delay(self) -> bool:
+        """Whether a full sync takes longer than --max-output-delay even if the secondary has every page."""
+        return 0 < self.max_output_delay_ns < self.ram_pages * COMPARE_NS
 
     def throttle_timeout_ns(self, *, buffering: bool) -> int:
         """Return how long a throttled guest waits for a secondary that makes no progress. While output is buffered,

@@ -323,6 +323,9 @@ _MOVE_NOW = "To move it now, run `checkpointd switchover GUEST` on its host."
 STORAGE_STALLED = Problem(
     "storage-stalled", "The guest's disk I/O makes no progress, while the standby's storage responds.", io_stall.HINT
 )
+DEVICE_MODEL_STALLED = Problem(
+    "device-model-lost", "The guest's device model does not respond.", "See `checkpointd runbook device-model-lost`."
+)
 YIELD_UNCONFIRMED = Problem("yield-delayed", "The guest moves to its standby if the fault persists.")
 YIELD_CANCELLED = Problem("yield-delayed", "The guest stays on this host for now, because the evidence has changed.")
 YIELD_UNSAFE = Problem(

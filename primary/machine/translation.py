@@ -71,4 +71,4 @@ def final_message(request: e.SendInvalidate | e.SendEnd) -> messages.Invalidate 
         return messages.End(request.reason, request.disks)
     if request.reason.code == RefusalCode.SPLIT_BRAIN:
         return messages.Invalidate("The disks have diverged", split_brain=request.reason)
-    return messages.Invalidate(request.reason.message.removesuffix("."), request.keep_pages)
+    return messages.Invalidate(request.reason.message.removesuffix("."))

@@ -33,6 +33,7 @@ class YieldPolicy:
         self.fitness_changed(NO_EVIDENCE, NO_EVIDENCE)
         self._storage_waiting = False  # as in Tick and GuestEnded
         self._stall: Fault | None = None  # the storage is waiting, and the standby's is not
+        self._device_model_stall: Fault | None = None  # unlike its loss, that may end
         self.damage: Problem | None = None  # a storage fault that the guest's state may reflect; it never ends
         self.end_deferred = False  # the last result of defer_end()
         self._resync_fault: Problem | None = None  # like `damage`, but it ends if the guest cannot move
@@ -48,7 +49,7 @@ class YieldPolicy:
     def fault(self) -> Fault | None:
         """Why the guest should leave this host. A yield loses nothing, so a stall needs no diagnosis."""
         past = self.damage or self._resync_fault
-        return Fault(Resource.STORAGE, past) if past else self._own_fault or self._stall
+        return Fault(Resource.STORAGE, past) if past else self._own_fault or self._stall or self._device_model_stall
 
     @property
     def storage_failed(self) -> bool:
@@ -61,8 +62,9 @@ class YieldPolicy:
 
     @property
     def replica_may_be_better(self) -> bool:
-        """The same until it is known whether the storage has hung, which takes longer than --max-output-delay."""
-        return (self.storage_suspect or self.device_model_lost) and self._replica_is_sound
+        """The same until it is known whether either has hung, which takes longer than --max-output-delay."""
+        is_suspect = self.storage_suspect or self.device_model_lost or self._device_model_stall is not None
+        return is_suspect and self._replica_is_sound
 
     @property
     def storage_suspect(self) -> bool:
@@ -87,6 +89,11 @@ class YieldPolicy:
         """Record whether requests to a volume of this host make no progress. `peer_responds`: see Tick."""
         self._storage_waiting = waiting
         self._stall = Fault(Resource.STORAGE, problems.STORAGE_STALLED) if waiting and peer_responds else None
+
+    def device_model_polled(self, *, waiting: bool) -> None:
+        """Record Tick.device_model_waiting, after storage_polled(). A hung volume also blocks the device model."""
+        is_stalled = waiting and not self.storage_suspect
+        self._device_model_stall = Fault(Resource.DEVICE_MODEL, problems.DEVICE_MODEL_STALLED) if is_stalled else None
 
     def volume_failed(self, problem: Problem) -> None:
         """Record that the guest may have received an I/O error."""
@@ -149,7 +156,7 @@ class YieldPolicy:
             return problems.yield_after_shared_fault(SHARED_RECOVERY_NS)
         if self._failure and now < self._retry_ns:
             return problems.yield_failed(self._failure)
-        if fault.resource is Resource.DEVICE_MODEL:
+        if self.device_model_lost and fault.resource is Resource.DEVICE_MODEL:
             return None  # it cannot recover, and the standby cannot share that fault
         confirmed_ns = self._confirmed_ns.get(fault.resource)
         return problems.YIELD_UNCONFIRMED if confirmed_ns is None or now < confirmed_ns else None

@@ -80,7 +80,10 @@ class DrillDriver:
             return f"The replica's state is {guest.state}. Retry when `checkpointd status` shows the guest protected."
         if other := next((each for each in self._guests.statuses() if each.state in m.TAKING_OVER), None):
             return f"This host is taking {other.name} over. Retry when that guest runs."
-        return self._host.readiness.drill_shortage(guest.session[1].info, 2 * settings.buffer)
+        shortage, displaced = self._host.readiness.drill_shortage(guest.session[1].info, 2 * settings.buffer)
+        if not shortage:
+            self._jobs.submit(self._host.retentions.free, displaced)
+        return shortage
 
     def poll(self, client: HostIdentity, probe_status: int | None) -> DrillProgress:
         """Handle a PollDrill. Raises DrillAbortedError."""

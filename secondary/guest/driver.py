@@ -25,7 +25,6 @@ from checkpointd.devices.block import io_stall
 from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import Ownership
-from checkpointd.ha.standby.old_guest import MAX_UNREACHABLE_NS
 from checkpointd.ha.start_rules import RefusalCode
 from checkpointd.native import DigestKey
 from checkpointd.secondary.disk.flusher import DiskFlusher, DisksSynced
@@ -57,7 +56,6 @@ from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.handshake import has_live_session
 from checkpointd.secondary.machine.states import READY_STATES, REPLICATING
 from checkpointd.secondary.replica.digests import DigestsComputed, DigestSender
-from checkpointd.secondary.replica.retention import Retention
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
 from checkpointd.util.fitness import OK, Evidence, Fault
@@ -201,7 +199,7 @@ class GuestDriver:
 
     @property
     def ram_pages(self) -> int:
-        """The number of pages that the replica takes or will take, also while its image is retained for a resync."""
+        """The number of pages that the replica takes or will take, until it is freed or retained."""
         hello = self._connections.hello
         if hello is None or self.state in PROMOTED or (self.is_idle and not self._worker.nbytes):
             return 0
@@ -461,12 +459,6 @@ class GuestDriver:
             self._run_monitors(now_ns)
         if unreachable_ns is None:
             return
-        if (
-            unreachable_ns > MAX_UNREACHABLE_NS
-            and self.state is SecondaryState.INVALIDATED
-            and self._receiver.has_pages
-        ):
-            self._receiver.drop(keep_pages=False)  # they were kept for a resync
         waiting = self.state in (SecondaryState.ENGINE_LOST, SecondaryState.PEER_LOST)
         self._handle(ev.Tick(now_ns, unreachable_ns, self._liveness.neighbours_ns() if waiting else None))
 
@@ -674,8 +666,10 @@ class GuestDriver:
                 self._connections.refuse(session, code, str(self._reporter.named(Problem(code, text))))
             case _ if isinstance(step, ev.PlainReply):
                 self._connections.reply(step)
-            case ev.DropReplica(keep_pages, ended):
-                self._receiver.drop(keep_pages=keep_pages, ended=ended)
+            case ev.InvalidateEpoch():
+                self._receiver.invalidate_epoch()
+            case ev.DropReplica(retain, ended):
+                self._receiver.drop(retain=retain, ended=ended)
             case ev.FlushDisks(session):
                 self._receiver.flush_disks(session)
             case ev.SuspendSession():
@@ -710,9 +704,8 @@ class GuestDriver:
         self._liveness.start_session(hello.info.host)
         self._content_request = None
         self._failover.execute(ev.ClearFailoverRecord())  # the guest runs, so an interrupted failover is obsolete
-        retention = self._host.retentions.get(self.uuid)
-        self._receiver.has_pages |= retention is not None
-        self._jobs.replica.submit(self._open_session, hello, peer.address, retention)
+        self._receiver.has_pages |= self._host.retentions.has(self.uuid)
+        self._jobs.replica.submit(self._open_session, hello, peer.address, has_image=self._receiver.has_pages)
         self._monitor.start_session(hello.info, peer.address, needs_fence=self.machine.arbiter.needs_fence)
 
     def _send_hello_ack(self, step: ev.SendHelloAck) -> None:
@@ -771,8 +764,8 @@ class GuestDriver:
 
     # ------------------------------------------------------------ jobs, on the guest's threads
 
-    def _open_session(self, hello: messages.Hello, address: str, retention: Retention | None) -> GuestEvent:
-        return _opened(hello.session, self._worker.start_session(hello, address, retention))
+    def _open_session(self, hello: messages.Hello, address: str, *, has_image: bool) -> GuestEvent:
+        return _opened(hello.session, self._worker.start_session(hello, address, has_image=has_image))
 
     def _open_disks(self, hello: messages.Hello, address: str, content: Mapping[str, ContentReport]) -> GuestEvent:
         return _opened(hello.session, self._worker.open_disks(hello, address, content))

@@ -148,6 +148,24 @@ def _memory(guest: DomainInfo, host: HostFacts, capacity: Capacity, *, colo: boo
     )
 
 
+def reclaimable(guest: DomainInfo, host: HostFacts) -> list[str]:
+    """Return the guests whose retained memory gives way to this guest: all others without a session, oldest first."""
+    return [uuid for uuid in host.retained if uuid != guest.uuid and uuid not in host.replicas]
+
+
+def reclaimed(guest: DomainInfo, host: HostFacts) -> HostFacts:
+    """Return the facts once that memory is freed."""
+    capacity, freed = host.capacity, reclaimable(guest, host)
+    if capacity is None or not freed:
+        return host
+    local = sum(_local_cost(host.retained[uuid], capacity) for uuid in freed)
+    in_domains = sum(capacity.domains.get(uuid, 0) for uuid in freed) if capacity.xen else local
+    capacity = replace(
+        capacity, memory_free=capacity.memory_free + local, guest_memory_free=capacity.guest_memory_free + in_domains
+    )
+    return replace(host, capacity=capacity, retained={u: size for u, size in host.retained.items() if u not in freed})
+
+
 def drill_shortage(guest: DomainInfo, buffers: int, capacity: Capacity, replicas: list[ReplicaStatus]) -> str | None:
     """Return why a copy of the guest and `buffers` bytes do not fit beside what the `replicas` have yet to allocate."""
     # The guest may have ballooned up since its HELLO.
@@ -304,7 +322,7 @@ class ReadinessCheck:
         facts = self._configured(guest, resolve=True)
         if first_refusal(assess(guest, replace(facts, is_guests_host=False))) is None:  # a probe runs guest settings
             try:
-                facts = self._measured(self._probed(guest, facts))
+                facts = reclaimed(guest, self._measured(self._probed(guest, facts)))
             except HypervisorError as error:
                 facts = replace(facts, obstacle=problem_of(error))
         return list(assess(guest, facts, colo=colo))
@@ -327,8 +345,16 @@ class ReadinessCheck:
         facts = self._configured(guest, resolve=False)
         if not admitted:
             with suppress(HypervisorError):  # a refusal ends the primary, and problem() reports an error that lasts
-                facts = self._measured(facts)
+                facts = reclaimed(guest, self._measured(facts))
         return first_refusal(assess(guest, facts))
+
+    def displaced_by(self, guest: DomainInfo) -> list[str]:
+        """Return reclaimable() if the guest's replica does not fit beside that memory. Never blocks."""
+        if self._retained().keys() - {guest.uuid}:
+            with suppress(HypervisorError):
+                facts = self._measured(self._configured(guest, resolve=False))
+                return reclaimable(guest, facts) if first_refusal(assess(guest, facts)) else []
+        return []
 
     def secondary_vm_shortage(self, guests: Sequence[DomainInfo], replica_bytes: int) -> str | None:
         """Return why the secondary VMs of `guests` do not fit beside replicas of `replica_bytes`; None: they do.
@@ -350,10 +376,17 @@ class ReadinessCheck:
             f"mode need {needed >> 20} MiB. Add memory to that host (with Xen, to dom0), or reduce its --disk-journal."
         )
 
-    def drill_shortage(self, guest: DomainInfo, buffers: int) -> str | None:
-        """Return why a drill does not fit into this host. Never blocks. Raises HypervisorError."""
-        replicas = [each for each in self._replicas() if each.reserved_bytes]
-        return drill_shortage(guest, buffers, self._hypervisor.capacity(), replicas)
+    def drill_shortage(self, guest: DomainInfo, buffers: int) -> tuple[str | None, list[str]]:
+        """Return why a drill does not fit into this host, or else the guests whose retained memory it needs. Never
+        blocks. Raises HypervisorError.
+        """
+
+        def shortage(host: HostFacts) -> str | None:
+            assert host.capacity is not None, "it was measured"
+            return drill_shortage(guest, buffers, host.capacity, [*host.replicas.values()])
+
+        facts = self._measured(HostFacts(self._options, self._hypervisor.name, self._memory_total))
+        return shortage(reclaimed(guest, facts)), reclaimable(guest, facts) if shortage(facts) else []
 
     def _configured(self, guest: DomainInfo, *, resolve: bool) -> HostFacts:
         """Return the facts that follow from the options. `resolve`: see Hypervisor.require_allowed()."""

@@ -100,7 +100,7 @@ class EpochReceiver:
         metrics: ReplicaMetrics,
     ) -> None:
         self.assembler: EpochAssembler | None = None  # of the session
-        self.has_pages = False  # there is a full or partial replica; set before its first part is admitted
+        self.has_pages = False  # there may be a replica or retained memory; set before a part is admitted
         self.commit_ns = 0  # duration of the last commit
         self._machine = machine
         self._worker = worker
@@ -257,11 +257,14 @@ class EpochReceiver:
             if part := self._final.pop(epoch, None):
                 self._jobs.submit(self._commit, part)
 
-    def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
+    def invalidate_epoch(self) -> None:
+        self._jobs.submit(self._worker.invalidate_epoch)
+
+    def drop(self, *, retain: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see ev.DropReplica."""
-        if not keep_pages:
-            self.reset()
-        self._jobs.submit(self._worker.drop, keep_pages=keep_pages, ended=ended)
+        self._discard()
+        self.has_pages &= retain
+        self._jobs.submit(self._worker.drop, retain=retain, ended=ended)
 
     def flush_disks(self, session: int) -> None:
         """Complete the drop() of a guest that has ended. Its primary would time out while the memory is freed."""

@@ -18,7 +18,14 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport
 from checkpointd.ha.failover_log import FailoverLog, booted_meanwhile
 from checkpointd.ha.ownership import FailoverPhase
 from checkpointd.ha.start_rules import RefusalCode
-from checkpointd.hypervisor.base import DomainInfo, EndReason, NoCompleteCheckpointError, NoSpaceError, Restorer
+from checkpointd.hypervisor.base import (
+    DomainInfo,
+    EndReason,
+    NoCompleteCheckpointError,
+    NoSpaceError,
+    Restorer,
+    RetainedMemory,
+)
 from checkpointd.native import DigestKey
 from checkpointd.secondary.colo.instance import VmEndedError, VmInstance, log_bug
 from checkpointd.secondary.disk.replica import GuestDisks
@@ -40,7 +47,7 @@ from checkpointd.secondary.receive.content import BITMAPS, CONTEXT, HOLES, PROGR
 from checkpointd.secondary.replica.export import ImageExporter
 from checkpointd.secondary.replica.precopy import PrecopySpace
 from checkpointd.secondary.replica.replica import Replica
-from checkpointd.secondary.replica.retention import Retention
+from checkpointd.secondary.replica.retention import RetainedReplica, Retentions
 from checkpointd.util import failpoints
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import (
@@ -83,6 +90,7 @@ class ReplicaWorker:
         disks: GuestDisks,
         overwrite_check: OverwriteCheck,
         *,
+        retentions: Retentions,
         spill_dir: Path,
         exporter: ImageExporter | None,
         clock: Callable[[], int] = MONOTONIC,
@@ -101,7 +109,8 @@ class ReplicaWorker:
         self._key: DigestKey | None = None  # the session's
         self._committed: GuestDescription | None = None  # of the replica's epoch
         self._replica: Replica | None = None  # from the start of a session
-        self._retention: Retention | None = None  # until the session creates the replica
+        self._retentions = retentions
+        self._has_image = False  # as in the session's HELLO_ACK
         self._promoted: Replica | None = None  # between start() and unmap_promoted()
         self._vm: VmInstance | None = None  # the last secondary VM, which the rollback thread may have closed
         self._snapshot: ReplicaSnapshot | None = None  # of the last drill
@@ -158,24 +167,28 @@ class ReplicaWorker:
 
     # ------------------------------------------------------------ jobs
 
-    def start_session(self, hello: Hello, address: str, retention: Retention | None = None) -> OpenResult:
+    def start_session(self, hello: Hello, address: str, *, has_image: bool = False) -> OpenResult:
         """Start a session with the primary at `address`, and call open_disks(). The session's key applies immediately,
         its description once the replica has no epoch of an earlier session.
 
-        `retention`: the initial content of a new replica. HELLO_ACK must then report an image, or the primary would
-        not remove the pages that the guest no longer has.
+        `has_image`: as in HELLO_ACK. Only then may the replica start with retained pages, because the primary would
+        otherwise not remove those that the guest no longer has.
         """
         self._detach_snapshot()
-        self._session, self._memory_lost, self._retention = hello.session, None, retention
+        self._session, self._memory_lost, self._has_image = hello.session, None, has_image
         self._described = GuestDescription(hello.info, hello.static_records)
         # Not shared with the server thread, which has a key object for frames.
         self._key = DigestKey(hello.digest_seed)
+        self._prepare_replica(hello.info)
+        return self.open_disks(hello, address, {})
+
+    def _prepare_replica(self, info: DomainInfo) -> None:
+        """Prepare the replica of an earlier session for this guest's epochs, or close it."""
         if self._replica is not None:
             self._replica.discard_precopy()
-            self._replica.max_pages = hello.info.max_pages
-            if self._replica.nr_pfns != hello.info.nr_pfns:
+            self._replica.max_pages = info.max_pages
+            if self._replica.nr_pfns != info.nr_pfns:
                 self._close_replica()
-        return self.open_disks(hello, address, {})
 
     def open_disks(self, hello: Hello, address: str, content: Mapping[str, ContentReport]) -> OpenResult:
         """Open the disks for the session, if its primary may overwrite them, and then the replica. If this returns a
@@ -202,9 +215,16 @@ class ReplicaWorker:
 
     def _open_replica(self, description: GuestDescription) -> None:
         """Create the replica unless there is one. That may take seconds, but no epoch or failover can be waiting."""
-        retention, self._retention = self._retention, None
-        if self._replica is None and retention is not None:
-            self._create_from(retention, description)
+        if retention := self._retentions.get(self._uuid):
+            with retention.take() as pages:
+                if pages is not None and self._replica is None and self._has_image:
+                    if isinstance(pages, RetainedReplica):
+                        self._replica = pages.take()
+                        self._prepare_replica(description.info)
+                    else:
+                        self._create_from(pages, description, retention.is_interrupted)
+                    self.nbytes = self._replica.size if self._replica else 0
+                    log.info("%s: The replica starts with %d MiB of retained memory.", self._uuid, self.nbytes >> 20)
         if self._replica is None:
             self._create_replica(description)
         elif self._replica.epoch is None:
@@ -217,24 +237,17 @@ class ReplicaWorker:
         self._replica.max_pages = info.max_pages
         return self._replica
 
-    def _create_from(self, retention: Retention, description: GuestDescription) -> None:
-        """Create the replica with retained pages. After a failure, neither they nor a replica take memory."""
-        with retention.take() as retained:
-            if retained is None:
-                return
-            try:
-                replica = self._create_replica(description)
-                replica.fill(retained, retention.is_cancelled)
-            except (CheckpointdError, OSError) as error:
-                log.warning(
-                    "%s: Cannot use the retained memory, so the full sync sends every page. No action is needed. %s",
-                    self._uuid,
-                    error,
-                )
-                self._close_replica()
-                return
-            self.nbytes = replica.size
-            log.info("%s: The replica starts with %d MiB of retained memory.", self._uuid, self.nbytes >> 20)
+    def _create_from(self, pages: RetainedMemory, description: GuestDescription, cancelled: Callable[[], bool]) -> None:
+        """Create the replica with retained pages. After a failure, there is no replica."""
+        try:
+            self._create_replica(description).fill(pages, cancelled)
+        except (CheckpointdError, OSError) as error:
+            log.warning(
+                "%s: Cannot use the retained memory, so the full sync sends every page. No action is needed. %s",
+                self._uuid,
+                error,
+            )
+            self._close_replica()
 
     def admit(self, part: Part) -> None:
         """Admit a complete part to the disks and the replica. Raises DeltaBaseError, and
@@ -259,7 +272,13 @@ class ReplicaWorker:
         )
         if bitmaps := part[BITMAPS]:
             self.disks.baselines.inheritance.admit(bitmaps)
-        replica.admit(part, self._key)
+        try:
+            replica.admit(part, self._key)
+        except NoSpaceError:
+            if not (retained := self._retentions.sizes()):
+                raise
+            self._retentions.free(retained)
+            replica.admit(part, self._key)
         if not part.final:  # otherwise the commit does this, after the ack
             self.nbytes = replica.size
 
@@ -345,15 +364,17 @@ class ReplicaWorker:
         assert self._key is not None, "a session has started"
         return self._replica.digests(self._key, first, count) if self._replica else b""
 
-    def drop(self, *, keep_pages: bool, ended: EndReason | None = None) -> None:
+    def invalidate_epoch(self) -> None:
+        """See events.InvalidateEpoch."""
+        self._detach_snapshot()
+        self._close_vm()
+        if self._replica is not None:
+            self._replica.invalidate_epoch()
+
+    def drop(self, *, retain: bool, ended: EndReason | None = None) -> None:
         """Drop the replica. For the arguments, see events.DropReplica. With `ended`, call free() afterwards."""
         self._detach_snapshot()
         self._close_vm()
-        if keep_pages:
-            if self._replica is not None:
-                self._replica.invalidate_epoch()
-            return
-        self._retention = None
         problem = self.close_disks(ended)  # first, because the engine may be waiting for this
         if problem and ended is None:  # otherwise FlushDisks retries it
             log.error(
@@ -363,12 +384,25 @@ class ReplicaWorker:
             )
         self._restorer.cancel_context_check()
         self._export()
-        if ended is None:
+        if not (ended or (retain and self._retain())):
             self.free()
 
+    def _retain(self) -> bool:
+        """Turn the replica into retained memory, unless it is empty or damaged. Return whether the guest has any."""
+        if (replica := self._replica) is None:
+            return self._retentions.has(self._uuid)
+        if not (self._intact and replica.size):
+            return False
+        self.invalidate_epoch()
+        pages = RetainedReplica(replica)
+        self._retentions.add(self._uuid, lambda cancelled: pages)
+        self._replica, self.nbytes = None, 0
+        return True
+
     def free(self) -> None:
-        """Free the replica's memory and destroy its domain, which takes seconds. Idempotent."""
+        """Free the guest's memory, retained or not, and destroy its domain, which takes seconds. Idempotent."""
         self._close_replica()
+        self._retentions.free([self._uuid])
         self._restorer.purge(self._uuid)
 
     def close_disks(self, ended: EndReason | None = None) -> Problem | None:
@@ -484,6 +518,7 @@ class ReplicaWorker:
 
     def resume(self) -> GuestStarted | StartFailed:
         """Complete an interrupted failover, if the last acked epoch is certain to be intact."""
+        self._retentions.free([self._uuid])  # a boot may follow
         try:
             record = self._failover_log.load(self._uuid)
             if record is None:
@@ -516,6 +551,10 @@ class ReplicaWorker:
             self._close_vm()
             self._restorer.cancel_context_check()
             self._export()
+            if self._retentions.is_stopping:
+                self._retain()
+            else:  # a RetainedReplica is of no use to another worker
+                self._retentions.free([self._uuid])
 
     def _flush_before_close(self) -> None:
         if problem := self.close_disks():

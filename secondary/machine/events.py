@@ -196,7 +196,6 @@ class InvalidateReceived(SessionEvent):
     """The primary ends protection, and its guest keeps running."""
 
     reason: str
-    keep_pages: bool = False  # a resync follows immediately and may reuse the replica's pages
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,8 +418,15 @@ class Commit:
 
 
 @dataclass(frozen=True, slots=True)
+class InvalidateEpoch:
+    """Invalidate the replica's epoch. The session continues as a full sync, into the same pages and volumes."""
+
+
+@dataclass(frozen=True, slots=True)
 class DropReplica:
-    keep_pages: bool = False  # as the base of the next full sync
+    """Invalidate the replica's epoch, and close the volumes."""
+
+    retain: bool = False  # the guest continues on another host, so its pages are the base of the next full sync
     # How the guest has ended, if it shut down cleanly and all its disk writes have arrived. They go to the volumes.
     ended: EndReason | None = None
 
@@ -465,6 +471,7 @@ Instruction = (
     Reply
     | BeginSession
     | Commit
+    | InvalidateEpoch
     | DropReplica
     | FlushDisks
     | SuspendSession

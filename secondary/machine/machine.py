@@ -365,7 +365,7 @@ class SecondaryMachine(MachineState):
         elif self.session.number is not None and self.state is not SecondaryState.INVALIDATED:
             self._keep_only_deferred_hello()
             hellos = self.deferred
-            self._invalidate(problems.superseded(term))
+            self._invalidate(problems.superseded(term), retain=True)
             self.deferred = hellos
 
     def _refuse_term(self, problem: Problem) -> None:
@@ -433,7 +433,7 @@ class SecondaryMachine(MachineState):
             self.session.disks_unflushed = False
             reason = problems.out_of_space(error)
             self._enter(SecondaryState.SYNCING, reason)
-            self._emit(ev.Alarm(reason), ev.DropReplica(keep_pages=True))
+            self._emit(ev.Alarm(reason), ev.InvalidateEpoch())
 
     def _suspend_epochs(self) -> None:
         if self.accepts_epochs:
@@ -449,7 +449,7 @@ class SecondaryMachine(MachineState):
 
     # ------------------------------------------------------------ invalidation
 
-    def _invalidate(self, reason: Problem, *, keep_pages: bool = False, ended: EndReason | None = None) -> None:
+    def _invalidate(self, reason: Problem, *, retain: bool = False, ended: EndReason | None = None) -> None:
         """Drop the replica, so that it is never promoted. For the options, see ev.DropReplica."""
         self._report(a.ReplicaDropped())
         self.override = None
@@ -461,7 +461,7 @@ class SecondaryMachine(MachineState):
         self.session.disks_unflushed = ended is not None
         self.deferred = []
         self._enter(SecondaryState.INVALIDATED, reason)
-        self._emit(ev.DropReplica(keep_pages, ended))
+        self._emit(ev.DropReplica(retain, ended))
 
     def _on_boot_permitted(self, sender: a.Sender) -> None:
         """Frames of the old domain may still be in flight, and must not complete a replica."""
@@ -498,7 +498,7 @@ class SecondaryMachine(MachineState):
         self.session.delayed_replies = None
         self._emit(ev.Alarm(reason))
         if self.state in REPLICATING:
-            self._invalidate(reason)
+            self._invalidate(reason, retain=code in ("storage", "disks"))  # the owner retries, and the pages are sound
             self._require_resync(reason)
             if ack_hello:
                 self._reply(ev.SendHelloAck(session, 0, None))
@@ -517,7 +517,7 @@ class SecondaryMachine(MachineState):
             self._on_message(event.session)
             return
         if isinstance(event, ev.InvalidateReceived):
-            guest_continues, keep_pages, ended = True, event.keep_pages, None
+            guest_continues, ended = True, None
             reason = problems.protection_stopped(event.reason)
         elif event.reason is EndReason.HOST_LOST or (
             event.reason is EndReason.DESTROYED and self.arbiter.may_have_stopped_guest()
@@ -525,7 +525,7 @@ class SecondaryMachine(MachineState):
             self.peer.host_reported_lost = True
             return
         else:
-            guest_continues, keep_pages = event.reason is EndReason.REBOOT, False
+            guest_continues = event.reason is EndReason.REBOOT
             reason, ended = problems.guest_ended(event.reason), event.reason if event.disks else None
         if guest_continues and self.held and self.state is SecondaryState.PEER_LOST:
             self._defer(event)
@@ -533,7 +533,7 @@ class SecondaryMachine(MachineState):
         if self.state is not SecondaryState.INVALIDATED:
             if guest_continues and self.arbiter.may_yet_stop_guest(self.report):
                 return  # the primary repeats its request
-            self._invalidate(reason, keep_pages=keep_pages, ended=ended)
+            self._invalidate(reason, retain=isinstance(event, ev.InvalidateReceived), ended=ended)
         self._emit(ev.FlushDisks(event.session) if self.session.disks_unflushed else ev.SendInvalidated())
 
     def _on_disks_flushed(self, event: ev.DisksFlushed) -> None:
@@ -801,7 +801,7 @@ class SecondaryMachine(MachineState):
                 self._refuse_term(problems.term_not_stored(event.text))
                 if event.record and event.record.term > self.term and self.has_replica:
                     # The write has replaced the record, so no claim could follow a fence.
-                    self._invalidate(problems.superseded(event.record.term))
+                    self._invalidate(problems.superseded(event.record.term), retain=True)
             case ev.SetUpToDate():
                 self.up_to_date.retry_ns = event.now_ns + RETRY_NS
                 self._emit(ev.Alarm(problems.up_to_date_not_stored(event.text)))
@@ -837,7 +837,8 @@ class SecondaryMachine(MachineState):
         self._enter_term(record)
         self.exit.next_request_ns = 0  # the earlier term's primary cannot confirm anything now
         if not (has_claimed_replica and _is_promoting(record)):
-            self._close_session(kept_reason or problems.term_ended(record.term))
+            retain = not (record.is_owner or self.state in STARTING)
+            self._close_session(kept_reason or problems.term_ended(record.term), retain=retain)
         if _is_promoting(record):
             self._promote(problems.claim_won(record.term))
 
@@ -846,12 +847,12 @@ class SecondaryMachine(MachineState):
         self.writing = self.override = self.failure = self.retry_ns = None
         self.up_to_date = UpToDateFlag(is_set=record.up_to_date)
 
-    def _close_session(self, reason: Problem) -> None:
+    def _close_session(self, reason: Problem, *, retain: bool = False) -> None:
         """End the session without a message, and drop the replica and any incomplete claim or promotion."""
         if self.state in (SecondaryState.WAITING, *PROMOTED):  # a promoted guest may be using the volumes
             self._enter(SecondaryState.WAITING, reason)
         else:
-            self._invalidate(reason)
+            self._invalidate(reason, retain=retain)
         self.session = SessionState()
 
     def _fail(self, problem: Problem, retry_ns: int | None) -> None:

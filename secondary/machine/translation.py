@@ -23,8 +23,8 @@ def to_event(message: messages.Message, session: int) -> ev.SecondaryEvent | Non
             return ev.HeartbeatReceived(session, message.count, message.sent_ns)
         case messages.Query():
             return ev.QueryReceived(session)
-        case messages.Invalidate(reason, keep_pages):
-            return ev.InvalidateReceived(session, reason, keep_pages)
+        case messages.Invalidate(reason):
+            return ev.InvalidateReceived(session, reason)
         case messages.End(reason, disks):
             return ev.EndReceived(session, reason, disks)
     return None

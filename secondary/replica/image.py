@@ -48,6 +48,14 @@ class Image:
         """Bytes of memory that the image takes."""
         return min(self._reserved.count() * EXTENT_PAGES, self.nr_pfns) * PAGE_SIZE
 
+    def is_destroyed(self) -> bool:
+        """See ReplicaMemory."""
+        return self._memory.is_destroyed()
+
+    def leave(self) -> None:
+        """See ReplicaMemory."""
+        self._memory.leave()
+
     def close(self) -> None:
         """See ReplicaMemory.close()."""
         self.checksums.close()

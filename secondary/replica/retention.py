@@ -1,62 +1,102 @@
-"""Retains the memory of a guest that has switched over to another host, as the initial content of its next replica.
+"""Retains a guest's pages on a host that has no replica of it, as the initial content of its next replica.
 
-The pages are no epoch, and nothing depends on their content: a full sync compares each by its digest. So every failure
-here only makes that sync longer (docs/design/switchover.md, "The reverse direction").
+The pages come from an invalidated replica, from the stale domain of a former owner, or from an earlier secondary
+process. They are no epoch, and nothing depends on their content: a full sync compares each by its digest. So every
+failure here only makes that sync longer (docs/design/secondary.md, "Retained memory").
 """
 
 from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from functools import partial
+from typing import Final, TypeAlias
 
 from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.store import OwnershipStore
-from checkpointd.hypervisor.base import DomainInfo, Hypervisor, RetainedMemory
+from checkpointd.hypervisor.base import Hypervisor, RetainedMemory
+from checkpointd.secondary.replica.replica import Replica
 from checkpointd.util.domain_info import identity_of
 from checkpointd.util.errors import CheckpointdError
 from checkpointd.util.threads import JobThread
 
 log = logging.getLogger(__name__)
 
+RETENTION_NS: Final = 300_000_000_000  # for the next session; enough for the reboot of a switch, or for an upgrade
 POLL: Final = 1.0  # s between two reads of the guest's record, whose change raises no event
-CLOSE_WAIT: Final = 1.0  # s that the exit waits for a thread; the kernel then frees the memory
+CLOSE_WAIT: Final = 30.0  # s that the exit waits for a thread, which may have to destroy a domain
+
+
+class RetainedReplica:
+    """A replica without an epoch. The ReplicaWorker that has created it continues with it, and copies no page."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.size = replica.size
+        self.is_destroyed, self.leave = replica.is_destroyed, replica.leave
+        self._replica: Replica | None = replica
+
+    def take(self) -> Replica | None:
+        """Return the replica, which close() then leaves open."""
+        replica, self._replica = self._replica, None
+        return replica
+
+    def close(self) -> None:
+        if replica := self.take():
+            replica.close()
+
+
+Pages: TypeAlias = RetainedMemory | RetainedReplica
+# Maps the pages, until its argument returns True. May block. None: there are none. Raises CheckpointdError and OSError.
+Acquire: TypeAlias = Callable[[Callable[[], bool]], Pages | None]
 
 
 def is_superseded(before: Ownership, now: Ownership) -> bool:
-    """Return whether a later term shows that this host does not become the guest's standby."""
-    return now.term > before.term and (now.is_owner or now.standby not in (None, now.host))
+    """Return whether a guest's record shows that this host does not become its standby. `before`: the record when the
+    pages were retained. In a pair, that may still name this host as the owner.
+    """
+    if now.is_owner:
+        return now.term > before.term
+    return now.is_stopped or now.arbiter is not before.arbiter or now.standby not in (None, now.host)
 
 
 class Retention:
-    """The memory of one domain. A thread maps it, and frees it unless a session takes it in time. Thread-safe."""
+    """The pages of one guest. A thread maps them, and frees them unless a session takes them in time. Thread-safe."""
 
     def __init__(
-        self, uuid: str, domain: str, hypervisor: Hypervisor, records: OwnershipStore, has_expired: Callable[[], bool]
+        self,
+        uuid: str,
+        acquire: Acquire,
+        records: OwnershipStore,
+        has_expired: Callable[[], bool],
+        stopping: threading.Event,
     ) -> None:
-        """Start the thread. `domain`: see identity_of()."""
-        self.domain = domain
+        """Start the thread. `stopping` ends the mapping, and any move into a replica."""
         self.size = 0  # bytes, from the end of the mapping until the memory is freed or belongs to a replica
         self._uuid = uuid
-        self._hypervisor = hypervisor
         self._records = records
         self._has_expired = has_expired
-        self._memory: RetainedMemory | None = None
-        self._lock = threading.Lock()  # held while `_memory` is in use
+        self._stopping = stopping
+        self._pages: Pages | None = None
+        self._lock = threading.Lock()  # held while `_pages` is in use
+        self._mapped = threading.Event()  # `acquire` has returned or failed
         self._cancelled = threading.Event()
-        self._mapped = False
         self._thread = JobThread(f"retention-{uuid[:8]}")
-        self._thread.start(self._run)
+        self._thread.start(partial(self._run, acquire))
 
     @property
-    def needs_domain(self) -> bool:
-        """Whether the memory is still being mapped."""
-        return self._thread.running and not (self._mapped or self._has_expired())
+    def is_mapping(self) -> bool:
+        """Whether the domain that has the pages is still needed."""
+        return not (self._mapped.is_set() or self._has_expired())
 
-    def is_cancelled(self) -> bool:
-        return self._cancelled.is_set()
+    @property
+    def is_available(self) -> bool:
+        """Whether take() may provide pages."""
+        return not self._cancelled.is_set()
+
+    def is_interrupted(self) -> bool:
+        return self._cancelled.is_set() or self._stopping.is_set()
 
     def cancel(self) -> None:
         """Have the memory freed. Never blocks."""
@@ -67,23 +107,38 @@ class Retention:
         self._thread.wait(timeout)
 
     @contextmanager
-    def take(self) -> Iterator[RetainedMemory | None]:
-        """Provide the memory, unless it is freed. Afterwards, free what is left of it."""
+    def take(self) -> Iterator[Pages | None]:
+        """Provide the pages once they are mapped, unless they are freed. Afterwards, free what is left of them."""
+        self._mapped.wait()
         with self._lock:
-            memory, self._memory = self._memory, None
+            pages, self._pages = self._pages, None
             try:
-                yield memory
+                yield pages
             finally:
                 self.cancel()
-                if memory is not None:
-                    memory.close()
-                self.size = 0
+                try:
+                    if pages is not None:
+                        pages.close()
+                finally:
+                    self.size = 0
 
-    def _run(self) -> None:
+    def leave(self) -> None:
+        """Have the pages outlast this process, once they are mapped. Call cancel() afterwards."""
+        self._mapped.wait(CLOSE_WAIT)
+        with self._lock:
+            if self._pages is not None:
+                self._pages.leave()
+
+    def _run(self, acquire: Acquire) -> None:
         try:
-            for info in self._hypervisor.domains():
-                if (info.uuid, identity_of(info)) == (self._uuid, self.domain):
-                    self._retain(info)
+            self._pages = pages = acquire(self.is_interrupted)
+            self.size = pages.size if pages else 0
+            before = self._records.load(self._uuid)
+            self._mapped.set()
+            if pages is not None:
+                log.info("%s: Retaining %d MiB of memory for the next replica.", self._uuid, self.size >> 20)
+                while not (self._is_obsolete(before) or self._cancelled.wait(POLL)):
+                    pass
         except (CheckpointdError, OSError) as error:
             log.warning(
                 "%s: Cannot retain the guest's memory, so a full sync to this host takes longer. No action is needed. "
@@ -92,57 +147,82 @@ class Retention:
                 error,
             )
         finally:
+            self._mapped.set()
             with self.take() as unused:
-                if unused is not None:
+                if unused is not None and not self._stopping.is_set():
                     log.info("%s: Freeing the retained memory, which no replica has used.", self._uuid)
 
-    def _retain(self, info: DomainInfo) -> None:
-        record = self._records.load(self._uuid)
+    def _is_obsolete(self, before: Ownership) -> bool:
         with self._lock:
-            self._memory = self._hypervisor.retain_memory(info, self.is_cancelled)
-            self.size, self._mapped = self._memory.size, True
-        log.info("%s: Retained %d MiB of domain %d for the next replica.", self._uuid, self.size >> 20, info.domid)
-        while not self._cancelled.wait(POLL):
-            if self._has_expired() or is_superseded(record, self._records.load(self._uuid)):
-                return
+            if self._pages is None or self._pages.is_destroyed():
+                return True
+        return self._has_expired() or is_superseded(before, self._records.load(self._uuid))
 
 
 class Retentions:
-    """The last Retention of each guest. Thread-safe, with one caller of retain() at a time."""
+    """The last Retention of each guest. Thread-safe."""
 
     def __init__(self, hypervisor: Hypervisor, records: OwnershipStore, clock: Callable[[], int]) -> None:
         self._hypervisor = hypervisor
         self._records = records
         self._clock = clock
-        self._by_guest: dict[str, Retention] = {}
+        self._stopping = threading.Event()
+        self._by_guest: dict[str, Retention] = {}  # oldest first
+        self._domains: dict[str, str] = {}  # the last argument of retain_domain(), by UUID
 
-    def retain(self, guest: str, domain: str, timeout_ns: int) -> bool:
-        """Handle a RetainMemory request. Never blocks."""
-        retention = self._by_guest.get(guest)
-        if retention is None or retention.domain != domain:
-            if retention is not None:
-                retention.cancel()
-            deadline_ns = self._clock() + timeout_ns
-            retention = Retention(guest, domain, self._hypervisor, self._records, lambda: self._clock() >= deadline_ns)
-            self._by_guest[guest] = retention
-        return not retention.needs_domain
+    def add(self, uuid: str, acquire: Acquire) -> None:
+        """Retain pages in place of the guest's earlier ones. Never blocks."""
+        deadline_ns = self._clock() + RETENTION_NS
+        new = Retention(uuid, acquire, self._records, lambda: self._clock() >= deadline_ns, self._stopping)
+        if old := self._by_guest.pop(uuid, None):
+            old.cancel()
+        self._by_guest[uuid] = new
+
+    def retain_domain(self, guest: str, domain: str) -> bool:
+        """Handle a RetainMemory request. Never blocks. For one caller at a time."""
+
+        def acquire(interrupted: Callable[[], bool]) -> RetainedMemory | None:
+            found = (each for each in self._hypervisor.domains() if (each.uuid, identity_of(each)) == (guest, domain))
+            info = next(found, None)
+            return self._hypervisor.retain_memory(info, interrupted) if info else None
+
+        if self._domains.get(guest) != domain:
+            self._domains[guest] = domain
+            self.add(guest, acquire)
+        return not ((retention := self.get(guest)) and retention.is_mapping)
 
     def get(self, uuid: str) -> Retention | None:
-        """Return the guest's Retention, if that has memory."""
-        retention = self._by_guest.get(uuid)
-        return retention if retention and retention.size else None
+        return self._by_guest.get(uuid)
+
+    def has(self, uuid: str) -> bool:
+        """Return whether the guest may have pages that a session could take."""
+        return (retention := self.get(uuid)) is not None and retention.is_available
 
     def sizes(self) -> dict[str, int]:
-        """Return the retained bytes by UUID."""
+        """Return the retained bytes by UUID, oldest first."""
         return {uuid: size for uuid, each in self._by_guest.copy().items() if (size := each.size)}
 
-    def cancel(self) -> None:
-        """Have all memory freed, and end each move into a replica. Never blocks."""
-        for each in self._by_guest.copy().values():
+    def free(self, guests: Iterable[str], timeout: float = CLOSE_WAIT) -> None:
+        """Free the pages of these guests, and wait for at most `timeout` s for each."""
+        found = [*filter(None, map(self.get, guests))]
+        for each in found:
             each.cancel()
+        for each in found:
+            each.wait(timeout)
 
-    def close(self) -> None:
-        """Like cancel(), but wait briefly for the threads."""
-        self.cancel()
-        for each in self._by_guest.copy().values():
-            each.wait(CLOSE_WAIT)
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping.is_set()
+
+    def stop(self) -> None:
+        """End each mapping and each move into a replica, because the process is about to exit. Never blocks."""
+        self._stopping.set()
+
+    def close(self, may_leave: Callable[[], bool] = lambda: False) -> None:
+        """Free all pages, or leave them for the next process. `may_leave` is called only if there are any."""
+        self.stop()
+        available = [each for each in self._by_guest.copy().values() if each.is_available]
+        if available and may_leave():
+            for each in available:
+                each.leave()
+        self.free(self._by_guest.copy())

@@ -56,7 +56,7 @@ from checkpointd.ha.ownership import TRACKED, Copy, Ownership, PeerAddress
 from checkpointd.ha.schema import ClusterState, Desired, GuestSpec, Host
 from checkpointd.ha.start_rules import StartAttempt
 from checkpointd.ha.term import Cause, TermRecord
-from checkpointd.hypervisor.base import DomainInfo, EndReason, LocalGuest, UnsafeOptions
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, EndReason, LocalGuest, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary.switchover_client import Handover, retain_memory
 from checkpointd.util import codec, selector
@@ -92,6 +92,7 @@ DETACH_GRACE: Final = 10.0  # s for an engine to undo its changes to the domain 
 RETAIN_WAIT: Final = 3.0  # s that one action waits for memory to be retained, so that it is not reported as overdue
 RESTART_DELAY: Final = 1.0  # s between two starts of a secondary that keeps exiting
 CHECK_VALIDITY: Final = 60.0  # s for which a passed check of a guest's requirements is not repeated
+BOOT_MEMORY: Final = 1.1  # times a guest's memory; includes Xen's overhead, and the video memory of a small guest
 MEMORY_STEP: Final = 64 << 20  # bytes; see HostReport.free_memory
 
 _REPLICA_STATES: Final = {
@@ -283,7 +284,7 @@ class LocalHost:
             version=checkpointd.__version__,
             secondary_ready=daemons.secondary_ready,
             powering_off=poweroff.has_begun(self._run_dir),
-            free_memory=free_memory // MEMORY_STEP * MEMORY_STEP,
+            free_memory=(free_memory + sum(daemons.retained.values())) // MEMORY_STEP * MEMORY_STEP,
             guests=guests,
             state_problem=daemons.state_problem,
             other_guests=tuple(sorted(info.name for info in running if info.uuid not in covered)),
@@ -734,7 +735,20 @@ class LocalHost:
     def _retain_memory(self, uuid: str) -> bool:
         """Return whether the secondary no longer needs the guest's domain."""
         info, deadline = self.hypervisor.guests().get(uuid, _NO_DOMAIN).info, self._now() + RETAIN_WAIT * self._factor
-        return info is None or retain_memory(self._run_dir, info, lambda: self._now() >= deadline, self._factor)
+        if info is None:
+            return True
+        try:
+            self.hypervisor.pause(info)  # the guest runs on another host
+        except HypervisorError:
+            return True
+        return retain_memory(self._run_dir, info, lambda: self._now() >= deadline, self._factor)
+
+    def _reclaim_memory(self, info: DomainInfo) -> None:
+        """Free retained memory before a boot: the guest's own, which may be in a domain, and as much as it needs."""
+        for uuid in self._retained:
+            if uuid == info.uuid or self.hypervisor.free_memory() < BOOT_MEMORY * info.ram_pages * PAGE_SIZE:
+                with suppress(CheckpointdError):  # the boot reports what is missing
+                    self._command(requests.FreeRetainedMemory(uuid))
 
     def _boot(self, spec: GuestSpec) -> None:
         info = lifecycle.to_boot(spec)
@@ -743,6 +757,7 @@ class LocalHost:
         for disk, path in self.hypervisor.volume_paths(info).items():
             if disk in spec.info.disks:  # otherwise this boot adds it
                 volumes.require_data(self.records, info, disk, path)
+        self._reclaim_memory(info)
         try:
             with replacing(self.records, info.uuid, spec.change.replaces if spec.change else {}):
                 self.hypervisor.boot(info, self._state_dir)

@@ -440,10 +440,9 @@ class _GuestStep:
             memory.switching, memory.move_failure, memory.switchover = False, None, Backoff()
             return None
         if self._owner_has_run_guest():
-            is_shutting_down = self.step.member is None or self.is_shutting_down
-            return a.DestroyGuest(
-                self.uuid, retain_memory=self.record.cause is Cause.SWITCHOVER and not is_shutting_down
-            )
+            may_stand_by = self.record.standby in (None, self.view.host) and self.spec.desired is Desired.RUNNING
+            stays_up = self.step.member is not None and not self.is_shutting_down
+            return a.DestroyGuest(self.uuid, retain_memory=may_stand_by and stays_up)
         return a.PauseGuest(self.uuid) if local.domain is DomainState.RUNNING and not local.held else None
 
     def _owner_has_run_guest(self) -> bool:

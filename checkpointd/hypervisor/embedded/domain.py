@@ -351,6 +351,10 @@ class EmbeddedDomain:
     def suspends_itself(self) -> bool:
         return False
 
+    @property
+    def has_device_model(self) -> bool:
+        return False
+
     def device_model_evidence(self) -> Evidence:
         return OK  # it is part of the guest's process
 

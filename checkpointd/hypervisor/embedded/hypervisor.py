@@ -25,12 +25,13 @@ from checkpointd.hypervisor.base import (
     DomainState,
     EndReason,
     LocalGuest,
+    MapPages,
     NoCompleteCheckpointError,
     ReplicaView,
 )
 from checkpointd.hypervisor.capacity import available_memory
 from checkpointd.hypervisor.domain_facts import DomainFacts, EngineFacts
-from checkpointd.hypervisor.embedded import definition, incoming, toolstack, volume
+from checkpointd.hypervisor.embedded import definition, incoming, replica_file, toolstack, volume
 from checkpointd.hypervisor.embedded.boot import BootConfig
 from checkpointd.hypervisor.embedded.domain import EmbeddedDomain
 from checkpointd.hypervisor.embedded.domain_dir import (
@@ -44,6 +45,7 @@ from checkpointd.hypervisor.embedded.domain_dir import (
 from checkpointd.hypervisor.embedded.drill import EmbeddedDrills
 from checkpointd.hypervisor.embedded.fence import EmbeddedFence
 from checkpointd.hypervisor.embedded.incoming import EmbeddedIncoming
+from checkpointd.hypervisor.embedded.replica_file import OrphanedFile
 from checkpointd.hypervisor.embedded.retained_memory import RetainedFile
 from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.hypervisor.local_memory import LocalMemory
@@ -70,8 +72,10 @@ KILL_TIMEOUT = 30.0  # s; a killed host has exited by then, unless its disk hang
 class EmbeddedMemory(LocalMemory):
     """The memory of a replica, with the host process that waits to run the guest in it."""
 
-    def __init__(self, info: DomainInfo) -> None:
-        super().__init__(info.uuid, info.nr_pfns)
+    def __init__(self, info: DomainInfo, path: Path) -> None:
+        """`path`: see replica_file.py."""
+        super().__init__(info.uuid, info.nr_pfns, replica_file.create(path, info.nr_pfns * PAGE_SIZE))
+        self._path: Path | None = path  # None: close() keeps it
         self.info = info
         self.incoming: EmbeddedIncoming | None = None
         self.respawn_at = 0.0  # monotonic, s
@@ -82,8 +86,18 @@ class EmbeddedMemory(LocalMemory):
             self.incoming.discard()
         self.incoming, self.respawn_at = None, 0.0
 
+    def leave(self) -> None:
+        if self._path is not None:
+            with suppress(OSError):  # the next full sync sends all pages
+                replica_file.store(self._path, self.fd, self.info.nr_pfns)
+                self._path = None
+
     def close(self) -> None:
         self.discard_incoming()
+        path, self._path = self._path, None
+        if path is not None:
+            with suppress(OSError):
+                path.unlink()
         super().close()
 
 
@@ -111,7 +125,7 @@ class EmbeddedRestorer:
         """Do nothing: see check_context()."""
 
     def open_memory(self, info: DomainInfo, static_records: bytes) -> EmbeddedMemory:
-        self._opened = EmbeddedMemory(info)
+        self._opened = EmbeddedMemory(info, replica_file.path_of(self._hypervisor.namespace, info.uuid))
         return self._opened
 
     @property
@@ -397,8 +411,13 @@ class EmbeddedHypervisor:
     def check_colo(self, info: DomainInfo) -> None:
         return None
 
-    def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
-        """An embedded secondary VM ends with its secondary."""
+    def adopt_orphans(self, failover_log: FailoverLog) -> dict[str, MapPages]:
+        """See Hypervisor. An embedded secondary VM ends with its secondary."""
+
+        def opener(path: Path) -> MapPages:
+            return lambda cancelled: OrphanedFile(path)
+
+        return {path.stem: opener(path) for path in self.namespace.glob(f"*{replica_file.SUFFIX}")}
 
     @property
     def drills(self) -> EmbeddedDrills:

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Iterator
 from contextlib import closing
 
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, DomainInfo, ReplicaMemory
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, ReplicaMemory
 from checkpointd.hypervisor.embedded import toolstack
+from checkpointd.hypervisor.embedded.replica_file import allocated, used_extents
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.proc import ProcessWatch
-
-STAT_BLOCK = 512  # bytes; the unit of st_blocks in stat(2)
 
 
 class RetainedFile:
@@ -25,7 +23,7 @@ class RetainedFile:
         """Raises HypervisorError."""
         self._info = info
         self._fd = toolstack.open_memory(info)
-        self.size = os.fstat(self._fd).st_blocks * STAT_BLOCK
+        self.size = allocated(self._fd)
 
     def move_to(self, memory: ReplicaMemory, nr_pfns: int) -> Iterator[list[range]]:
         """See RetainedMemory. There is one step, which copies nothing."""
@@ -37,25 +35,17 @@ class RetainedFile:
             return
         with open(f"/proc/self/fd/{self._fd}", "r+b", buffering=0) as writable:
             memory.replace_file(writable.fileno())
-        extents = list(self._used_extents())
-        if os.fstat(self._fd).st_blocks * STAT_BLOCK < nr_pfns * PAGE_SIZE:  # it has holes
+        extents = list(used_extents(self._fd, nr_pfns))
+        if allocated(self._fd) < nr_pfns * PAGE_SIZE:  # it has holes
             for pfns in extents:
                 memory.allocate(pfns.start, len(pfns))
         yield extents
 
+    def is_destroyed(self) -> bool:
+        return False
+
+    def leave(self) -> None:
+        """Do nothing: the file has no name."""
+
     def close(self) -> None:
         os.close(self._fd)
-
-    def _used_extents(self) -> Iterator[range]:
-        """Yield the pfns of each extent that is not entirely a hole."""
-        end = 0
-        while True:
-            try:
-                pfn = os.lseek(self._fd, end * PAGE_SIZE, os.SEEK_DATA) // PAGE_SIZE
-            except OSError as error:
-                if error.errno == errno.ENXIO:
-                    return
-                raise
-            first = pfn - pfn % EXTENT_PAGES
-            end = min(first + EXTENT_PAGES, self._info.nr_pfns)
-            yield range(first, end)

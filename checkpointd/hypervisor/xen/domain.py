@@ -310,6 +310,10 @@ class XenDomain:
     def suspends_itself(self) -> bool:
         return not self._is_hvm or bool(lib.xen_can_self_suspend(self._libs, self._info.domid) > 0)
 
+    @property
+    def has_device_model(self) -> bool:
+        return bool(self._is_hvm)
+
     def device_model_evidence(self) -> Evidence:
         return self._device_model_evidence
 
@@ -425,7 +429,7 @@ class XenDomain:
                 return EndReason.MOVED
             lib.xen_log_resolve(self._attached(), status.suspicions)
         if is_lost and reason is None and not info.flags & lib.XEN_STATE_PAUSED and self._device_model_evidence.ok:
-            message = f"The device model of domain {self._info.domid} has exited or closed its connection."
+            message = f"The device model of domain {self._info.domid} has exited, or no longer responds."
             problem = Problem("device-model-lost", message, "See `checkpointd runbook device-model-lost`.")
             self._device_model_evidence = Evidence.of(problem)  # first, because it keeps the replica
             self._fail(problem)

@@ -27,6 +27,7 @@ from checkpointd.hypervisor.base import (
     DomainState,
     EndReason,
     LocalGuest,
+    MapPages,
     UnsafeOptions,
 )
 from checkpointd.hypervisor.capacity import available_memory, mappable
@@ -241,7 +242,13 @@ class XenHypervisor:
             self._last.ended(info.uuid, reason, is_final=True)
 
     def destroy(self, info: DomainInfo) -> None:
+        self._kill_device_model(info)
         self._xl_domains().destroy(info.domid, DESTROY_TIMEOUT)
+
+    def _kill_device_model(self, info: DomainInfo) -> None:
+        with suppress(HypervisorError), closing(Xenstore(self._libs)) as store:  # `xl destroy` reports any problem
+            if device_model.pid_of(store, info.domid) and self._is_paused(info):
+                device_model.kill(store, info.domid)
 
     def guests(self) -> dict[str, LocalGuest]:
         with self._last.listing():
@@ -340,6 +347,7 @@ class XenHypervisor:
         """See Hypervisor. xl's monitor process takes no action for a domain that is destroyed."""
         guest = self.guests().get(uuid)
         if guest is not None and guest.info is not None:
+            self._kill_device_model(guest.info)
             # Not as a unit: systemd starts none while the host shuts down, which is when it is drained.
             try:
                 lifecycle.run(("xl", "destroy", str(guest.info.domid)), unit=False)
@@ -369,13 +377,13 @@ class XenHypervisor:
         requirements.require_fixed_dom0()
         self._require_evidence()
 
-    def destroy_orphaned_vms(self, failover_log: FailoverLog) -> None:
+    def adopt_orphans(self, failover_log: FailoverLog) -> dict[str, MapPages]:
         with closing(Xenstore(self._libs)) as store:
             found = [self._describe(domain, store) for domain in each_domain(self._libs)]
         host = ShellHost(self._xl_domains(), self._run_dir / "xen", failover_log)
         # An incoming domain remains if its xl was killed too. That of a migration has no incoming file, and is kept.
         suffixes = (*migration_detect.SHELLS, migration_detect.INCOMING)
-        host.destroy_orphans({info.uuid for info in found if info.name.endswith(suffixes)})
+        return host.adopt_orphans({info.uuid for info in found if info.name.endswith(suffixes)})
 
     def with_requirements(self, info: DomainInfo) -> DomainInfo:
         cpu = inspection.inspect_domain(info.domid, engine_attached=True).cpu  # the dirty log is not probed

@@ -187,7 +187,7 @@ def test_resync_larger_than_journal_drops_old_epoch(lab: SecondaryLab) -> None:
 def test_host_lost_during_memory_resync_can_promote_disks(lab: SecondaryLab, copying: bool) -> None:
     """The output delay exceeded --max-output-delay, so the memory replica was invalidated."""
     engine = protected(lab)
-    engine.control.send(m.Invalidate("its users waited for too long", keep_pages=True))
+    engine.control.send(m.Invalidate("its users waited for too long"))
     engine.wait(m.Invalidated)
     if copying:
         engine = lab.engine(session=8, info=GUEST)

@@ -60,7 +60,7 @@ CONTROL: list[m.Message] = [
     ),
     m.Heartbeat(1, 2, 3, 4, 5, 6),
     m.Query(12, 1),
-    m.Invalidate("stopped", keep_pages=True),
+    m.Invalidate("stopped"),
     m.End(EndReason.REBOOT, disks=True),
     m.EngineLost(_UUID, m.GuestCondition.STRANDED, "killed"),
     m.RegionsRequest(1, 0, 2, 2),

@@ -115,7 +115,7 @@ class VmModel:
             case ev.SendAck(epoch, _, True):
                 self.acked = epoch
                 self.supersede()
-            case ev.DropReplica():
+            case ev.DropReplica() | ev.InvalidateEpoch():
                 self.acked = None
                 self.supersede()
             case ev.SendOutputAck(base):

@@ -74,7 +74,7 @@ FIXED_TIMEOUTS = {
     "checkpointd.secondary.colo.time_shares.OVERUSE_NS": _DAY_NS,
     "checkpointd.secondary.disk.backlog.LIMIT": _DAY_NS // 10**9,
     "checkpointd.secondary.disk.quiesce.LEASE_NS": ON_REQUEST_NS // 2,  # below the limit of `disk quiesce`
-    "checkpointd.secondary.guest.driver.MAX_UNREACHABLE_NS": _DAY_NS,
+    "checkpointd.secondary.replica.retention.RETENTION_NS": _DAY_NS,
     "checkpointd.secondary.machine.machine.MAX_UNREACHABLE_NS": _DAY_NS,
     "checkpointd.secondary.guest.monitor.CHECK_HUNG_NS": _DAY_NS,
     "checkpointd.ha.standby.old_guest.MAX_UNREACHABLE_NS": _DAY_NS,

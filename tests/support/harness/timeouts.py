@@ -76,6 +76,7 @@ LENGTHENED = {
     "secondary.disk.monitor": ("FENCE_TIMEOUT",),
     "secondary.disk.quiesce": ("START_TIMEOUT",),
     "secondary.guest.fencer": ("PROBE_TIMEOUT",),
+    "secondary.orphans": ("START_TIMEOUT",),
     "secondary.learners": ("CLOSE_TIMEOUT",),
     "secondary.guest.monitor": ("CLOSE_TIMEOUT",),
     "secondary.commands": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "EVICT_TIMEOUT"),

@@ -1,4 +1,4 @@
-"""Three hosts in namespaces that are rebooted and drained as in docs/guide/cluster.md."""
+"""Hosts in namespaces that are rebooted and drained as in docs/guide/cluster.md."""
 
 from __future__ import annotations
 
@@ -27,15 +27,13 @@ heartbeat = "500ms"
 
 
 class MaintainedCluster(Cluster):
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, hosts: int = 3, timeouts: str = TIMEOUTS) -> None:
         self._config, self._systemctl = directory / "checkpointd.toml", directory / "bin/systemctl"
-        self._config.write_text(TIMEOUTS)
+        self._config.write_text(timeouts)
         self._systemctl.parent.mkdir()
         self._systemctl.write_text("#!/bin/sh\necho stopping\n")
         self._systemctl.chmod(0o755)
-        super().__init__(
-            directory, hosts=3, environment={"CHECKPOINTD_CONFIG": str(self._config)}, faulty_storage=False
-        )
+        super().__init__(directory, hosts, environment={"CHECKPOINTD_CONFIG": str(self._config)}, faulty_storage=False)
         for host in self.hosts:
             host.command_limit = COMMAND_LIMIT
 

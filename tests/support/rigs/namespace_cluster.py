@@ -236,15 +236,20 @@ class Cluster(Closing):
         return Member(name, machine.client_address, machine.network_prefix, None, CLIENT_PORT, PEER_PORT)
 
     def add_guest(
-        self, host: Host, *options: str, disk: Sequence[str] = ("--disk", "2MiB"), cold: bool = False
+        self,
+        host: Host,
+        *options: str,
+        disk: Sequence[str] = ("--disk", "2MiB"),
+        memory: str = "4MiB",
+        cold: bool = False,
     ) -> Guest:
         """Boot the guest g0, g1, ... with a disk, protect it with these options, and start its client. `cold`: see
         DurabilityClient.
         """
         number = len(self.guests)
-        name, port, uuid = f"g{number}", FIRST_PORT + number, f"0000000{number}-0000-4000-8000-000000000000"
+        name, port, uuid = f"g{number}", FIRST_PORT + number, f"{number:08}-0000-4000-8000-000000000000"
         names = ("--name", name, "--uuid", uuid, "--namespace", host.name, "--listen", f"0.0.0.0:{port}")
-        process = host.start(name, "guest", *names, "--memory", "4MiB", *disk)
+        process = host.start(name, "guest", *names, "--memory", memory, *disk)
         assert process.has_booted(), process.tail()
         host.run("protect", name, *options)
         addresses = {each.name: (each.client_address, port) for each in self.hosts}

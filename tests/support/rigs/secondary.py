@@ -101,7 +101,7 @@ class FakeHypervisor:
         self.failing_listings = 0  # this many calls of domains() fail
         self.problem = ""  # the result of check_can_restore()
         self.memory_free = 1 << 40  # bytes
-        self.disks = disks  # the folder with the volumes
+        self.disks = self.namespace = disks  # the folder with the volumes
 
     def has_crashed(self, uuid: str, name: str, since: float) -> bool:
         return self.crashed

@@ -72,7 +72,7 @@ class Secondary(Process):
         self._received: dict[int, Data] = {}  # complete epochs that are not acknowledged, by number
         self._memory: Data | None = None  # the replica. Its disk writes are on stable storage only after a sync
         self._journal_waits_ns: int | None = None  # since when a sync has waited for hung storage
-        self._drop(keep_pages=False)  # the last process's replica
+        self._drop()  # the last process's replica
 
     def tick(self) -> None:
         now = self.loop.now
@@ -244,9 +244,9 @@ class Secondary(Process):
                 self.connections.refuse(session, code, text)
             case _ if isinstance(step, ev.PlainReply):
                 self.connections.reply(step)
-            case ev.DropReplica(keep_pages):
+            case ev.DropReplica() | ev.InvalidateEpoch():
                 self.acked = None
-                self.replica_thread.submit(lambda: self._drop(keep_pages=keep_pages))
+                self.replica_thread.submit(self._drop)
             case ev.StoreClaim() | ev.CancelPromotion():
                 self.replica_thread.submit(lambda: self._prepare_write(step))
             case ev.AdoptTerm() | ev.SetUpToDate() | ev.AdoptRecord():
@@ -300,10 +300,10 @@ class Secondary(Process):
         self.sync_disks()
         self.handle(ev.EpochDurable(epoch))
 
-    def _drop(self, *, keep_pages: bool) -> None:
+    def _drop(self) -> None:
         self._memory = None
-        self.has_volume_open &= keep_pages
-        if not keep_pages and self.host.record.has_replica:
+        self.has_volume_open = False
+        if self.host.record.has_replica:
             with suppress(StateError):
                 self.host.update(Ownership.without_replica)
 

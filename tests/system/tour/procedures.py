@@ -120,6 +120,17 @@ def switch_over_with_retained_memory(site: Site) -> None:
     site.notes.append(f"{metric(site.b, 'uncompressed_bytes_total') / 2**20:.0f} MiB of memory and disk resent")
 
 
+def restart_secondary(site: Site) -> None:
+    """Restart b's secondary. The full sync must send a small part of the memory, which then takes over."""
+    a, b = site.a, site.b
+    with a.logs("syncing -> protected"), b.logs(r"The replica starts with 2\d\d MiB of retained memory"):
+        b.run("systemctl restart checkpointd-secondary")
+    site.protected_on(a)
+    site.notes.append(f"{metric(a, 'uncompressed_bytes_total') / 2**20:.0f} MiB of memory and disk resent")
+    assert b.run("xl list").count("web") == 1
+    fail_over(site, a, b)
+
+
 def grow_disk(site: Site, device: str) -> None:
     for host in (site.b, site.a):
         host.run("lvextend --size 512M vg/web")

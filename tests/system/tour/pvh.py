@@ -97,6 +97,15 @@ def switchover(site: Site) -> None:
 
 
 @step(after=protect)
+def restart_secondary(site: Site) -> None:
+    """A new term and a restart of the secondary each retain the replica's pages. That replica then takes over."""
+    with site.a.logs("syncing -> protected"), site.b.logs(r"The replica starts with 2\d\d MiB of retained memory"):
+        site.a.run(f"systemctl kill --kill-whom main --signal KILL checkpointd-primary@{UUID}")
+    site.protected_on(site.a)
+    procedures.restart_secondary(site)
+
+
+@step(after=protect)
 def reboot_host(site: Site) -> None:
     """A reboot of the owner moves the guest, and `undrain --return-guests` moves it back."""
     site.a.run("systemctl --no-block reboot")

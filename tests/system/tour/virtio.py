@@ -18,6 +18,7 @@ from tests.system.tour.procedures import fail_over, reconfigure
 from tests.system.tour.pvh import protect
 
 OBSERVER = Path(__file__).with_name("observer.c")
+DEVICE_MODEL = "$(xenstore-read /local/domain/$(xl domid web)/image/device-model-pid)"
 CLOCK_ERROR = 0.2  # s; a reading may wait for a checkpoint and for the processor
 
 
@@ -88,6 +89,12 @@ def virtio_switchover(site: Site) -> None:
 
 
 @step(after=virtio_convert)
+def virtio_restart_secondary(site: Site) -> None:
+    """A restart of the secondary retains the replica's pages. That replica then takes over."""
+    procedures.restart_secondary(site)
+
+
+@step(after=virtio_convert)
 def virtio_drill(site: Site) -> None:
     """A drill passes, and a failover aborts the next."""
     procedures.drill(site)
@@ -111,11 +118,20 @@ def virtio_unprotected(site: Site) -> None:
     site.a.run("xl restore web.save")
 
 
-@step(after=virtio_convert, defect="the replica is discarded, and the guest hangs")
+@step(after=virtio_convert)
 def device_model_killed(site: Site) -> None:
     """The guest fails over when its QEMU is killed."""
-    site.a.run("kill -KILL $(xenstore-read /local/domain/$(xl domid web)/image/device-model-pid)")
+    site.a.run(f"kill -KILL {DEVICE_MODEL}")
     site.served_by(site.b, limit=180)
+
+
+@step(after=virtio_convert)
+def device_model_hung(site: Site) -> None:
+    """The guest fails over when its QEMU hangs. The former owner then becomes the standby, with its retained memory."""
+    with site.a.logs(r"The replica starts with 2\d\d MiB of retained memory"):
+        site.a.run(f"kill -STOP {DEVICE_MODEL}")
+        site.served_by(site.b)
+    site.protected_on(site.b)
 
 
 @step(after=virtio_convert)

@@ -366,7 +366,6 @@ def test_decode_invalid_json_names_message(what: str, payload: bytes, kind: Kind
         ("INVALIDATE.reason", b'{"reason":"a\\nb"}'),
         ("INVALIDATE.reason", b'{"reason":"' + b"x" * 1025 + b'"}'),
         ("INVALIDATE.more", b'{"reason":"a","split_brain":null,"more":1}'),
-        ("INVALIDATE.keep_pages", b'{"reason":"a","keep_pages":true}'),  # belongs in the header
     ],
 )
 def test_decode_invalid_reason_names_field(field: str, payload: bytes) -> None:
@@ -478,7 +477,7 @@ json_kinds = st.sampled_from(
 )
 GOOD: dict[Kind, Message] = {
     Kind.HELLO: HELLO,
-    Kind.INVALIDATE: Invalidate("why", keep_pages=True),
+    Kind.INVALIDATE: Invalidate("why"),
     Kind.END: End(EndReason.POWEROFF),
     Kind.ENGINE_LOST: EngineLost(INFO.uuid, GuestCondition.RUNNING, "killed by signal 9"),
     Kind.HELLO_ACK: HELLO_ACK,

@@ -39,7 +39,7 @@ struct xen_emulator {
     int stop_rc;     /* while `stopped`: the result of xen_emulator_stop() */
     int64_t saving;  /* ID of the save command; 0 once it has succeeded */
     bool stopped;    /* the device model is stopped, or may be */
-    bool lost;       /* the connection broke, and the device model has closed the state file */
+    bool lost;       /* it has not replied to "cont", or the connection broke and it has closed the state file */
 };
 
 static int64_t command_deadline(void)
@@ -225,6 +225,7 @@ int xen_emulator_run(struct xen_domain *d)
         rc = xen_emulator_release(d->libs, d->domid, e->directory, &e->qmp, COMMAND_TIMEOUT);
         e->lost = rc != -ESHUTDOWN;
     }
+    e->lost |= rc == -ETIMEDOUT;
     e->stopped = rc != 0;
     e->stop_rc = rc; /* after a failure it may continue at any time, so no checkpoint is possible */
     return rc;

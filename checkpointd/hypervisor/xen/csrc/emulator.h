@@ -40,7 +40,7 @@ int xen_emulator_query(struct xen_domain *domain, const char *command, char *ans
 int xen_emulator_stop(struct xen_domain *domain, int64_t deadline);
 int xen_emulator_run(struct xen_domain *domain);
 
-/* Has the device model died, or its connection broken? Then no checkpoint is possible until the next attach. */
+/* Has the device model died or hung, or its connection broken? Then no checkpoint is possible until the next attach. */
 bool xen_emulator_is_lost(const struct xen_domain *domain);
 
 /* Continue the device model of `domid` after its engine has died. Start with a `qmp` whose descriptor is -1. Returns 0,

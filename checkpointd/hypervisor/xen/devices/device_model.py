@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -46,6 +48,16 @@ def has_exited(store: Xenstore, domid: int) -> bool:
     """
     pid = pid_of(store, domid)
     return pid != 0 and is_exiting(pid)
+
+
+def kill(store: Xenstore, domid: int) -> None:
+    """Kill the QEMU of a paused domain that is about to be destroyed. libxl only sends SIGHUP, so one that hangs would
+    keep the guest's memory and volumes. Raises HypervisorError.
+    """
+    pid = pid_of(store, domid)
+    with suppress(OSError):  # it has exited
+        if f"\0-xen-domid\0{domid}\0".encode() in Path(f"/proc/{pid}/cmdline").read_bytes():  # pids are reused
+            os.kill(pid, signal.SIGKILL)
 
 
 def running_version(monitor: Path) -> str:

@@ -219,12 +219,13 @@ class RetainedFrames:
     copied.
     """
 
-    def __init__(self, domains: DomainControl, domid: int, nr_pfns: int, cancelled: Callable[[], bool]) -> None:
-        """See Hypervisor.retain_memory()."""
+    def __init__(self, domains: DomainControl, domid: int, nr_pfns: int | None, cancelled: Callable[[], bool]) -> None:
+        """See Hypervisor.retain_memory(). `nr_pfns`: None is the domain's entire address space."""
         self._extents: deque[tuple[int, int, bytes]] = deque()  # the first pfn, and the result of map_present()
         with _instances_lock:
             _instances.add(self)
         try:
+            nr_pfns = domains.nr_pfns(domid) if nr_pfns is None else nr_pfns
             for first in range(0, nr_pfns, EXTENT_PAGES):
                 if cancelled():
                     break
@@ -254,6 +255,12 @@ class RetainedFrames:
                         lib.xen_copy_differing(memory.address + run.start * PAGE_SIZE, source, len(run))
             self._unmap_first()
             yield runs
+
+    def is_destroyed(self) -> bool:
+        return False
+
+    def leave(self) -> None:
+        """Do nothing: Xen frees the frames of a destroyed domain with their last mapping."""
 
     def close(self) -> None:
         while self._extents:

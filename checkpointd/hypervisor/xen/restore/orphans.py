@@ -1,10 +1,12 @@
-"""Identifies the domains that an earlier secondary process left behind, and destroys or unpauses them.
+"""Identifies the domains that an earlier secondary process left behind, and retains, destroys or unpauses them.
 
 When a secondary dies, xl destroys a domain that it has not finished. A finished domain, a shell, and the domain of an
-xl that was killed too, remain paused. Two files describe such a domain. The *incoming* file, in a directory that is
-emptied at boot, records which process was receiving a domain with that UUID. The domain is then a copy, which the next
-process to receive the guest may destroy. The failover record on stable storage (ha/failover_log.py) holds the progress
-of a failover. If it shows that the domain has the complete last acknowledged epoch, the domain is unpaused.
+xl that was killed too, remain paused. At a clean exit, the secondary kills xl for that purpose.
+
+Two files describe such a domain. The *incoming* file, in a directory that is emptied at boot, records which process was
+receiving a domain with that UUID. The domain is then a copy, whose pages the next process retains until it destroys
+the domain. The failover record on stable storage (ha/failover_log.py) holds the progress of a failover. If it shows
+that the domain has the complete last acknowledged epoch, the domain is unpaused.
 
 A secondary VM (colo/secondary_vm.py) has the same two files. It keeps running when its secondary dies, but is isolated.
 """
@@ -14,7 +16,7 @@ from __future__ import annotations
 import logging
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +26,7 @@ from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
 from checkpointd.hypervisor.base import NoCompleteCheckpointError
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, SHELLS
 from checkpointd.hypervisor.xen.restore import garp
+from checkpointd.hypervisor.xen.restore.memory import RetainedFrames
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts, duplicate_uuid, refuse_others, unkillable
 from checkpointd.util import codec, failpoints
@@ -125,7 +128,7 @@ class UuidReservation:
             orphans = self._checked()
         for found in orphans:
             self._checked()  # again: an operator may have unpaused it during the previous `xl destroy`
-            log.warning(
+            log.info(
                 "%s: Destroying orphaned domain %d (%s), which an earlier restore left behind. No action is needed.",
                 self._uuid,
                 found.domid,
@@ -189,6 +192,32 @@ class UuidReservation:
         # If the file has no domid, a paused domain may still be an orphan. Keep the file for a later acquire().
         if not contained or domid is not None:
             self._incoming_files.remove(self._uuid)
+
+
+class OrphanedFrames(RetainedFrames):
+    """The pages of an orphan that held a replica. close() destroys it, unless the next replica's domain already has."""
+
+    def __init__(
+        self, domains: DomainControl, reservation: UuidReservation, uuid: str, domid: int, cancelled: Callable[[], bool]
+    ) -> None:
+        """Raises HypervisorError, and has then destroyed the orphan."""
+        self._domains, self._uuid, self._domid = domains, uuid, domid
+        self._reservation: UuidReservation | None = reservation
+        super().__init__(domains, domid, None, cancelled)
+
+    def is_destroyed(self) -> bool:
+        return all(found.domid != self._domid for found in self._domains.all_of(self._uuid))
+
+    def leave(self) -> None:
+        self._reservation = None
+
+    def close(self) -> None:
+        super().close()
+        try:
+            if self._reservation is not None and not self.is_destroyed():
+                self._reservation.cancel()
+        except (HypervisorError, OSError) as error:
+            log.error("%s: Cannot free retained memory. Run `xl destroy %d`. %s", self._uuid, self._domid, error)
 
 
 def stop_builder(builder: HostIdentity, grace: float, limits: XlTimeouts) -> None:

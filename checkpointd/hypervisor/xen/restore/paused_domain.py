@@ -86,6 +86,10 @@ class PausedDomain(Protocol):
         """Make a create() or finish() that is in progress, and any later one, fail soon."""
         ...
 
+    def abandon(self) -> None:
+        """Have the unfinished domain outlast this process, as an orphan (orphans.py). No method is called later."""
+        ...
+
     def abort(self) -> None:
         """Destroy the domain. Later calls do nothing."""
         ...

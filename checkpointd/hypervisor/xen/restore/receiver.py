@@ -123,6 +123,12 @@ class XlReceiver:
     def interrupt(self) -> None:
         self._interrupted = True
 
+    def abandon(self) -> None:
+        """Kill xl, which would destroy the domain at the end of its input."""
+        process, self._process = self._process, None
+        if process is not None:
+            self._kill(process)
+
     def abort(self) -> None:
         """Kill xl and its helper, and destroy the domain, within the timeouts `kill` and `destroy`. Later calls do
         nothing. Raises HypervisorError if xl or the domain remains.
@@ -130,16 +136,7 @@ class XlReceiver:
         process, self._process = self._process, None
         if process is None:
             return
-        if process.poll() is None or self._pipe >= 0:
-            with contextlib.suppress(ProcessLookupError):
-                # The helper may outlive xl. The process group exists as long as either does.
-                os.killpg(process.pid, signal.SIGKILL)
-        dead = True
-        try:
-            process.wait(self._limits.kill)
-        except subprocess.TimeoutExpired:
-            dead = False
-        self._close_descriptors(process)
+        dead = self._kill(process)
         # An xl that was killed in create() may have created a domain. Any other domain is kept: it may be the guest,
         # started manually or arriving by migration.
         held, left = self._held(), [] if self.domid is not None else self._incoming()
@@ -186,6 +183,17 @@ class XlReceiver:
         with contextlib.suppress(ProcessLookupError):
             return identify(process.pid)
         return None
+
+    def _kill(self, process: subprocess.Popen[bytes]) -> bool:
+        """Kill xl and its helper, and return whether xl has exited."""
+        if process.poll() is None or self._pipe >= 0:
+            with contextlib.suppress(ProcessLookupError):
+                # The helper may outlive xl. The process group exists as long as either does.
+                os.killpg(process.pid, signal.SIGKILL)
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            process.wait(self._limits.kill)
+        self._close_descriptors(process)
+        return process.poll() is not None
 
     def _send_until(self, done: Callable[[], bool], limit: float, failure: str) -> None:
         """Write the pending records until `done`, for at most `limit` seconds. `done` is called once more after the

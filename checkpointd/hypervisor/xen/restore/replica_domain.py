@@ -95,6 +95,15 @@ class ReplicaDomain:
     def release(self, extent: int) -> None:
         self._memory.release(extent)
 
+    def is_destroyed(self) -> bool:
+        return (domid := self.domid) is not None and self._find(domid) is None
+
+    def leave(self) -> None:
+        self._cancel()
+        if self.domid is not None and self._domain is not None:
+            self._domain.abandon()
+            self._domain = None
+
     def close(self) -> None:
         if self.closed:
             return

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from contextlib import closing
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,12 +18,13 @@ from checkpointd.devices.block.overlay_devices import OverlayDevices
 from checkpointd.devices.net import isolated_port
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
+from checkpointd.hypervisor.base import MapPages
 from checkpointd.hypervisor.xen.core.lib import Xenstore, open_libs
 from checkpointd.hypervisor.xen.core.migration_detect import INCOMING, REPLICA_SHELL, SECONDARY_VM
 from checkpointd.hypervisor.xen.core.temporary import is_drill_copy
 from checkpointd.hypervisor.xen.devices import hotplug
 from checkpointd.hypervisor.xen.devices.attached import devices_of, interfaces
-from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, UuidReservation
+from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles, OrphanedFrames, UuidReservation
 from checkpointd.hypervisor.xen.restore.paused_domain import DomainControl, DomainEntry
 from checkpointd.hypervisor.xen.restore.receiver import XlTimeouts
 from checkpointd.hypervisor.xen.shell.loader import end_loading
@@ -157,13 +159,16 @@ class ShellHost:
         self.reservation(uuid).cancel()
         OverlayDevices(uuid).remove()
 
-    def destroy_orphans(self, with_shell: set[str]) -> None:
-        """See Hypervisor.destroy_orphaned_vms(). `with_shell`: the UUIDs of all shells and incoming domains."""
+    def adopt_orphans(self, with_shell: set[str]) -> dict[str, MapPages]:
+        """See Hypervisor. `with_shell`: the UUIDs of all shells and incoming domains."""
+        retained: dict[str, MapPages] = {}
         for uuid in sorted(with_shell | {each for each in overlay_devices.guests() if not is_drill_copy(each)}):
             try:
                 record = self.failover_log.load(uuid)
                 if uuid not in with_shell:  # a paused domain with this UUID may be the promoted guest
                     OverlayDevices(uuid).remove()
+                elif record is None and (domid := self._orphaned_replica(uuid)) is not None:
+                    retained[uuid] = partial(OrphanedFrames, self.domains, self.reservation(uuid), uuid, domid)
                 elif record is None or not record.is_sealed:
                     self.destroy(uuid)
             except (CheckpointdError, OSError) as error:
@@ -173,3 +178,10 @@ class ShellHost:
                     uuid,
                     error,
                 )
+        return retained
+
+    def _orphaned_replica(self, uuid: str) -> int | None:
+        """Return the paused domain in which an earlier process has kept the guest's replica."""
+        domid = self.incoming_files.domid(uuid)
+        found = (each for each in self.domains.all_of(uuid) if each.domid == domid and each.paused)
+        return domid if any(each.name.endswith((REPLICA_SHELL, INCOMING)) for each in found) else None

@@ -86,6 +86,9 @@ class ReplicaShell:
         """See PausedDomain. finish() waits for no other process, so this affects only create()."""
         self._interrupted.set()
 
+    def abandon(self) -> None:
+        """Do nothing: a shell depends on no process."""
+
     def abort(self) -> None:
         if not self._may_exist:
             return

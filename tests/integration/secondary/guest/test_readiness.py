@@ -19,11 +19,12 @@ from checkpointd.wire.one_shot_client import connect
 from checkpointd.wire.sockets import Endpoint
 from tests.support.harness.processes import until
 from tests.support.harness.timeouts import LONG
-from tests.support.rigs.secondary import INFO, SecondaryLab
+from tests.support.rigs.secondary import INFO, OTHER, SecondaryLab
 
 CPU = CpuPolicy((0b11,), (13,))
 GUEST = replace(INFO, nr_pfns=4096, ram_pages=4096, config={"xen": "4.17", "vcpus": 64}).requiring(CPU, None)
 ENOUGH = Capacity(1 << 40, 1 << 40, "4.17", CPU)
+ALMOST = 3 << 20  # bytes; INFO fits with one extent more
 STANDBY = Host(name="beta", key="b", address="192.0.2.1", agent_port=1, control_port=2, bulk_port=3)
 OWNER = replace(STANDBY, name="alpha", key="a")
 
@@ -72,16 +73,18 @@ def test_all_callers_give_the_same_verdict(
         assert lab.secondary.domain()["not_ready"]["code"] == code
 
 
-@pytest.mark.parametrize(("keep_pages", "reply"), [(True, m.HelloAck), (False, m.Refused)])
+@pytest.mark.parametrize(("retained", "reply"), [(True, m.HelloAck), (False, m.Refused)])
 def test_resync_on_a_full_host_is_admitted_only_into_the_retained_pages(
-    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, keep_pages: bool, reply: type[m.Message]
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, retained: bool, reply: type[m.Message]
 ) -> None:
     """After --max-output-delay, the primary invalidates the replica and opens a new session."""
     engine = lab.engine().protect()
-    monkeypatch.setattr(lab.secondary.hypervisor, "capacity", lambda: replace(ENOUGH, xen="", memory_free=0))
-    engine.control.send(m.Invalidate("output was delayed", keep_pages=keep_pages))
+    monkeypatch.setattr(lab.secondary.hypervisor, "capacity", lambda: replace(ENOUGH, xen="", memory_free=ALMOST))
+    engine.control.send(m.Invalidate("output was delayed"))
     engine.wait(m.Invalidated)
-    until(lambda: keep_pages or not lab.secondary.domain()["reserved_bytes"], "the release of the pages")
+    until(lambda: lab.secondary.service.retentions.sizes() and not lab.secondary.domain()["reserved_bytes"], "the drop")
+    if not retained:
+        lab.secondary.service.retentions.free([INFO.uuid])
     resync = lab.engine(session=8)
 
     def replies() -> set[type[m.Message]]:
@@ -91,3 +94,20 @@ def test_resync_on_a_full_host_is_admitted_only_into_the_retained_pages(
     assert replies() == {reply}
     codes = {each.code for each in list(resync.got) if isinstance(each, m.Refused)}
     assert codes <= {"peer-memory-tight"}, "after insufficient-memory the primary would exit, with its output blocked"
+
+
+@pytest.mark.parametrize(("free", "reply"), [(0, m.Refused), (ALMOST, m.HelloAck), (1 << 30, m.HelloAck)])
+def test_retained_memory_is_freed_only_if_another_guest_then_fits(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, free: int, reply: type[m.Message]
+) -> None:
+    engine, retained = lab.engine().protect(), lab.secondary.service.retentions.sizes
+    engine.control.send(m.Invalidate("stopped"))
+    until(lambda: retained() and not lab.secondary.domain()["reserved_bytes"], "the retention")
+    size = retained()[INFO.uuid]
+
+    def capacity() -> Capacity:
+        return replace(ENOUGH, xen="", memory_free=free + size - sum(retained().values()))
+
+    monkeypatch.setattr(lab.secondary.hypervisor, "capacity", capacity)
+    lab.engine(session=8, info=OTHER).wait(reply)
+    assert bool(retained()) is (free != ALMOST)

@@ -498,12 +498,13 @@ def test_new_owner_does_not_boot_while_its_secondary_has_quarantined_the_replica
 def test_former_owner_keeps_its_domain_while_the_owner_cannot_run_the_guest() -> None:
     current, stored = view(WON, domain=DomainState.PAUSED, held=True), StoredRecord(B.id, WON)
     assert Reconciler().step(with_peer(current, B, stored=stored, restored=True), 0) == []
-    assert Reconciler().step(with_peer(current, B, stored=stored), 0) == [a.DestroyGuest(UUID)]
+    assert Reconciler().step(with_peer(current, B, stored=stored), 0) == [a.DestroyGuest(UUID, retain_memory=True)]
 
 
 @pytest.mark.parametrize("drain", [None, *Drain])
-def test_former_owner_retains_the_memory_after_a_switchover_unless_it_shuts_down(drain: Drain | None) -> None:
-    record = replace(WON, cause=Cause.SWITCHOVER)
+@pytest.mark.parametrize("cause", [Cause.SWITCHOVER, Cause.FAILOVER])
+def test_former_owner_retains_the_memory_unless_it_shuts_down(cause: Cause, drain: Drain | None) -> None:
+    record = replace(WON, cause=cause)
     current = with_peer(view(record, domain=DomainState.PAUSED, held=True), B, stored=StoredRecord(B.id, record))
     cluster = replace(current.cluster, hosts={**current.cluster.hosts, A.id: replace(A, drain=drain)})
     expected = a.DestroyGuest(UUID, retain_memory=drain in (None, Drain.OPERATOR))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -64,6 +65,14 @@ def test_limit_applies_to_output_buffered_by_previous_engine() -> None:
     machine = MachineWithGuest(BASE, PairOwnerArbiter(), 7, 0, buffering=True)
     machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True), 0)
     assert kinds(tick_waiting(machine, LIMIT + MS)) == [e.Alarm, e.SendInvalidate]
+
+
+@pytest.mark.parametrize(("gib", "released"), [(1, False), (32, True)])
+def test_new_engine_releases_output_at_once_if_its_sync_cannot_end_within_the_limit(gib: int, released: bool) -> None:
+    machine = MachineWithGuest(replace(BASE, ram_pages=gib << 18), PairOwnerArbiter(), 7, 0, buffering=True)
+    machine.handle(e.HelloAcked(same_process=False, has_image=True, has_replica=True, replica_epoch=6), 0)
+    assert e.SendInvalidate not in kinds(tick_waiting(machine, MS, 0)), "no client waits"
+    assert (e.SendInvalidate in kinds(tick_waiting(machine, 2 * MS, MS))) is released
 
 
 def test_invalidate_is_repeated_until_confirmed() -> None:

@@ -11,9 +11,10 @@ from checkpointd.ha.ownership import LastYield, Ownership
 from checkpointd.hypervisor.base import EndReason
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
+from checkpointd.primary.machine.problems import DEVICE_MODEL_STALLED
 from checkpointd.primary.machine.scheduler import Fixed
 from checkpointd.primary.machine.yield_policy import CONFIRMATION_NS, FIRST_RETRY_NS, YieldPolicy
-from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence, Fitness, Resource
+from checkpointd.util.fitness import FIT, NO_EVIDENCE, UNKNOWN, Evidence, Fault, Fitness, Resource
 from checkpointd.util.problem import Problem
 from tests.support.rigs.primary_machine import BASE, MS, kinds, protected, send_next
 
@@ -278,6 +279,20 @@ def test_lost_device_model_hands_over_the_acked_epoch_at_once() -> None:
     assert kinds(machine.handle(e.FitnessChanged(NO_QEMU, FIT), 0)) == [e.Warn, e.SendSwitchoverRequest]
     assert machine.handle(e.Unprotectable(CAUSE), 0) == []
     assert machine.handle(e.SwitchoverAnswered(None), 0) == [e.StoreHandover(machine.acked_epoch or 0, NO_QEMU.fault)]
+
+
+def test_hung_device_model_keeps_the_replica_and_yields_once_it_is_confirmed() -> None:
+    machine = unfit(FIT)
+    assert tick(machine, 0, device_model_waiting=True, waiting_ns=4 * HOUR) == []
+    assert tick(machine, DUE, device_model_waiting=True, waiting_ns=4 * HOUR) == [e.Warn, e.SendSwitchoverRequest]
+    (handover,) = machine.handle(e.SwitchoverAnswered(None), DUE)
+    assert handover == e.StoreHandover(machine.acked_epoch or 0, Fault(Resource.DEVICE_MODEL, DEVICE_MODEL_STALLED))
+
+
+@pytest.mark.parametrize("then", [{}, {"device_model_waiting": True, "storage_waiting": True}])
+def test_device_model_that_recovers_or_waits_for_shared_storage_moves_no_guest(then: dict[str, bool]) -> None:
+    machine = unfit(FIT)
+    assert tick(machine, 0, device_model_waiting=True) == tick(machine, DUE, **then) == []
 
 
 @pytest.mark.parametrize(

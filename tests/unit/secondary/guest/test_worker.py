@@ -6,11 +6,10 @@ import ctypes
 import random
 import struct
 from collections.abc import Iterator
-from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import ANY, Mock, patch
 
 import pytest
 
@@ -22,6 +21,7 @@ from checkpointd.secondary.machine.events import GuestStarted, StartFailed
 from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
 from checkpointd.secondary.receive.content import CONTEXT, PAGES, Part
 from checkpointd.secondary.replica.precopy import BufferFullError
+from checkpointd.secondary.replica.retention import Retentions
 from checkpointd.util.errors import HypervisorError
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import Hello
@@ -29,6 +29,7 @@ from checkpointd.wire.stream.records import RecordType
 from checkpointd.wire.stream.writer import record
 from tests.support.fakes.disk_writes import no_disks, no_record
 from tests.support.fakes.page_parts import SPILL_DIR
+from tests.support.harness.processes import until
 
 UUID = "11111111-2222-4333-8444-555555555555"
 NR_PFNS = 2048
@@ -60,6 +61,7 @@ class Bench:
             purge=lambda _: None,
         )
         failover_log: Any = SimpleNamespace(records=SimpleNamespace(load=Ownership))
+        self.retentions = Retentions(Mock(), failover_log.records, lambda: 0)
         self.worker = ReplicaWorker(
             ReceiveBuffer(*3 * [self.budget]),
             self.restorer,
@@ -67,6 +69,7 @@ class Bench:
             UUID,
             no_disks(),
             no_record(),
+            retentions=self.retentions,
             spill_dir=SPILL_DIR,
             exporter=None,
         )
@@ -95,7 +98,7 @@ class Bench:
         return part
 
     def close(self) -> None:
-        self.worker.drop(keep_pages=False)
+        self.worker.drop(retain=False)
         for part in self.parts:
             part.memory.release()
         assert self.budget.used == 0
@@ -169,9 +172,36 @@ def test_failed_start_keeps_the_replica(bench: Bench) -> None:
 def test_retained_pages_get_the_new_description_at_once(bench: Bench) -> None:
     committed(bench)
     before, changed = bench.worker.digests(0, 64), replace(INFO, config={"vcpus": 2})
-    bench.worker.drop(keep_pages=True)
-    bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1")
-    assert (bench.described, bench.worker.digests(0, 64)) == (changed, before)
+    bench.worker.drop(retain=True)
+    assert bench.worker.start(2) == StartFailed("the replica is gone", ANY)
+    bench.worker.start_session(replace(bench.hello, session=8, info=changed), "192.0.2.1", has_image=True)
+    assert (bench.described, bench.worker.digests(0, 64), bench.worker.intact_epoch) == (changed, before, None)
+
+
+@pytest.mark.parametrize("cause", ["damaged", "not announced", "another size"])
+def test_retained_pages_that_a_session_cannot_use_are_freed(bench: Bench, cause: str) -> None:
+    committed(bench)
+    if cause == "damaged":
+        bench.restorer.prepare = lambda _: Problem("audit-failed", "The domain has run.")
+        bench.worker.prepare()
+    bench.worker.drop(retain=True)
+    hello = replace(bench.hello, session=8, info=replace(INFO, nr_pfns=NR_PFNS + (cause == "another size")))
+    bench.worker.start_session(hello, "192.0.2.1", has_image=cause != "not announced")
+    assert (bench.worker.nbytes, bench.worker.digests(0, 64), bench.retentions.sizes()) == (0, b"", {})
+
+
+def test_replica_that_cannot_grow_takes_the_retained_memory_of_other_guests(bench: Bench) -> None:
+    other = Mock(size=MIB, is_destroyed=lambda: False)
+    bench.retentions.add("other", lambda _: other)
+    until(bench.retentions.sizes, "the retention")
+
+    def reserve(memory: LocalMemory, extent: int) -> None:
+        if not other.close.called:
+            raise HypervisorError("Xen has no free memory.")
+
+    with patch.object(LocalMemory, "reserve", reserve):
+        committed(bench)
+    assert bench.worker.intact_epoch == 1
 
 
 def test_damage_lasts_and_a_quarantine_does_not_keep_the_replica(bench: Bench) -> None:
@@ -193,9 +223,11 @@ def test_retained_pages_start_a_replica_without_an_epoch(bench: Bench, outcome: 
                 raise HypervisorError("Xen has no free memory.")
             yield [range(pfn, pfn + 1)]
 
-    bench.worker.drop(keep_pages=False)
-    retention = Mock(take=lambda: nullcontext(Mock(move_to=move_to)), is_cancelled=lambda: outcome == "cancelled")
-    assert bench.worker.start_session(bench.hello, "192.0.2.1", retention) is None
+    bench.worker.drop(retain=False)
+    bench.retentions.add(UUID, lambda _: Mock(move_to=move_to, size=MIB, is_destroyed=lambda: False))
+    if outcome == "cancelled":
+        bench.retentions.stop()
+    assert bench.worker.start_session(bench.hello, "192.0.2.1", has_image=True) is None
     replica = bench.worker._replica
     assert replica is not None
     assert (list(replica.populated), replica.is_complete, bench.worker.nbytes) == (pfns, False, len(pfns) * 2 * MIB)

@@ -453,7 +453,7 @@ class Model(RuleBasedStateMachine):
     def feed(self, event: ev.SecondaryEvent) -> None:
         for step in self.process.machine.handle(event):
             self.check(step)
-            if isinstance(step, ev.DropReplica) and guest_continues(event):
+            if isinstance(step, ev.DropReplica | ev.InvalidateEpoch) and guest_continues(event):
                 assert not self.process.fencing, "dropped while the other side is being stopped"
                 assert self.now >= self.process.strikes_until, "dropped while a fence that failed may still strike"
             if isinstance(step, JOBS):
@@ -507,11 +507,11 @@ class Model(RuleBasedStateMachine):
                     process.engines[epoch] = process.session
             case ev.Commit(epoch):
                 assert epoch == process.acked[-1], "committed what was not acked"
-            case ev.DropReplica():
+            case ev.DropReplica() | ev.InvalidateEpoch():
                 process.replica = None
                 process.acked.clear()
-                process.invalidated = process.invalidated or not step.keep_pages
-                process.owed = process.owed and step.keep_pages  # else the guest has ended
+                if isinstance(step, ev.DropReplica):
+                    process.invalidated, process.owed = True, False
             case ev.SendInvalidated():
                 process.invalidated = True
                 assert not process.fenced

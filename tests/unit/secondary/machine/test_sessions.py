@@ -244,10 +244,21 @@ def test_abandoned_full_sync_is_dropped_unless_its_epoch_is_acked(acked: bool) -
     assert bool(of_kind(ev.DropReplica, feed(secondary, ev.Tick(week_ns, week_ns)))) is not acked
 
 
-def test_invalidate_with_keep_pages_keeps_pages() -> None:
+@pytest.mark.parametrize(
+    ("event", "retain"),
+    [
+        (ev.InvalidateReceived(1, "its users waited"), True),
+        (ev.DisksUnusable(1, "they hang", temporary=True), True),
+        (ev.EndReceived(1, EndReason.POWEROFF), False),
+        (ev.MemoryUnavailable(1, "no memory"), False),
+        (ev.ReplicaDamaged(Problem("replica-memory-changed", "It has changed.")), False),
+    ],
+)
+def test_dropped_replica_is_retained_if_it_is_sound_and_its_guest_continues(
+    event: ev.SecondaryEvent, retain: bool
+) -> None:
     secondary = in_standby()
-    out = feed(secondary, ev.InvalidateReceived(1, "its users waited", keep_pages=True))
-    assert out == [ev.DropReplica(keep_pages=True), ev.SendInvalidated()]
+    assert of_kind(ev.DropReplica, feed(secondary, event)) == [ev.DropReplica(retain)]
     assert secondary.committed is None
 
 
@@ -271,7 +282,7 @@ def test_reboot_starts_new_session() -> None:
 def test_out_of_space_alarms_then_drops_replica() -> None:
     secondary = in_standby(pending=True)
     out = feed(secondary, ev.OutOfSpace(1, "full"))
-    assert [type(step) for step in out] == [ev.Alarm, ev.DropReplica]
+    assert [type(step) for step in out] == [ev.Alarm, ev.InvalidateEpoch]
     assert state(secondary) is SecondaryState.SYNCING
     assert feed(secondary, committed(2)) == []  # of the dropped replica
     assert not of_kind(ev.ProbePeer, feed(secondary, timeout()))

@@ -28,6 +28,7 @@ from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
 from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.replica.retention import Retentions
 from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd
 from checkpointd.wire.messages import Hello
@@ -80,6 +81,7 @@ class Secondary:
             INFO.uuid,
             no_disks(),
             no_record(),
+            retentions=Retentions(anything, anything, lambda: 0),
             spill_dir=SPILL_DIR,
             exporter=None,
         )
@@ -111,15 +113,18 @@ class Secondary:
                 self.pending.remove(epoch)
                 self.committed, self.state = epoch, SecondaryState.STANDBY
             case ev.CommitFailed(epoch) if epoch in self.pending:
-                self.drop(keep_pages=False)
+                self.invalidate(drop=True)
             case ev.OutOfSpace() if self.state is SecondaryState.STANDBY:
-                self.drop(keep_pages=True)
+                self.invalidate(drop=False)
 
-    def drop(self, *, keep_pages: bool) -> None:
+    def invalidate(self, *, drop: bool) -> None:
         self.pending.clear()
         self.committed, self.state = None, SecondaryState.SYNCING
-        self.accepts_epochs &= keep_pages
-        self.receiver.drop(keep_pages=keep_pages)
+        if drop:
+            self.accepts_epochs = False
+            self.receiver.drop(retain=False)
+        else:
+            self.receiver.invalidate_epoch()
 
     def begin(self, session: int, first_epoch: int) -> None:
         self.session.number, self.accepts_epochs = session, True
@@ -263,7 +268,7 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
         engine.begin: 1,
         secondary.suspend: 1,
         secondary.resume: 2,
-        lambda: secondary.drop(keep_pages=dice.random() < 0.5): 0.3,
+        lambda: secondary.invalidate(drop=dice.random() < 0.5): 0.3,
     }
     for step in dice.choices([*steps], [*steps.values()], k=600):
         step()

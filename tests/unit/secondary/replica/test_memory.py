@@ -63,6 +63,12 @@ class StrictMemory:
         if self.release_fails:
             raise HypervisorError("The domain is gone.")
 
+    def is_destroyed(self) -> bool:
+        return False
+
+    def leave(self) -> None:
+        pass
+
     def close(self) -> None:
         self._map.close()
 

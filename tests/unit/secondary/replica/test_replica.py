@@ -417,7 +417,8 @@ class Built:
     name = "fake"
     is_waiting = True  # a domain that is prepared
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: Path) -> None:
+        self.namespace = namespace
         self.started: list[tuple[bytes, bytes, bytes]] = []
         self.made = 0
         self.discarded = 0
@@ -436,8 +437,8 @@ class Built:
         self.discarded += 1
 
 
-def test_restorer_starts_only_complete_replica(budget: Budget) -> None:
-    hypervisor = Built()
+def test_restorer_starts_only_complete_replica(budget: Budget, tmp_path: Path) -> None:
+    hypervisor = Built(tmp_path)
     restorer = EmbeddedRestorer(hypervisor, Mock())  # type: ignore[arg-type]  # what it uses is there
     info = DomainInfo("", 1, "", NR_PFNS, NR_PFNS, "embedded", HostIdentity("", 0, 0))
     replica = Replica(UUID, NR_PFNS, space_of(budget), restorer.open_memory(info, STATIC))

@@ -6,10 +6,11 @@ import ctypes
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import cast
 
 import pytest
 
-from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE
+from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, ReplicaMemory
 from checkpointd.hypervisor.xen.restore import memory as module
 from checkpointd.hypervisor.xen.restore.memory import APIC_PFN, MappedMemory, RetainedFrames
 from checkpointd.native import Bitmap
@@ -164,7 +165,7 @@ def test_retained_frames_outlive_their_domain_and_move_one_extent_at_a_time(
         xen.destroy(1, 0)
         new.attach(2)
         moved: list[int] = []
-        for step in retained.move_to(new, nr_pfns):
+        for step in retained.move_to(cast("ReplicaMemory", new), nr_pfns):
             assert mappings_of(xen, 1) + new.nr_extents <= 4
             moved += (pfn for run in step for pfn in run)
     assert tuple(moved) == pfns
@@ -179,7 +180,7 @@ def test_retained_frames_that_fail_or_are_cancelled_leave_no_mapping(
     with closing(RetainedFrames(xen, 2, 520, iter((False, True)).__next__)) as retained:
         assert retained.size == 12 * PAGE_SIZE
         with pytest.raises(HypervisorError, match="no free memory"):
-            list(retained.move_to(memory, NR_PFNS))
+            list(retained.move_to(cast("ReplicaMemory", memory), NR_PFNS))
     monkeypatch.setattr(module, "SPARE_MAPPINGS", 1 << 40)
     with pytest.raises(HypervisorError, match="max_map_count"):
         RetainedFrames(xen, 2, 520, lambda: False)

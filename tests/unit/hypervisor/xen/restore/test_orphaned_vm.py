@@ -1,7 +1,8 @@
-"""What a secondary does with the secondary VM of a dead one. The tour's colo-vm-lost has the real devices."""
+"""What a secondary does with the domains of an earlier one. The tour's colo-vm-lost has the real devices."""
 
 from __future__ import annotations
 
+import ctypes
 import json
 from contextlib import closing
 from dataclasses import replace
@@ -12,7 +13,8 @@ import pytest
 from checkpointd.devices.block import overlay_devices
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.ownership import FailoverPhase, FailoverRecord
-from checkpointd.hypervisor.base import AllowLists, EndReason, NoCompleteCheckpointError
+from checkpointd.hypervisor.base import PAGE_SIZE, AllowLists, EndReason, NoCompleteCheckpointError
+from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.hypervisor.xen.colo.secondary_vm import XenSecondaryVm
 from checkpointd.hypervisor.xen.restorer import XenRestorer
 from checkpointd.hypervisor.xen.shell.promotion import ShellHost
@@ -20,7 +22,7 @@ from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor
 from checkpointd.util.errors import HypervisorError, VolumeError
 from checkpointd.util.proc import boot_id
 from tests.support.fakes.xl import FakeDomains
-from tests.support.fakes.xl_guest import UUID, failover_log_in, guest_of
+from tests.support.fakes.xl_guest import NR_PFNS, UUID, failover_log_in, guest_of
 
 DOMID = 77
 NAME = "guest--secondary-vm"
@@ -43,8 +45,36 @@ def begin(failover_log: FailoverLog, phase: FailoverPhase, domid: int | None) ->
 
 
 def test_running_vm_is_destroyed_at_the_start(xen: FakeDomains, host: ShellHost) -> None:
-    host.destroy_orphans({UUID})
+    host.adopt_orphans({UUID})
     assert xen.get(UUID) is None
+
+
+@pytest.mark.parametrize("then", ["used", "freed", "left again", "failover"])
+def test_domain_that_a_secondary_has_left_is_retained_by_the_next(
+    xen: FakeDomains, restorer: XenRestorer, then: str
+) -> None:
+    guest = guest_of(restorer)
+    guest.run()
+    guest.replica.leave()
+    guest.replica.close()
+    host = ShellHost(xen, xen.folder / "incoming", failover_log_in(xen.folder))
+    if then == "failover":
+        begin(host.failover_log, FailoverPhase.RESTORING, None)
+        assert (host.adopt_orphans({UUID}), xen.get(UUID)) == ({}, None)
+        return
+    with closing(host.adopt_orphans({UUID})[UUID](lambda: False)) as retained:
+        assert not retained.is_destroyed()
+        if then == "left again":
+            retained.leave()
+        elif then == "used":
+            successor = guest_of(restorer).replica
+            with closing(LocalMemory(UUID, NR_PFNS)) as memory:
+                list(retained.move_to(memory, NR_PFNS))
+                found = {pfn: ctypes.string_at(memory.address + pfn * PAGE_SIZE, PAGE_SIZE) for pfn in guest.memory}
+            assert found == guest.memory
+    assert (xen.get(UUID) is None) is (then == "freed")
+    if then == "used":
+        successor.close()
 
 
 @pytest.mark.usefixtures("host")
@@ -57,7 +87,7 @@ def test_running_vm_is_replaced_by_the_domain_of_a_replica(xen: FakeDomains, res
 def test_sealed_vm_is_kept_and_promoted(xen: FakeDomains, host: ShellHost, restorer: XenRestorer, pauses: int) -> None:
     xen.put(UUID, pauses=pauses)
     record = begin(host.failover_log, FailoverPhase.SEALED, DOMID)
-    host.destroy_orphans({UUID})
+    host.adopt_orphans({UUID})
     assert restorer.resume(record) == DOMID
     assert xen.the(UUID) == {"domid": DOMID, "name": "guest", "pauses": 0}
 
@@ -84,7 +114,7 @@ def test_promoted_guest_is_kept_beside_leftover_overlay_devices(
     monkeypatch.setattr(overlay_devices, "guests", lambda: {UUID})
     xen.put(UUID, name="guest", pauses=1)
     begin(host.failover_log, FailoverPhase.FINISHED, DOMID)
-    host.destroy_orphans(set())
+    host.adopt_orphans(set())
     assert xen.get(UUID) is not None
 
 
