@@ -98,10 +98,7 @@ def switchover(site: Site) -> None:
 
 @step(after=protect)
 def restart_secondary(site: Site) -> None:
-    """A new term and a restart of the secondary each retain the replica's pages. That replica then takes over."""
-    with site.a.logs("syncing -> protected"), site.b.logs(r"The replica starts with 2\d\d MiB of retained memory"):
-        site.a.run(f"systemctl kill --kill-whom main --signal KILL checkpointd-primary@{UUID}")
-    site.protected_on(site.a)
+    """A restart of the secondary retains the replica's pages. That replica then takes over."""
     procedures.restart_secondary(site)
 
 

@@ -22,6 +22,7 @@ UNCHANGED = {
     "devices.block.capture.nbd_server.EXIT_TIMEOUT": "the server is then killed, with the same result",
     "hypervisor.embedded.host.DRAIN_TIMEOUT": "always expires if output is buffered; clients repeat their requests",
     "hypervisor.xen.toolstack.last_domain.RECREATE_TIMEOUT": "its tests pass a clock",
+    "hypervisor.xen.recovery.cleanup.PAUSED_EMULATOR_TIMEOUT": "the supervisor continues the request",
     "hypervisor.xen.recovery.supervisor.EMULATOR_TIMEOUT": "the next attempt continues the request",
     "hypervisor.xen.toolstack.lifecycle.MONITOR_TIMEOUT": "its tests pass a clock",
     "hypervisor.xen.toolstack.requirements.OVS_TIMEOUT": "ovs-vsctl applies it, and the tests have a fake",

@@ -36,6 +36,8 @@ LATE_SUSPEND: Final = 5.0
 LATE_POLL: Final = 0.1  # s between two polls of such a guest
 # s; a device model answers within a millisecond, and on an overloaded host within seconds. 8 s were seen in the lab.
 EMULATOR_TIMEOUT: Final = 30.0
+# s; the same for a paused domain. It may have been handed over because that hangs, and its removal waits for this.
+PAUSED_EMULATOR_TIMEOUT: Final = 2.0
 KILL_TIMEOUT: Final = 60.0  # s; a killed process has exited and unmapped a large guest by then, unless the kernel hangs
 # Attempts at one xenstore transaction. A write to control/shutdown aborts it, and the guest can write indefinitely.
 MAX_ATTEMPTS: Final = 16
@@ -159,7 +161,8 @@ class XenDomainOps:
         return pending
 
     def resume(self, domid: int) -> None:
-        timeout_ns = int(self._emulator_timeout * 1e9)
+        limit = PAUSED_EMULATOR_TIMEOUT if self._is_paused(domid) else math.inf
+        timeout_ns = int(min(self._emulator_timeout, limit) * 1e9)
         rc = self._xen.lib.xen_emulator_release(self._libs, domid, self._xen.EMULATORS, self._monitor, timeout_ns)
         if rc == -errno.ESHUTDOWN:
             return
@@ -188,8 +191,7 @@ class XenDomainOps:
         return True
 
     def pause(self, domid: int) -> None:
-        info = self._xen.ffi.new("struct xen_dominfo *")
-        if self._xen.lib.xen_domain_state(self._libs, domid, info) == 0 and info.flags & self._xen.lib.XEN_STATE_PAUSED:
+        if self._is_paused(domid):
             return  # Xen counts pauses, and the next engine undoes only one if a handover is declined
         rc = self._xen.lib.xen_pause(self._libs, domid)
         self._xen.check(rc, f"Cannot pause domain {domid}")
@@ -217,6 +219,10 @@ class XenDomainOps:
         # Two writes are a request and the guest's acknowledgement. The request was missed, and may have been a suspend.
         self._foreign_request |= value == "suspend" or writes >= 2
         return self._foreign_request
+
+    def _is_paused(self, domid: int) -> bool:
+        lib, info = self._xen.lib, self._xen.ffi.new("struct xen_dominfo *")
+        return lib.xen_domain_state(self._libs, domid, info) == 0 and bool(info.flags & lib.XEN_STATE_PAUSED)
 
     def _watch(self, domid: int) -> bool:
         """Watch the domain's control/shutdown, the node for suspend requests. Returns False if it is already

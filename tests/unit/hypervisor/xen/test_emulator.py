@@ -417,6 +417,19 @@ def test_resume_with_hung_device_model_keeps_guest_suspended(
     assert model.runs
 
 
+def test_hung_device_model_does_not_delay_the_removal_of_a_paused_domain(
+    engine: Attached, model: DeviceModel, ops: XenDomainOps, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The agent destroys a guest that was handed over only after `checkpointd recover` has exited."""
+    monkeypatch.setattr(cleanup, "PAUSED_EMULATOR_TIMEOUT", SHORT / 1e9)
+    monkeypatch.setattr(ops, "_emulator_timeout", 1e6)
+    model.hang()
+    assert engine.suspend(SHORT) == -errno.EINPROGRESS
+    ops.pause(DOMID)
+    with pytest.raises(HypervisorError, match="Cannot resume the device model"):
+        ops.resume(DOMID)
+
+
 def test_recover_waits_longer_for_device_model_than_supervisor(
     dom0: Dom0, engine: Attached, model: DeviceModel, ops: XenDomainOps, tmp_path: Path
 ) -> None:
