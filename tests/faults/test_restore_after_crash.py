@@ -32,7 +32,7 @@ def hosts(short_tmp_path: Path) -> Iterator[Hosts]:
         yield both
 
 
-def lose_site(hosts: Hosts, *, restore: bool) -> None:
+def lose_site(hosts: Hosts, *, restore: bool, unconfirmed: str = "") -> None:
     alpha, beta = hosts
     alpha.patch(ONE_ROUND)
     protected(alpha, beta)
@@ -40,6 +40,10 @@ def lose_site(hosts: Hosts, *, restore: bool) -> None:
     alpha.write("newest")
     until(lambda: beta.has("newest") and is_in_sync(alpha.state), "the flush")
     beta.power_off()
+    if unconfirmed:
+        alpha.send_command(f"set other {unconfirmed}")
+        alpha.send_command("save other")
+        until(lambda: alpha.has(unconfirmed), "the write")
     alpha.power_off()
     move_to_earlier_boot(alpha.state)
     if restore:
@@ -94,13 +98,12 @@ def test_owner_that_has_overwritten_every_sample_does_not_overwrite_the_replica(
 
 def test_crashed_owner_with_an_unreplicated_write_is_protected_again_after_an_override(hosts: Hosts) -> None:
     alpha, beta = hosts
-    lose_site(hosts, restore=False)
-    alpha.volume.write_bytes(alpha.volume.read_bytes()[:-1] + b"?")
+    lose_site(hosts, restore=False, unconfirmed="later")
     beta.start_secondary()
     assert_refused(alpha.try_boot(), f"checkpointd standalone {NAME} --force")
     alpha.run("standalone", NAME, "--force")
     alpha.boot()
-    assert alpha.read() == "newest"
+    assert (alpha.read(), alpha.has("later")) == ("newest", True)
     alpha.shut_down(alpha.protect(beta))
     assert beta.volume.read_bytes() == alpha.volume.read_bytes()
 

@@ -115,7 +115,7 @@ class Host(ClockedRig):
         return self.client().get("key").value
 
     def send_command(self, verb: str) -> None:
-        """Send the guest `poweroff` or `reboot`."""
+        """Send the guest a request such as `poweroff`, and do not wait for a reply."""
         self._transport.send(f"client{next(_clients)} 1 {verb}".encode())
 
     def power_off(self) -> None:
