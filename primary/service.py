@@ -182,6 +182,8 @@ class PrimaryService:
             self._paths = VolumePathMonitor(volumes, thread.submit, metrics.alarm)
             self._comparer = RegionComparer(disks, self._control.send, thread, clock)
             disk_capture = DiskCapture(disks, CHECKPOINT_BUFFERS, self._comparer, thread.submit, clock)
+            if not domain.output.stats().buffering:
+                disk_capture.end_sync()
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
         arena_pages = arena_bytes(options.checkpoint_buffer, info, total_memory()) // PAGE_SIZE
@@ -455,7 +457,7 @@ class PrimaryService:
                 write_window=ack.write_window if ack else None,
                 device_model_waiting=self._checkpointer.device_model_waiting(),
             )
-            self._has_changed |= storage_waiting  # the agent acts on `awaits_storage`
+            self._has_changed |= storage_waiting or event.device_model_waiting  # the agent acts on `awaits_yield`
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, ReplicaDigests):
@@ -682,6 +684,8 @@ class PrimaryService:
     def _unplug(self, reason: Problem) -> None:
         ended = self._domain.ended() is not None
         log.log(logging.INFO if ended else logging.WARNING, "Output buffering has ended. %s", reason.message)
+        if self._disk_capture:
+            self._disk_capture.end_sync()
         self._unless_ended(self._domain.output.unplug)
         self._stats.unplugged()
 
@@ -780,6 +784,7 @@ class PrimaryService:
         """After the end of protection, wait until the secondary has flushed the last epochs, and record that."""
         if (disks := self._disk_capture) is None:
             return
+        disks.end_sync()
         self._scheduling.close()
         deadline = self._clock() + round(FLUSH_TIMEOUT * 1e9)
         while not disks.all_synced and self._control.connected and (left := deadline - self._clock()) > 0:

@@ -254,8 +254,6 @@ class DiskCapture:
     def discard(self) -> None:
         """Stop the write log, and discard all parts in flight. Call start_resync() before the next part."""
         self._write_log.stop()
-        if not self._is_closed:
-            self._tracking.set_in_sync(in_sync=False)
         self._parts = [_NO_PART] * len(self._parts)
         self._changed = False
 
@@ -273,9 +271,12 @@ class DiskCapture:
         """Whether each captured epoch that has changed a disk is durable on the secondary."""
         return not self._unsynced
 
+    def end_sync(self) -> None:
+        """Store that output leaves without an ack, so that the secondary may lack confirmed writes."""
+        self._tracking.set_in_sync(in_sync=False)
+
     def narrow_change_logs(self) -> None:
         """Clear the regions in the change logs that the write log shows as durable on the secondary."""
-        self._tracking.set_in_sync(in_sync=False)
         synced = self._write_log.synced
         if synced is None:
             return

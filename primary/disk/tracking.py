@@ -68,7 +68,6 @@ class ChangeTracking:
         self._eras: Future[_Eras] | None = None  # step 1 of the current round; None: there is no round
         self._started = False  # step 1 was seen complete, so the next epoch is closed after it
         self._awaited = 0  # the epoch of step 3; 0: not known yet
-        self.set_in_sync(in_sync=False)
         if session and self._trackers:
             self._submit(lambda disk, tracker: tracker.log.follow(tracker.era_file, session, remote.get(disk)))
 

@@ -72,6 +72,25 @@ def test_crashed_owner_that_differs_outside_all_samples_does_not_boot(hosts: Hos
     assert_refused(alpha.try_boot(), f"checkpointd failover {NAME} --force")
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_restore_is_detected_if_the_engine_has_ended_between_the_two_failures(hosts: Hosts, *, restarts: bool) -> None:
+    alpha, beta = hosts
+    alpha.patch(ONE_ROUND)
+    _, primary, _ = protected(alpha, beta)
+    backup = alpha.volume.read_bytes()
+    alpha.write("newest")
+    until(lambda: beta.has("newest") and is_in_sync(alpha.state), "the flush")
+    beta.power_off()
+    primary.kill()
+    if restarts:
+        alpha.start_primary(beta).state("connecting")
+    alpha.power_off()
+    move_to_earlier_boot(alpha.state)
+    alpha.volume.write_bytes(backup)
+    beta.start_secondary()
+    assert_refused(alpha.try_boot(), f"checkpointd failover {NAME} --force")
+
+
 def test_restored_owner_that_has_booted_alone_never_overwrites_the_replica(hosts: Hosts) -> None:
     alpha, beta = hosts
     lose_site(hosts, restore=True)
