@@ -86,7 +86,7 @@ class Checkpointer:
         self._suspend_state = SuspendState.RUNNING  # as last reported
         self._suspend_ns = 0  # how long the last suspend() has taken
         self._suspend_progress = io_stall.Progress("the device model")  # of the guest's writes, while a suspend fails
-        self._awaits_suspend = False  # the last attempt has failed, and the guest has not suspended since
+        self._timed_out_ns: int | None = None  # when the last attempt did, unless the guest has suspended since
         self.sync = FullSync()
         self.pauses = 0  # checkpoints started; the watchdog counts each as progress
         self.pausing = False  # a native call is suspending the guest, or capturing a checkpoint
@@ -180,7 +180,8 @@ class Checkpointer:
 
     def _end_pause(self, outcome: CaptureResult) -> None:
         self.pausing = False
-        self._awaits_suspend = outcome.step == "suspend" and outcome.status in (-errno.ETIMEDOUT, -errno.EINPROGRESS)
+        timed_out = outcome.step == "suspend" and outcome.status in (-errno.ETIMEDOUT, -errno.EINPROGRESS)
+        self._timed_out_ns = self._clock() if timed_out else None
         if outcome.step != "suspend":
             self._suspend_state = SuspendState.RUNNING
         if outcome.resume_status in (0, -errno.EHOSTDOWN, -errno.ESHUTDOWN):
@@ -325,14 +326,18 @@ class Checkpointer:
         """Return an event if the state of a delayed suspend has changed. Call maintain() after handling it."""
         before, state = self._suspend_state, self._domain.suspend_state()
         self._suspend_state = SuspendState.RUNNING if state is SuspendState.SUSPENDED else state  # once it is resumed
-        self._awaits_suspend &= state is not SuspendState.SUSPENDED
+        if state is SuspendState.SUSPENDED:
+            self._timed_out_ns = None
         return None if state is before else e.SuspendDelayed(state)
 
     def device_model_waiting(self) -> bool:
-        """Return whether a suspend that depends only on the device model has timed out, and no disk write has followed
-        for io_stall.WAITING. Call this at each tick.
+        """Return whether a suspend that depends only on the device model is pending or keeps timing out, and no disk
+        write has followed for io_stall.WAITING. Call this at each tick.
         """
-        busy = self._awaits_suspend and self._domain.has_device_model and not self._domain.suspends_itself()
+        fails = self._timed_out_ns is not None and (
+            self._suspend_state is SuspendState.PENDING or self._clock() - self._timed_out_ns < io_stall.WAITING * 1e9
+        )
+        busy = fails and self._domain.has_device_model and not self._domain.suspends_itself()
         written = self._disks.written if self._disks else 0
         return io_stall.is_waiting(self._suspend_progress.observe(written, self._clock() / 1e9, busy=busy))
 

@@ -21,7 +21,7 @@ from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.states import PrimaryState
 from checkpointd.ha import requests, start_gate
 from checkpointd.ha.handovers import HandoverFile
-from checkpointd.ha.owner.arbiter import SwitchedOver
+from checkpointd.ha.owner.arbiter import FailedOver, SwitchedOver
 from checkpointd.ha.owner.factory import owner_arbiter
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError, OwnershipStore
@@ -376,9 +376,9 @@ def _protect(
             # A new secondary has received nothing. It has no record of the guest, and would object to the next boot.
             with suppress(StateError):
                 record.store.update(info.uuid, lambda old: replace(old, peer=before.peer))
+        if isinstance(status.decision, SwitchedOver | FailedOver) and not stop.requested:
+            retain_memory(options.run_dir, domain.info, lambda: stop.requested)
         if isinstance(status.decision, SwitchedOver):
-            if not stop.requested:
-                retain_memory(options.run_dir, domain.info, lambda: stop.requested)
             _destroy_obsolete(hypervisor, domain)
         return status
 

@@ -225,8 +225,8 @@ class EngineReporter:
         status = self.snapshot.status
         if status.state != before.state:
             self._report_change(before.state, status, exit_status.pause_ns if exit_status else None)
-        storage_changed = status.awaits_storage != before.awaits_storage
-        if storage_changed or (status.state, status.peer_lost) != (before.state, before.peer_lost):
+        fault_changed = (status.awaits_yield, status.awaits_storage) != (before.awaits_yield, before.awaits_storage)
+        if fault_changed or (status.state, status.peer_lost) != (before.state, before.peer_lost):
             wake_agent(self._options.run_dir)
 
     def _report_change(self, before: str, status: PrimaryStatus, pause_ns: int | None) -> None:
@@ -268,6 +268,7 @@ class EngineReporter:
             switchover_problem=machine.switchover_problem,
             yield_obstacle=obstacle.for_guest(info.name) if (obstacle := machine.yield_obstacle) else None,
             awaits_storage=machine.awaits_storage,
+            awaits_yield=machine.awaits_yield,
             peer_lost=machine.peer_lost,
             standby_slow=self._late_acks.is_slow,
             arbiter=self._stored.arbiter,

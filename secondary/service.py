@@ -12,10 +12,10 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, assert_never
 
-from checkpointd.daemon import poweroff
+from checkpointd.daemon import poweroff, systemd
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.crash_report import CrashReport, EventTrace
 from checkpointd.daemon.history import StateChange
@@ -499,9 +499,14 @@ class SecondaryService:
         promoted = driver is not None and driver.state is SecondaryState.ACTIVE
         return self._domains.runs_other_domain(uuid, requester, promoted=promoted, quiet=quiet)
 
+    @cached_property
+    def _is_powering_off(self) -> bool:
+        """Queried once, because that blocks the server thread."""
+        return poweroff.has_begun(self._options.run_dir) or (systemd.is_service() and systemd.is_powering_off())
+
     def _may_exit(self) -> bool:
-        if self._clock() - self._stop_requested_ns >= POWEROFF_WAIT_NS and poweroff.has_begun(self._options.run_dir):
-            return True  # no agent is left to claim a replica, and it would not outlast the battery
+        if self._clock() - self._stop_requested_ns >= POWEROFF_WAIT_NS and self._is_powering_off:
+            return True  # a replica would not outlast the battery
         return not self.commands.busy and self._guests.may_exit(self._stop_requested_ns)
 
     def _tick(self) -> None:

@@ -6,7 +6,7 @@ import argparse
 
 from checkpointd.cli import cluster_commands
 from checkpointd.cli.declaration import Kind, declare
-from checkpointd.daemon import paths
+from checkpointd.daemon import paths, systemd
 
 DESCRIPTION = """\
 Empty a host for maintenance. Each of its guests switches over to its standby, with its connections intact. A third host
@@ -39,7 +39,7 @@ def run(args: argparse.Namespace) -> int:
     if args.shutdown and (Membership.load(args.state_dir) is None or not services.is_shutting_down()):
         return 0  # systemd also runs ExecStop when only the agent is restarted
     with cluster_commands.maintenance(args) as maintenance:
-        if args.shutdown and services.is_powering_off():
+        if args.shutdown and systemd.is_powering_off():
             maintenance.drain_for_poweroff(paths.run_dir())
         elif args.shutdown:
             maintenance.drain_for_shutdown()

@@ -353,6 +353,7 @@ class PrimaryStatus(GuestStatus):
     protocol: int | None = None  # the protocol version of the session; null until the secondary has accepted one
     switching: bool = False  # whether a switchover is in progress
     switchover_problem: Problem | None = None  # why the last switchover has failed; null if it has not
+    awaits_yield: bool = False  # the storage or the device model here does not respond, so the replica is kept
     awaits_storage: bool = False  # the storage here hangs or has failed, so the replica may be the better copy
     yield_obstacle: Problem | None = None  # why the guest stays on this host although that is unfit
     disks: PrimaryDiskStatus | None = None  # null if no disk is replicated

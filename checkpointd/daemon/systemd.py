@@ -1,12 +1,14 @@
-"""Reports the service's state to systemd (sd_notify(3)). No function here raises."""
+"""Reports the service's state to systemd (sd_notify(3)), and queries the host's. No function here raises."""
 
 from __future__ import annotations
 
 import os
 import socket
+import subprocess
 
 READY = "READY=1"
 STOPPING = "STOPPING=1"
+QUERY_LIMIT = 30.0  # s; systemctl replies within milliseconds, and within seconds on an overloaded host
 
 
 def status(text: str) -> str:
@@ -22,6 +24,17 @@ def extend_timeout(seconds: float) -> str:
 def is_service() -> bool:
     """Return whether this is the main process of a service."""
     return os.environ.get("SYSTEMD_EXEC_PID") == str(os.getpid())
+
+
+def is_powering_off() -> bool:
+    """Return whether systemd is known to shut the host down and leave it off, unlike a reboot."""
+    command = "systemctl", "list-jobs", "--no-legend", "--full"
+    environment = {name: value for name, value in os.environ.items() if name != "NOTIFY_SOCKET"}
+    try:
+        jobs = subprocess.run(command, capture_output=True, timeout=QUERY_LIMIT, env=environment).stdout
+    except (OSError, subprocess.TimeoutExpired):
+        return False
+    return not {b"poweroff.target", b"halt.target"}.isdisjoint(jobs.split())
 
 
 def notify(*messages: str) -> bool:

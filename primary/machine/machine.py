@@ -397,9 +397,9 @@ class PrimaryMachine:
             return
         self._yield.storage_polled(waiting=event.storage_waiting, peer_responds=event.peer_storage_responds)
         self._yield.device_model_polled(waiting=event.device_model_waiting)
-        if self._awaits_yield:
+        if self.awaits_yield:
             self._delay_limit.postpone(self._now)
-        if self._awaits_yield or self._yield.storage_failed:
+        if self.awaits_yield or self._yield.storage_failed:
             self._next.stall.progressed(self._now)
         self._check_heartbeat(event.last_contact_ns)
         self._check_progress(event.sent)
@@ -420,16 +420,16 @@ class PrimaryMachine:
     @property
     def awaits_storage(self) -> bool:
         """Whether this host's volumes may be worse than the replica's, so that the guest must not boot from them."""
-        return self._awaits_yield and self._yield.storage_suspect
+        return self.awaits_yield and self._yield.storage_suspect
 
     @property
-    def _awaits_yield(self) -> bool:
+    def awaits_yield(self) -> bool:
         """Whether missing checkpoints are due to a fault of this host, so that no timeout may end the replica."""
         return self.output.replicated and self._yield.replica_may_be_better
 
     @property
     def _is_overdue(self) -> bool:
-        return self._next.is_overdue(self._now) and not (self._awaits_yield or self._switchover.ends_capture)
+        return self._next.is_overdue(self._now) and not (self.awaits_yield or self._switchover.ends_capture)
 
     def _check_heartbeat(self, last_contact_ns: int) -> None:
         """Disconnect after a heartbeat timeout, and send HELLO once heartbeats return."""

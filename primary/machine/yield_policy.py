@@ -49,7 +49,11 @@ class YieldPolicy:
     def fault(self) -> Fault | None:
         """Why the guest should leave this host. A yield loses nothing, so a stall needs no diagnosis."""
         past = self.damage or self._resync_fault
-        return Fault(Resource.STORAGE, past) if past else self._own_fault or self._stall or self._device_model_stall
+        if past:
+            return Fault(Resource.STORAGE, past)
+        if self._own_fault and self._own_fault.resource in (Resource.STORAGE, Resource.DEVICE_MODEL):
+            return self._own_fault
+        return self._stall or self._device_model_stall or self._own_fault  # the others may be held down
 
     @property
     def storage_failed(self) -> bool:

@@ -14,6 +14,7 @@ from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import replica_file, toolstack
 from checkpointd.hypervisor.embedded.domain_dir import namespace_directory
 from checkpointd.hypervisor.embedded.replica_file import OrphanedFile
+from checkpointd.util.errors import RefusedError
 from checkpointd.util.fs import is_tmpfs
 from tests.support.harness.prerequisites import skip_if
 from tests.support.harness.processes import until
@@ -96,3 +97,25 @@ def test_next_secondary_continues_with_the_pages_and_fails_over_to_them(parent: 
         expire(secondary, "active")
         assert beta.read() == "in memory"
         until(lambda: not left.exists(), "the removal of the promoted guest's file")
+
+
+@pytest.mark.slow
+def test_former_owner_of_a_pair_that_was_only_isolated_retains_its_pages(short_tmp_path: Path) -> None:
+    with two_hosts(short_tmp_path) as (alpha, beta):
+        beta.patch(
+            "from checkpointd.hypervisor.embedded import hypervisor\nhypervisor.EmbeddedHypervisor.process_fence = None"
+        )
+        options = "--namespace", beta.namespace, "--engine-restart-timeout=0s", "--fence-command=true"
+        secondary, own = beta.secondary(*options).ready(), alpha.start_secondary()
+        alpha.boot()
+        primary = alpha.protect(beta)
+        stale = alpha.domain
+        assert stale
+        primary.signal(signal.SIGSTOP)
+        toolstack.isolate(stale)
+        expire(secondary, "active")
+        primary.signal(signal.SIGCONT)
+        assert primary.wait() == RefusedError.exit_code
+        toolstack.destroy(stale)
+        beta.protect(alpha)
+        assert "of retained memory" in own.text()

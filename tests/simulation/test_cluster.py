@@ -250,6 +250,18 @@ def test_poweroff_shuts_guest_down_and_it_boots_with_its_host(world: Cluster, be
     world.settle()
 
 
+@pytest.mark.parametrize(
+    ("seconds", "desired"), [(3, Desired.RUNNING), pytest.param(700, Desired.STOPPED, marks=pytest.mark.slow)]
+)
+def test_guest_that_fails_over_during_its_hosts_poweroff_boots_again(
+    world: Cluster, seconds: int, desired: Desired
+) -> None:
+    world.guest_ignores_shutdown = True  # until the step `guest b poweroff`
+    apply_all(world, "cut a - all etcd; begin-poweroff a; wait 5; power-off a; until b: guest resumes from the replica")
+    apply_all(world, f"wait {seconds}; guest b poweroff; wait 20")
+    assert (world.etcd.spec.desired, world.hosts[1].domain is not None) == (desired, desired is Desired.RUNNING)
+
+
 def test_both_hosts_lose_power_owner_boots(world: Cluster) -> None:
     a, b, _ = world.hosts
     a.power_off()

@@ -134,7 +134,7 @@ class _Daemons:
             state = EngineState.PROTECTED if status.state is PrimaryState.PROTECTED else EngineState.SYNCING
         report = EngineReport(
             state=state,
-            unfit=bool(status.fitness.fault),
+            unfit=bool(status.fitness.fault) or status.awaits_yield,
             awaits_storage=status.awaits_storage,
             standby_slow=status.standby_slow,
             device_model_needs_renewal=status.device_model_needs_renewal,

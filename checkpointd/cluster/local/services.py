@@ -219,15 +219,6 @@ def is_shutting_down() -> bool:
         return False
 
 
-def is_powering_off() -> bool:
-    """Return whether systemd's shutdown leaves the host off, unlike a reboot."""
-    try:
-        jobs = _run("systemctl", "list-jobs", "--no-legend", "--full", check=False)
-    except DaemonError:
-        return False
-    return not {"poweroff.target", "halt.target"}.isdisjoint(jobs.split())
-
-
 def stop_daemons(run_dir: Path, uuids: Collection[str]) -> None:
     """Stop the agent, then the secondary and the primaries of these guests, and remove the cluster's options for them.
     The guests keep running. Raises DaemonError.

@@ -95,6 +95,7 @@ class _Memory:
     move_failure: Problem | None = None  # why `move_to` is to be cleared
     restarts: RestartPolicy = field(default_factory=RestartPolicy)
     attempts: Attempts = field(default_factory=Attempts)
+    poweroff_until: int = 0  # until then the guest may complete a shutdown that its owner's poweroff has begun
     problem: Problem | None = None
     deadline: int | None = None
 
@@ -381,7 +382,9 @@ class _GuestStep:
     # ------------------------------------------------------------ the standby, and hosts without a role
 
     def _as_standby(self, stored: StoredRecord) -> a.Action | None:
-        replica = self.local.replica
+        replica, owner = self.local.replica, self.view.peers.get(self.record.owner)
+        if owner and owner.powering_off:
+            self.memory.poweroff_until = self.now + SHUTDOWN_LIMIT
         if self.record.is_stopped:
             return self._drop_replica() or self._manage_disks()
         if stored.has_claim:  # it blocks the owner, so it is always completed, even without the replica
@@ -482,7 +485,9 @@ class _GuestStep:
         if record.standby and self._has_lost_device_model() and not self.obstacle:
             # The volumes here are intact, so a boot is better than a long wait for the guest's memory.
             is_late = self._has_lasted("device model lost", YIELD_LIMIT)
-            return self._remove_standby() if is_late or not self._may_fail_over() else None
+            is_protected = local.engine is not None and local.engine.state is EngineState.PROTECTED
+            may_yield = is_protected and not self._has_lasted("old report of the standby", PEER_GRACE)
+            return None if (self._may_fail_over() or may_yield) and not is_late else self._remove_standby()
         if action := self._record_crash():
             return action
         if local.domain is DomainState.ENDED and local.engine is None:
@@ -496,7 +501,7 @@ class _GuestStep:
         if self.powering_off and (request := self._request_shutdown()):
             return request
         action = self._replicate(record.standby) if record.standby else None
-        # A guest that completed that shutdown on another host would be recorded as stopped, so it no longer moves.
+        # A guest that is shutting down no longer moves.
         if action or self.powering_off or self.in_term.standby_failed or self.memory.problem is problems.REPLICA_KEPT:
             return action
         if self.spec.shutdown or self.spec.change:  # a standby is chosen once the spec describes the next domain
@@ -617,7 +622,8 @@ class _GuestStep:
         self.memory.choice.chosen, self.memory.switching = None, False
         if self.is_shutting_down and lifecycle.is_to_run(spec):
             return None  # the host's shutdown has ended the guest, which is to run again afterwards
-        ended = local.permitted and local.end in _REQUESTED_ENDS
+        is_requested = local.end is not EndReason.POWEROFF or self.now >= self.memory.poweroff_until
+        ended = local.permitted and local.end in _REQUESTED_ENDS and is_requested
         if ended and spec.ended is None:
             return self._write_spec(replace(lifecycle.ended(spec, local.end), learner=None, move_term=0))
         if spec.move_to and self.view.quorum and (spec.desired is Desired.STOPPED or self.record.standby is None):

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon import poweroff
+from checkpointd.daemon import poweroff, systemd
 from checkpointd.ha import requests
 from checkpointd.ha.failover_log import FailoverLog
 from checkpointd.ha.fencing.base import FenceResult, HostProbe
@@ -290,11 +290,18 @@ def test_stop_with_unstartable_fenced_guest_delays_exit(
     assert (info, page_of(memory, 1)) == (INFO.in_term(2), b"\1" * 4096)
 
 
-def test_stop_during_a_poweroff_does_not_wait_for_the_only_copy(lab: SecondaryLab) -> None:
+@pytest.mark.parametrize("in_cluster", [False, True])
+def test_stop_during_a_poweroff_does_not_wait_for_the_only_copy(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, *, in_cluster: bool
+) -> None:
     lab.secondary.hypervisor.start_error = HypervisorError("not enough free memory")
     lab.engine().protect().close()
     lab.secondary.expire(SecondaryState.FAILED)
-    poweroff.begin(lab.secondary.service._options.run_dir)
+    if in_cluster:
+        poweroff.begin(lab.secondary.service._options.run_dir)
+    else:
+        monkeypatch.setattr(systemd, "is_service", lambda: True)
+        monkeypatch.setattr(systemd, "is_powering_off", lambda: True)
     lab.secondary.service.stop()
     lab.secondary.expire_until(lambda: not lab.secondary._thread.is_alive(), "the end")
 

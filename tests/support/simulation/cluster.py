@@ -367,7 +367,7 @@ class ClusterHost(Host):
         other = EngineState.PEER_LOST if engine.machine.peer_lost else EngineState.SYNCING
         return EngineReport(
             state=ENGINE_STATES.get(engine.machine.state, other),
-            unfit=bool(engine.machine.fitness.fault),
+            unfit=bool(engine.machine.fitness.fault) or engine.machine.awaits_yield,
             awaits_storage=engine.machine.awaits_storage,
             term=engine.term,
             options=engine.overrides,

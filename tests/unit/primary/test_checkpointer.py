@@ -172,3 +172,15 @@ def test_scrub_divergence_ends_protection_only_once_it_is_stored() -> None:
         stored[0], SplitBrainError.exit_code
     )
     assert "MiB 7, 9 of xvdb" in stored[0].message
+
+
+@pytest.mark.parametrize(("status", "is_hung"), [(-errno.EINPROGRESS, True), (-errno.ETIMEDOUT, False)])
+def test_device_model_hangs_only_while_its_suspend_is_pending_or_repeated(status: int, *, is_hung: bool) -> None:
+    domain, memory, clock = Mock(has_device_model=True), Mock(), Mock(return_value=0)
+    domain.suspends_itself.return_value, domain.ended.return_value = False, None
+    memory.suspend.return_value = Mock(step="suspend", status=status, resume_status=0)
+    checkpointer = Checkpointer(domain, memory, None, Mock(), Mock(), Mock(), clock)
+    checkpointer.suspend(e.SuspendGuest(None))
+    assert not checkpointer.device_model_waiting()
+    clock.return_value = 60 * 10**9  # no attempt has followed, as when the link is down
+    assert checkpointer.device_model_waiting() is is_hung

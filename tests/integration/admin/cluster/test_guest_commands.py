@@ -1006,8 +1006,8 @@ def test_drain_for_poweroff_of_a_guest_that_cannot_move_is_bounded(
             monkeypatch.setattr(protected.gamma, "_report_of", lambda guest: GuestReport())
 
     monkeypatch.setattr(poweroff, "begin", begin)
-    for name in ("is_shutting_down", "is_powering_off"):
-        monkeypatch.setattr(f"checkpointd.cluster.local.services.{name}", lambda: True)
+    for name in ("cluster.local.services.is_shutting_down", "daemon.systemd.is_powering_off"):
+        monkeypatch.setattr(f"checkpointd.{name}", lambda: True)
     assert (protected.run("drain --shutdown")[0], marked) == (0 if shuts_down else 22, [moving])
     assert protected.monotonic() - began == moving + (0 if shuts_down else maintenance.GUEST_SHUTDOWN_LIMIT)
 
@@ -1017,8 +1017,8 @@ def test_drain_for_poweroff_moves_the_guest_to_a_host_that_stays_up(
 ) -> None:
     assert protected.run("switchover web --to gamma")[0] == 0
     monkeypatch.setenv("CHECKPOINTD_RUN_DIR", str(tmp_path / "run"))
-    for name in ("is_shutting_down", "is_powering_off"):
-        monkeypatch.setattr(f"checkpointd.cluster.local.services.{name}", lambda: True)
+    for name in ("cluster.local.services.is_shutting_down", "daemon.systemd.is_powering_off"):
+        monkeypatch.setattr(f"checkpointd.{name}", lambda: True)
     code, output = protected.run("drain --shutdown")
     assert (code, "web -> beta" in output) == (0, True)
 

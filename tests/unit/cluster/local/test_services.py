@@ -9,14 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.cluster.local.services import (
-    SECONDARY,
-    ChildServices,
-    Service,
-    SystemdServices,
-    choose_services,
-    is_powering_off,
-)
+from checkpointd.cluster.local.services import SECONDARY, ChildServices, Service, SystemdServices, choose_services
+from checkpointd.daemon.systemd import is_powering_off
 from checkpointd.util.errors import DaemonError
 from tests.support import ROOT
 from tests.support.fakes.scripts import script

@@ -388,7 +388,8 @@ def test_guest_without_its_device_model_waits_for_a_takeover_only_while_one_is_p
 ) -> None:
     current = view(PAIRED, device_model_lost=True, output_blocked=True, engine=state and engine(state))
     remove_standby = a.StoreIntent(UUID, 6)
-    assert first_action(current) == (remove_standby, 0)
+    stale_for = r.PEER_GRACE if state is EngineState.PROTECTED else 0  # the standby's report, which shows no replica
+    assert first_action(current) == (remove_standby, stale_for)
     assert first_action(replace(current, peers={})) == (remove_standby, r.PEER_GRACE)
     assert first_action(with_replica(current)) == (remove_standby, r.YIELD_LIMIT)
 

@@ -114,6 +114,14 @@ def test_hold_down_delays_all_but_the_first_fault_of_storage_or_device_model(
     assert policy.obstacle(HOUR, has_replica=True) is None
 
 
+def test_stall_is_not_held_down_by_a_lesser_fault() -> None:
+    policy = YieldPolicy(replace(BASE, hold_down_ns=HOUR), LastYield(Resource.CLIENT_NETWORK, 0))
+    policy.fitness_changed(NO_STATE, FIT)
+    policy.device_model_polled(waiting=True)
+    policy.update(0, disconnected=False)
+    assert policy.obstacle(DUE, has_replica=True) is None
+
+
 def test_hold_down_of_an_earlier_boot_is_ignored() -> None:
     record = Ownership("", last_yield=LastYield(Resource.STORAGE, HOUR, "first"))
     assert (record.yield_since_boot("first"), record.yield_since_boot("second")) == (record.last_yield, None)
@@ -284,6 +292,7 @@ def test_lost_device_model_hands_over_the_acked_epoch_at_once() -> None:
 def test_hung_device_model_keeps_the_replica_and_yields_once_it_is_confirmed() -> None:
     machine = unfit(FIT)
     assert tick(machine, 0, device_model_waiting=True, waiting_ns=4 * HOUR) == []
+    assert machine.awaits_yield, "the agent must not remove the standby if the link fails now"
     assert tick(machine, DUE, device_model_waiting=True, waiting_ns=4 * HOUR) == [e.Warn, e.SendSwitchoverRequest]
     (handover,) = machine.handle(e.SwitchoverAnswered(None), DUE)
     assert handover == e.StoreHandover(machine.acked_epoch or 0, Fault(Resource.DEVICE_MODEL, DEVICE_MODEL_STALLED))
