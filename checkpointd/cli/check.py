@@ -17,7 +17,7 @@ from checkpointd.util.errors import CheckpointdError
 if TYPE_CHECKING:
     from checkpointd.util.check_result import CheckResult
 
-SCHEMA = 2  # of --json; increases when a field is removed or changes its meaning
+SCHEMA = 3  # of --json; increases when a field is removed or changes its meaning
 
 # The options of the primary that can change the result.
 EVERYDAY_OPTIONS = ("guest", "secondary", "mode")
@@ -41,10 +41,11 @@ guest, and queries the secondary. It does not change the guest. It reads the sam
   checkpointd check web --secondary beta.lan --mode colo
   checkpointd check web --secondary beta.lan --estimate
 
---estimate samples the guest and the link for about five seconds, and predicts the latency, bandwidth and slowdown of
-protection. That suspends the guest briefly up to 30 times, as checkpoints would. Run it under a typical load. For a
-protected guest it only prints what the primary measures. Either measurement warns if the guest's own suspend
-dominates the cost (docs/guide/guest-types.md).
+--estimate measures for about five seconds how fast the guest changes its memory and disks, how long a pause takes,
+and the rate of the link. It warns if the guest writes faster than the link. That suspends the guest briefly up to 30
+times, as checkpoints would. Run it under a typical load. For a protected guest it prints the latency, bandwidth and
+slowdown that the primary measures. Either measurement warns if the guest's own suspend dominates the cost
+(docs/guide/guest-types.md).
 
 In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
 it has one. It also checks that etcd would keep its quorum after the loss of either host.
@@ -57,7 +58,11 @@ this host were lost. Otherwise it is the exit code of the first refusal."""
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--secondary HOST] [--estimate] [option ...]"
     options.add_arguments(parser, PrimaryOptions, EVERYDAY_OPTIONS, OTHER_OPTIONS)
-    parser.add_argument("--estimate", action="store_true", help="also estimate the cost of protection")
+    parser.add_argument(
+        "--estimate",
+        action="store_true",
+        help="also measure the guest's write rates and the link, or the cost of its protection",
+    )
     declare(parser, Kind.QUERY, on=Role.OWNER, forward=_FORWARDED)
 
 
@@ -73,7 +78,7 @@ def run(args: argparse.Namespace) -> int:
         parsed = replace(parsed, namespace=membership.name)
     facts = gather_for_standby(parsed) if membership else gather(parsed)
     results = list(run_checks(facts))
-    standby = cost = None
+    standby = cost = sample = None
     if membership and facts.domain and not isinstance(facts.domain, CheckpointdError):
         from checkpointd.admin.cluster.quorum_check import check_quorum  # only a member needs the etcd client
 
@@ -83,7 +88,7 @@ def run(args: argparse.Namespace) -> int:
         from checkpointd.primary.preflight.estimate import estimate
 
         args.result.progress("Sampling.")
-        cost, found = estimate(parsed, facts, standby)
+        found, cost, sample = estimate(parsed, facts, standby)
         results += found
     code = exit_code(results)
     args.result.data = {
@@ -91,6 +96,7 @@ def run(args: argparse.Namespace) -> int:
         "exit_code": code,
         "items": [asdict(result) for result in results],
         "cost": asdict(cost) if cost else None,
+        "sample": asdict(sample) if sample else None,
     }
     args.result.line("\n".join(lines(results)))
     return code

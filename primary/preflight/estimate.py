@@ -1,35 +1,34 @@
-"""`checkpointd check --estimate`: the cost of protection, predicted from samples or reported by the guest's primary."""
+"""`checkpointd check --estimate`: the cost of a protected guest, or the rates of an unprotected one and of the link.
+
+Nothing is predicted. Latency and slowdown depend on the guest's clients, the scheduler and the load of both hosts, and
+a model that is based on a short sample misses them by more than a factor of two.
+"""
 
 from __future__ import annotations
 
-import os
 import signal
 import time
 from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.signals import exit_on_signal, handled
-from checkpointd.daemon.status import PrimaryStatus
 from checkpointd.daemon.units import MILLISECOND, SECOND, format_rate, format_share
 from checkpointd.ha.schema import Host
 from checkpointd.ha.store import has_primary
-from checkpointd.hypervisor.base import DomainInfo, Hypervisor, UnsafeOptions
-from checkpointd.hypervisor.capacity import total_memory
+from checkpointd.hypervisor.base import PAGE_SIZE, DomainInfo, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.hypervisor.factory import choose_hypervisor
 from checkpointd.primary import main
-from checkpointd.primary.machine.policy import interval_policy
-from checkpointd.primary.machine.sizing import arena_bytes, delta_cache_bytes
 from checkpointd.primary.preflight import guest_sample
-from checkpointd.primary.preflight.cost_model import Cost, GuestSample, predict, typical_pause_ns
 from checkpointd.primary.preflight.facts import Facts, PeerFacts
 from checkpointd.primary.preflight.gather import primary_status
-from checkpointd.primary.preflight.link_sample import sample_link
+from checkpointd.primary.preflight.guest_sample import GuestSample
+from checkpointd.primary.preflight.link_sample import LinkSample, sample_link
 from checkpointd.primary.preflight.local_checks import run_checks, suspend_cost
 from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.util.check_result import CheckResult, failed, first_refusal, ok, unknown, warning
@@ -38,53 +37,74 @@ from checkpointd.util.domain_info import ArbiterKind
 from checkpointd.util.errors import CheckpointdError, DaemonError, DomainBusyError
 
 _NAME: Final = "estimate"
+_THROTTLE_HINT: Final = "It stays protected, unless --max-throttle is lower. See `checkpointd runbook guest-throttled`."
 
 
-def estimate(
-    options: PrimaryOptions, facts: Facts, standby: Host | None = None
-) -> tuple[Cost | None, list[CheckResult]]:
-    """Return the cost, if it can be determined, and the lines of `check`. Takes a few seconds, and raises no
-    CheckpointdError. `standby`: the member of a cluster that takes the place of --secondary. Main thread only.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cost:
+    """What the primary of a protected guest reports. This is `cost` in the JSON."""
+
+    latency_ns: int | None  # added to a round trip; None: the guest has sent nothing
+    bytes_per_s: int  # on the link
+    slowdown: float  # the share of the time for which the guest is suspended, by pauses and the throttle
+    throttled: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """The measurements of an unprotected guest. This is `sample` in the JSON."""
+
+    guest: GuestSample
+    link: LinkSample
+
+
+class Estimate(NamedTuple):
+    """The lines of `check`, and their values. At most one of `cost` and `sample` is set."""
+
+    results: list[CheckResult]
+    cost: Cost | None = None
+    sample: Sample | None = None
+
+
+def estimate(options: PrimaryOptions, facts: Facts, standby: Host | None = None) -> Estimate:
+    """Measure for a few seconds. Raises no CheckpointdError. `standby`: the member of a cluster that takes the place of
+    --secondary. Main thread only.
     """
     domain = facts.domain
     # The secondary's refusals, such as a missing fence, do not affect the cost.
     if not isinstance(domain, DomainFacts) or first_refusal(run_checks(replace(facts, peer=None))):
-        return None, [unknown(_NAME, "no-estimate", "The guest was not sampled.", "Resolve the refusal above.")]
+        return Estimate([unknown(_NAME, "no-estimate", "The guest was not sampled.", "Resolve the refusal above.")])
     try:
         if domain.engine and domain.engine.protects:
-            return _measure(options, domain.info)
+            cost = _measure_cost(options, domain.info)
+            return Estimate(list(cost_results(cost)), cost=cost)
         if standby or isinstance(facts.peer, PeerFacts):
-            return _predict(options, domain, standby)
+            sample = _take_sample(options, domain, standby)
+            return Estimate(list(sample_results(sample, options.compression)), sample=sample)
     except CheckpointdError as error:
-        return None, [failed(_NAME, error)]
+        return Estimate([failed(_NAME, error)])
     hint = "Start one. In a pair, name it with --secondary HOST."
-    return None, [unknown(_NAME, "no-estimate", "There is no secondary to measure the link with.", hint)]
+    return Estimate([unknown(_NAME, "no-estimate", "There is no secondary to measure the link with.", hint)])
 
 
-def _measure(options: PrimaryOptions, info: DomainInfo) -> tuple[Cost, list[CheckResult]]:
+def _measure_cost(options: PrimaryOptions, info: DomainInfo) -> Cost:
     """Query the guest's primary twice. Raises DaemonError."""
     before, started = primary_status(info, options.run_dir), MONOTONIC()
     time.sleep(guest_sample.SAMPLE_NS / SECOND)
     after = primary_status(info, options.run_dir)
     if not (before and after) or before[1].since != after[1].since:
         raise DaemonError("Protection was interrupted during the measurement. See `checkpointd status`.")
-    cost = measured_cost(before[1], after[1], MONOTONIC() - started)
-    return cost, [ok(_NAME, "The guest is protected, so these values are measured."), *cost_results(cost)]
-
-
-def measured_cost(before: PrimaryStatus, after: PrimaryStatus, elapsed_ns: int) -> Cost:
-    """Return the cost that two statuses of one engine show. Pure."""
-    throttle = after.throttle.share if after.throttle else 0.0
+    status, elapsed_ns = after[1], MONOTONIC() - started
+    throttle = status.throttle.share if status.throttle else 0.0
     return Cost(
-        measured=True,
-        latency_ns=after.latency_ns,
-        bytes_per_s=(after.sent_bytes - before.sent_bytes) * SECOND // elapsed_ns,
-        slowdown=1 - (1 - throttle) * (1 - (after.pause_share or 0.0)),  # not the sum, because the two overlap
-        throttled=after.throttle is not None,
+        latency_ns=status.latency_ns,
+        bytes_per_s=(status.sent_bytes - before[1].sent_bytes) * SECOND // elapsed_ns,
+        slowdown=1 - (1 - throttle) * (1 - (status.pause_share or 0.0)),  # not the sum, because the two overlap
+        throttled=status.throttle is not None,
     )
 
 
-def _predict(options: PrimaryOptions, domain: DomainFacts, standby: Host | None) -> tuple[Cost, list[CheckResult]]:
+def _take_sample(options: PrimaryOptions, domain: DomainFacts, standby: Host | None) -> Sample:
     """Sample the link, and then the guest. Raises CheckpointdError."""
     if standby:
         address = SecondaryAddress(standby.address, standby.control_port, standby.bulk_port, standby.fallbacks)
@@ -93,29 +113,10 @@ def _predict(options: PrimaryOptions, domain: DomainFacts, standby: Host | None)
     link = sample_link(endpoint, keys)
     allow = UnsafeOptions(disk=options.unsafe_disk, output=options.unsafe_output, untested=options.unsafe_untested_xen)
     hypervisor = choose_hypervisor(options.hypervisor, options.run_dir, options.namespace, allow)
-    arena = arena_bytes(options.checkpoint_buffer, domain.info, total_memory())
-    guest = _sample(hypervisor, options, domain, delta_cache_bytes(options.delta_cache, arena))
-    policy = interval_policy(options)
-    cost = predict(guest, link, policy, options.compression, arena)
-    return cost, [
-        ok(
-            "guest sample",
-            f"Dirties {guest.dirty_bytes(policy.ns) / 2**20:.1f} MiB in {_ms(policy.ns)}, which compress to "
-            f"{format_share(guest.capture.ratio * guest.codec.ratio)}. Writes {format_rate(guest.disk_bytes_per_s)} to "
-            f"its disks. An empty pause takes {_ms(guest.pause_ns)}.",
-        ),
-        ok(
-            "link sample",
-            f"{format_rate(link.bytes_per_s)} to {standby.name if standby else endpoint.host} with encryption, and a "
-            f"round trip of {_ms(link.round_trip_ns)}.",
-        ),
-        reliability(os.getloadavg()[0] / (os.cpu_count() or 1)),
-        *cost_results(cost),
-        *suspend_cost(suspend_advice(guest.own_suspend_ns, typical_pause_ns(guest, policy))),
-    ]
+    return Sample(_sample_guest(hypervisor, options, domain), link)
 
 
-def _sample(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts, cache_bytes: int) -> GuestSample:
+def _sample_guest(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts) -> GuestSample:
     """Attach to the guest for one sample. Raises DomainBusyError unless it is known to need no other engine."""
     info = facts.info
     record = hypervisor.records(options.state_dir).load(info.uuid)
@@ -132,19 +133,41 @@ def _sample(hypervisor: Hypervisor, options: PrimaryOptions, facts: DomainFacts,
         handled(signal.SIGTSTP, by=lambda *_: None),
         closing(hypervisor.attach(info.domid)) as domain,
     ):
-        return guest_sample.sample_guest(domain, options, cache_bytes, partial(hypervisor.written_bytes, info))
+        return guest_sample.sample_guest(domain, options, partial(hypervisor.written_bytes, info))
 
 
-def reliability(load_per_cpu: float) -> CheckResult:
-    """Return the line that precedes a prediction. The model assumes that no thread waits for a CPU. Pure."""
-    if load_per_cpu <= 1:
-        return ok(_NAME, "For Remus at the present load, with one client that waits for each reply:")
-    message = f"This host has a load average of {load_per_cpu:.1f} per CPU. The latency can be far higher than below."
-    return unknown(_NAME, "no-estimate", message, "Give it more CPUs, or repeat this at a lower load.")
+def sample_results(sample: Sample, compression: str) -> Iterator[CheckResult]:
+    """Yield the lines for an unprotected guest. `compression`: --compression. Pure."""
+    guest, link = sample.guest, sample.link
+    yield ok(_NAME, "These values are measured without protection. Repeat this with protection for the latency.")
+    yield ok(
+        "dirty pages",
+        f"{guest.dirty_bytes_per_s // PAGE_SIZE} a second, or {format_rate(guest.dirty_bytes_per_s)}, counted every "
+        f"{_ms(guest.run_ns)}. That is {format_rate(guest.delta_bytes_per_s)} as deltas, and "
+        f"{format_rate(guest.compressed_bytes_per_s)} after compression.",
+    )
+    yield ok("disk writes", f"{format_rate(guest.disk_bytes_per_s)}.")
+    own = f" The guest's own suspend takes {_ms(guest.own_suspend_ns)} of that." if guest.own_suspend_ns else ""
+    yield ok(
+        "pause", f"{_ms(guest.pause_ns)} without copying.{own} Copying the dirty pages takes {_ms(guest.copy_ns)}."
+    )
+    yield from suspend_cost(suspend_advice(guest.own_suspend_ns, guest.pause_ns + guest.copy_ns))
+    yield ok(
+        "link rate", f"{format_rate(link.bytes_per_s)} with encryption, and a round trip of {_ms(link.round_trip_ns)}."
+    )
+    memory = guest.delta_bytes_per_s if compression == "off" else guest.compressed_bytes_per_s
+    total = memory + guest.disk_bytes_per_s
+    message = f"Memory and disks produce {format_rate(total)} to send"
+    if total > link.bytes_per_s:
+        message += ", which exceeds the link's rate. The guest can be throttled."
+        yield warning("data to send", "guest-throttled", message, _THROTTLE_HINT)
+    else:  # this does not rule out a throttle, because the secondary can be slower than the link
+        yield ok("data to send", f"{message}, which is {format_share(total / link.bytes_per_s)} of the link's rate.")
 
 
 def cost_results(cost: Cost) -> Iterator[CheckResult]:
-    """Yield the lines for latency, bandwidth and slowdown. Pure."""
+    """Yield the lines for a protected guest. Pure."""
+    yield ok(_NAME, "The guest is protected. Its primary reports these values.")
     if cost.latency_ns is None:
         yield unknown("latency", "no-estimate", "The guest has sent no packet.", "Try again while it has a client.")
     else:
@@ -152,10 +175,8 @@ def cost_results(cost: Cost) -> Iterator[CheckResult]:
     yield ok("bandwidth", f"About {format_rate(cost.bytes_per_s)}.")
     message = f"The guest is suspended for {format_share(cost.slowdown)} of the time"
     if cost.throttled:
-        hint = "It stays protected, unless --max-throttle is lower. See `checkpointd runbook guest-throttled`."
-        yield warning(
-            "slowdown", "guest-throttled", f"{message}, because it writes faster than it is replicated.", hint
-        )
+        message += ", because it writes faster than it is replicated."
+        yield warning("slowdown", "guest-throttled", message, _THROTTLE_HINT)
     else:
         yield ok("slowdown", f"{message}, and needs no throttle.")
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from statistics import median_low
 from typing import Final
@@ -14,7 +15,6 @@ from typing import Final
 import zmq
 
 from checkpointd.daemon.units import SECOND
-from checkpointd.primary.preflight.cost_model import LinkSample
 from checkpointd.util.clock import MONOTONIC
 from checkpointd.util.errors import WireError
 from checkpointd.wire.credit import MAX_CREDIT
@@ -29,6 +29,14 @@ REPEATS: Final = 7  # of each measurement, whose median counts
 # In one burst. The secondary drops replies if its queue is full, and libzmq frees half of a queue at a time.
 MAX_PROBES: Final = BULK.waiting // 2
 MAX_BURST_BYTES: Final = MAX_PROBES << 20  # a probe is no larger than a frame of pages
+
+
+@dataclass(frozen=True, slots=True)
+class LinkSample:
+    """The encrypted connection to the secondary's bulk port."""
+
+    round_trip_ns: int
+    bytes_per_s: int
 
 
 def sample_link(endpoint: Endpoint, keys: KeyPair) -> LinkSample:
@@ -54,9 +62,7 @@ def sample_link(endpoint: Endpoint, keys: KeyPair) -> LinkSample:
 def measure(send_burst: Callable[[int], int]) -> LinkSample:
     """Measure a link. `send_burst` sends a number of bytes, and returns the ns until they were confirmed."""
     send_burst(0)  # waits for the handshake
-    cpu_ns = time.process_time_ns()
     round_trip_ns = median_low(send_burst(0) for _ in range(REPEATS))
-    probe_cpu_ns = (time.process_time_ns() - cpu_ns) // REPEATS
     nbytes = MIN_BURST_BYTES
     # A slow burst is repeated, because it may have waited behind another guest's checkpoint.
     while nbytes < MAX_BURST_BYTES and any(send_burst(nbytes) - round_trip_ns < BURST_NS for _ in range(2)):
@@ -64,7 +70,7 @@ def measure(send_burst: Callable[[int], int]) -> LinkSample:
     burst_ns = median_low(send_burst(nbytes) for _ in range(REPEATS))
     # A primary sends no more than MAX_CREDIT in one round trip.
     ns_per_byte = max((burst_ns - round_trip_ns) / nbytes, round_trip_ns / MAX_CREDIT)
-    return LinkSample(round_trip_ns, SECOND / ns_per_byte, probe_cpu_ns)
+    return LinkSample(round_trip_ns, round(SECOND / ns_per_byte))
 
 
 def _send_burst(socket: Socket, nbytes: int) -> int:

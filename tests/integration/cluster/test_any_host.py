@@ -32,7 +32,7 @@ def test_commands_reach_the_guests_host_and_appear_in_every_history(
         alpha.create_guest("web", "--memory", "16MiB", "--disk", "1MiB")
         gamma.wait_for(lambda status: bool(status["hosts"][0]["other_guests"]), "the unprotected guest")
         estimate = run(gamma, "check web --estimate")
-        assert (estimate["forwarded_to"], estimate["cost"]["measured"]) == ("alpha", False)
+        assert (estimate["forwarded_to"], bool(estimate["sample"])) == ("alpha", True)
         assert run(gamma, "protect web --standby beta")["changed"]
         assert [run(host, "check web").get("forwarded_to") for host in (alpha, beta)] == [None, "alpha"]
         assert not run(gamma, f"reload web --run-dir {gamma.run_dir}")["changed"]

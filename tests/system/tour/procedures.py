@@ -60,7 +60,8 @@ def check_replica(site: Site, standby: Host) -> None:
 def estimate(site: Site, kind: str) -> None:
     output = site.a.checkpointd("check web --estimate", kind)
     assert re.search("xvda .* is replicated", output)
-    assert re.search(r"latency.*\d+ ?ms", output)
+    assert re.search(r"dirty pages +[1-9]\d* a second", output)
+    assert re.search(r"link rate +[\d.]+MiB/s", output)
     site.served_by(site.a)
 
 

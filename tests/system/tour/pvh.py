@@ -225,7 +225,7 @@ def monitoring(site: Site) -> None:
     a, b = site.a, site.b
     with a.stays_protected():
         b.checkpointd("status", r"(?s)HEALTHY.*web +protected +a +b")
-        a.checkpointd("check web --estimate", "latency")
+        a.checkpointd("check web --estimate", "The guest is suspended for")
         b.checkpointd("runbook split-brain", "discard")
         b.checkpointd("disk list", VOLUME)
         a.checkpointd("diagnose --output report.tar.gz")

@@ -96,7 +96,6 @@ def test_plain_copies_copy_the_requested_pages() -> None:
 # These scenarios start many processes even at their smallest size.
 EXPENSIVE = (
     *CLUSTER_NAMES,
-    "estimate",
     *("busy_guest", "colo", "compression", "full_sync", "many_guests", "protected_pause", "services", "slowdown"),
 )
 

@@ -173,7 +173,7 @@ def test_check_accepts_and_samples_an_unprotected_guest(xen_pair: Hosts) -> None
     assert messages["type"].startswith("PVH" if a.kind == "pvh" else "HVM with virtio")
     assert "is replicated" in messages["disk"]
     assert "is buffered" in messages["output"]
-    assert (result["cost"]["measured"], result["cost"]["latency_ns"] > 0) == (False, True)
+    assert (result["cost"], result["sample"]["guest"]["pause_ns"] > 0) == (None, True)
     assert_unaffected(a)
     b.run("disk", "unassign", UUID, VOLUME)
     assert "disk assign" in a.call("check", "web").stdout
@@ -315,12 +315,12 @@ def test_cluster_guest_is_moved_stopped_configured_and_released(cluster: Hosts) 
 @covers("protect --overwrite", "check --estimate", "drill", "disk resize", "unprotect --purge", kinds=["virtio"])
 def test_cluster_commands_run_on_the_other_host(cluster: Hosts) -> None:
     a, b = cluster
-    assert not b.json("check", "web", "--estimate")["cost"]["measured"]
+    assert b.json("check", "web", "--estimate")["sample"]
     b.volume.write_bytes(b"\xff" * DISK_BYTES)
     b.run("protect", "web", "--standby", "b", "--overwrite")
     a.write()
     b.run("disk", "quiesce", "web", "--", "cmp", str(a.volume), str(b.volume))
-    assert b.json("check", "web", "--estimate")["cost"]["measured"]
+    assert b.json("check", "web", "--estimate")["cost"]
     assert b.json("reload", "web")["forwarded_to"] == "a"
     assert "its kernel runs" in a.run("drill", "web", "--buffer", "16MiB")
     resize(a, b)

@@ -15,6 +15,7 @@ import pytest
 from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.paths import RUN_VARIABLE, STATE_VARIABLE
+from checkpointd.daemon.units import SECOND
 from checkpointd.ha.store import DaemonLock
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.hypervisor.embedded import toolstack
@@ -53,23 +54,22 @@ def rig(short_tmp_path: Path) -> Iterator[Rig]:
 def test_estimate_leaves_no_state_and_the_guest_can_be_protected(pair: Pair, check: Check) -> None:
     guest, secondary = pair.guest(disk=1 << 20), pair.secondary()
     result = check(pair.directory, secondary.ports)
-    assert (result["exit_code"], result["cost"]["measured"]) == (0, False), result
+    assert (result["exit_code"], result["cost"], set(result["sample"])) == (0, None, {"guest", "link"}), result
     view, status = toolstack.query(guest.info), secondary.service.status()
     assert not any((view.engine, view.buffering, status.domains, status.dropped))
     pair.engine(guest, secondary).wait("protected")
 
 
 @pytest.mark.usefixtures("check")
-@pytest.mark.parametrize(("cache_pages", "has_deltas"), [(2048, True), (32, False)])
-def test_sample_finds_deltas_only_if_the_working_set_fits_the_cache(
-    pair: Pair, cache_pages: int, has_deltas: bool, monkeypatch: pytest.MonkeyPatch
+def test_sample_of_more_pages_than_it_copies_counts_all_and_finds_deltas(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(guest_sample, "COPY_PAGES", 16)
     guest = pair.guest("dirty:100@100")
     with closing(EmbeddedHypervisor("primary", guest.run_dir).attach(4)) as domain:
-        sample = guest_sample.sample_guest(domain, PrimaryOptions(), cache_pages * PAGE_SIZE, lambda: 0)
-    assert 0 < sample.dirty[-1][1] <= 120 * PAGE_SIZE
-    assert (sample.capture.ratio < 0.9) == has_deltas
+        sample = guest_sample.sample_guest(domain, PrimaryOptions(), lambda: 0)
+    assert 16 < sample.dirty_bytes_per_s * sample.run_ns / SECOND / PAGE_SIZE <= 120
+    assert sample.compressed_bytes_per_s <= sample.delta_bytes_per_s < 0.9 * sample.dirty_bytes_per_s
 
 
 def test_written_bytes_counts_the_disk_writes_of_an_unprotected_guest(pair: Pair) -> None:
@@ -91,7 +91,7 @@ def test_estimate_never_attaches_to_a_guest_that_has_or_awaits_an_engine(
         results.append(check(pair.directory, secondary.ports))
     hypervisor.records(state_dir).update(guest.info.uuid, lambda old: replace(old, term=1, replicated=True))
     results.append(check(pair.directory, secondary.ports))
-    assert [(each["exit_code"], each["cost"]) for each in results] == [(1, None)] * 3
+    assert [(each["exit_code"], each["cost"], each["sample"]) for each in results] == [(1, None, None)] * 3
     assert all("engine-attached" in str(each) for each in results)
 
 
@@ -119,4 +119,4 @@ def test_estimate_killed_at_any_step_leaves_a_running_guest_that_can_be_protecte
     await_progress()
 
     rig.primary().ready().state("protected")
-    until(lambda: (cost := check(rig.directory, ports)["cost"]) and cost["measured"], "the confirmation of both hosts")
+    until(lambda: check(rig.directory, ports)["cost"], "the confirmation of both hosts")

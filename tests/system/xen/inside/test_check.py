@@ -147,7 +147,7 @@ def check_with_secondary(tmp_path: Path, domid: int, *options: str) -> tuple[int
 def test_estimate_frees_the_dirty_log_and_keeps_the_reboot_action(tmp_path: Path) -> None:
     with running(OTHER, Guest(OTHER, pages=64, rate=0).config(), tmp_path) as domid:
         deadline = time.monotonic() + LIMIT
-        while "latency" not in (items := check_with_secondary(tmp_path, domid, "--estimate")[1]):  # it is still booting
+        while "pause" not in (items := check_with_secondary(tmp_path, domid, "--estimate")[1]):  # it is still booting
             assert time.monotonic() < deadline, items["estimate"]
         items = check(tmp_path, domid)[1]
         assert [items[name][0]["verdict"] for name in ("state", "engine", "dirty log")] == ["ok"] * 3
