@@ -290,6 +290,7 @@ def frozen_file_system(site: Site) -> None:
     site.a.run(f"scp -r /usr/share/doc/checkpointd/examples/guest/etc root@{ADDRESS}:/")
     site.guest("systemd-tmpfiles --create checkpointd-guest.conf; systemctl daemon-reload")
     site.guest("systemctl restart systemd-sysctl systemd-journald")
+    site.guest("grep -H . /sys/module/tcp_cubic/parameters/hystart", "hystart:0")
     with site.a.stays_protected():
         site.guest("journalctl -n 1 --cursor-file /run/cursor; fsfreeze -f /; (echo >/x) & sleep 3; fsfreeze -u /")
         site.served_by(site.a)

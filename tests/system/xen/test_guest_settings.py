@@ -28,7 +28,7 @@ echo 1 >/proc/sys/vm/drop_caches
 until journalctl -t kernel | grep -q drop_caches; do sleep 0.1; done
 logger last-line
 until grep -q last-line /var/log/syslog && grep -q drop_caches /var/log/syslog; do sleep 0.1; done
-cat /sys/power/pm_freeze_timeout /proc/sys/kernel/printk >values
+cat /sys/power/pm_freeze_timeout /sys/module/tcp_cubic/parameters/hystart /proc/sys/kernel/printk >values
 journalctl >journal
 journalctl -t kernel -p notice >notices
 cp /var/log/syslog .
@@ -50,7 +50,7 @@ def test_guest_settings_apply_at_boot_and_log_other_kernel_messages_once(file_sy
     values, journal, notices, syslog = (
         (tmp_path / name).read_text() for name in ("values", "journal", "notices", "syslog")
     )
-    assert values.split()[:2] == ["500", "4"]
+    assert values.split()[:3] == ["500", "0", "4"]
     assert journal.count("drop_caches") == syslog.count("drop_caches") == 1
     assert "Linux version" in notices
     assert "drop_caches" not in notices
