@@ -294,7 +294,7 @@ class PrimaryOptions(CommonOptions):
     compression: str = setting(
         choice("auto", "always", "off"),
         "auto",
-        "compress disk writes and pages with Zstandard; auto: pages only when that saves time",
+        "compress disk writes and pages with Zstandard; auto: only when that saves time",
         reloadable=True,
     )
     delta_cache: int | None = setting(

@@ -14,6 +14,10 @@ if TYPE_CHECKING:
 
 MIN_CODEC_INPUT = 512  # bytes; a smaller frame is a single packet either way
 MIN_GAIN_DIVISOR = 16  # compression must save 1/16 of a frame to justify the secondary's decoding
+# After WRITES that do not compress, a quarter as many bytes are sent without an attempt. So little is lost on a disk
+# whose content alternates.
+SKIP_DIVISOR = 4
+MAX_SKIP = 32 << 20  # bytes; an encrypted disk then costs one attempt in 32 full frames
 
 
 class Compressor:
@@ -24,19 +28,37 @@ class Compressor:
         self.policy = CompressionPolicy()  # decides in the mode "auto"
         self._codec = FrameCodec()
         self._clock = clock
+        self._incompressible = 0  # bytes of WRITES since the last frame that has compressed
+        self._skip_until = 0  # the value of that up to which the mode "auto" makes no attempt
 
     def compress(self, frame: Frame) -> tuple[Kind, BytesLike]:
         """Return the kind and the payload to send for this frame."""
         kind, payload = frame.kind, frame.payload
         if self.mode == "off" or kind not in LEVELS or len(payload) < MIN_CODEC_INPUT:
             return kind, payload
-        if kind is Kind.WRITES:  # their level costs less than the encryption that it saves, on any link
-            packed = self._codec.pack(kind, payload)
+        if kind is Kind.WRITES:
+            packed = self._pack_writes(payload)
         elif self.mode == "always" or self.policy.compress:
             started = self._clock()
             packed = self._codec.pack(kind, payload)
             self.policy.compressed(len(payload), len(packed), self._clock() - started)
         else:
             return kind, payload
-        is_shorter = len(packed) <= len(payload) - len(payload) // MIN_GAIN_DIVISOR
-        return (Kind.COMPRESSED, packed) if is_shorter else (kind, payload)
+        return (Kind.COMPRESSED, packed) if _is_shorter(packed, payload) else (kind, payload)
+
+    def _pack_writes(self, payload: BytesLike) -> BytesLike:
+        """Return the compressed payload, or the original while compression is suspended. The link does not matter,
+        because the level of WRITES costs less than the encryption that it saves.
+        """
+        self._incompressible += len(payload)
+        if self.mode == "auto" and self._incompressible <= self._skip_until:
+            return payload
+        packed = self._codec.pack(Kind.WRITES, payload)
+        if _is_shorter(packed, payload):
+            self._incompressible = 0
+        self._skip_until = self._incompressible + min(self._incompressible // SKIP_DIVISOR, MAX_SKIP)
+        return packed
+
+
+def _is_shorter(packed: BytesLike, payload: BytesLike) -> bool:
+    return len(packed) <= len(payload) - len(payload) // MIN_GAIN_DIVISOR
