@@ -62,29 +62,20 @@ class AppliedRanges:
         self._syncs: dict[str, deque[array[int]]] = {}  # newest last; each has ascending starts and ends, in bytes
 
     def add(self, writes: WriteSet) -> None:
-        for disk, bounds in _bounds_of(writes).items():
+        for disk, bounds in writes.bounds().items():
             self._syncs.setdefault(disk, deque(maxlen=APPLIED_MAX)).append(bounds)
 
     def outside(self, writes: WriteSet) -> dict[str, list[tuple[int, int]]]:
         """Return by disk up to APPLIED_MAX ranges that `writes` do not touch, the last written first. A sync that they
         overwrite entirely is dropped.
         """
-        later, found = _bounds_of(writes), {}
+        later, found = writes.bounds(), {}
         for disk, syncs in self._syncs.items():
             covered = later.get(disk, array("Q"))
             while syncs and next(_gaps(syncs[-1], covered), None) is None:
                 syncs.pop()
             found[disk] = [*islice(chain.from_iterable(_gaps(each, covered) for each in reversed(syncs)), APPLIED_MAX)]
         return found
-
-
-def _bounds_of(writes: WriteSet) -> dict[str, array[int]]:
-    found: dict[str, array[int]] = {}
-    for disk, start, end in writes.spans():
-        if disk not in found:
-            found[disk] = array("Q")
-        found[disk].extend((start, end))
-    return found
 
 
 def _gaps(bounds: Sequence[int], covered: Sequence[int]) -> Iterator[tuple[int, int]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 import struct
+from array import array
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -132,12 +133,18 @@ class WriteSet:
 
     # ------------------------------------------------------------ all extents
 
+    def bounds(self) -> dict[str, array[int]]:
+        """Return for each disk that has writes the start and the end of its extents, alternating and ascending."""
+        found = {disk: array("Q", extents.table(0)) for disk, extents in self._disks.items() if len(extents)}
+        for words in found.values():
+            del words[::3]  # the first word of each ENTRY
+        return found
+
     def footprint(self) -> tuple[int, int]:
         """Return the number of separate ranges that the writes cover, and their bytes, including zeros."""
         ranges = nbytes = 0
-        for extents in filter(None, self._disks.values()):
-            words = memoryview(extents.table(0)).cast("Q")
-            starts, ends = words[1::3], words[2::3]
+        for bounds in self.bounds().values():
+            starts, ends = bounds[::2], bounds[1::2]
             ranges += 1 + sum(map(operator.ne, starts[1:], ends))
             nbytes += sum(ends) - sum(starts)
         return ranges, nbytes
