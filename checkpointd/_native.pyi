@@ -226,6 +226,9 @@ class _Extents:
     def ck_extents_gather(
         self, extents: CData, cursor: CData, zeros: bool, out: CData, room: int, at: CData, lengths: CData, most: int, /
     ) -> int: ...
+    def ck_runs_find_zeros(
+        self, data: CData, offsets: list[int], lengths: list[int], count: int, block: int, found: CData, /
+    ) -> int: ...
 
 class _AsyncWrite:
     CK_ASYNC_WRITES_MAX: int

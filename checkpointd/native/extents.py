@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from checkpointd.native.library import ffi, lib
+from checkpointd.native.library import PAGE_SIZE, ffi, lib
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -33,6 +34,30 @@ class Runs(NamedTuple):
     def without_first(self) -> Runs:
         """Return the other ranges. Their data is not copied."""
         return Runs(self.data[self.lengths[0] :], self.offsets[1:], self.lengths[1:])
+
+    def zero_blocks(self, block: int) -> list[tuple[int, int]]:
+        """Return offset and length of each sequence of whole, aligned blocks of zeros, in the order of the ranges. All
+        are in bytes. Raises ValueError if the lists do not match `data`.
+        """
+        count, view = len(self.offsets), ffi.from_buffer("uint8_t[]", self.data)
+        if block <= 0 or count != len(self.lengths) or sum(self.lengths) > len(view):
+            raise ValueError(f"{count} offsets and {len(self.lengths)} lengths for {len(view)} bytes")
+        found = ffi.new("uint64_t[]", 2 * (len(view) // block))
+        words = ffi.unpack(found, 2 * lib.ck_runs_find_zeros(view, self.offsets, self.lengths, count, block, found))
+        return [*zip(words[::2], words[1::2], strict=True)]
+
+    def without(self, holes: Iterable[tuple[int, int]]) -> Runs:
+        """Return a copy without some results of zero_blocks(), which must keep their order."""
+        left, rest = deque(holes), []
+        for offset, data in self.each():
+            done = 0
+            while left and 0 <= (start := left[0][0] - offset) < len(data):
+                rest.append((offset + done, data[done:start]))
+                done = start + left.popleft()[1]
+            rest.append((offset + done, data[done:]))
+        rest = [(offset, data) for offset, data in rest if data]
+        content = memoryview(b"".join(data for _, data in rest))
+        return Runs(content, [offset for offset, _ in rest], [len(data) for _, data in rest])
 
 
 class ExtentList:
@@ -105,16 +130,18 @@ class ExtentList:
     def gather(self, size: int, count: int, *, zeros: bool) -> Iterator[Runs]:
         """Yield a copy of the content in ascending order, at most `size` bytes in `count` ranges at a time. Adjacent
         extents are joined. `zeros`: whether extents of zeros are included. The list must not change meanwhile.
+        Each copy is page-aligned, so that direct I/O needs no further one.
         """
         cursor = ffi.new("struct ck_extents_cursor *")
         offsets, lengths = ffi.new("uint64_t[]", count), ffi.new("uint64_t[]", count)
         while cursor.index < len(self):
-            out = _uninitialized("uint8_t[]", size)
-            found = lib.ck_extents_gather(self._list, cursor, zeros, out, size, offsets, lengths, count)
+            out = _uninitialized("uint8_t[]", size + PAGE_SIZE)
+            start = -int(ffi.cast("uintptr_t", out)) % PAGE_SIZE
+            found = lib.ck_extents_gather(self._list, cursor, zeros, out + start, size, offsets, lengths, count)
             if not found:
                 return
             taken = ffi.unpack(lengths, found)
-            yield Runs(memoryview(ffi.buffer(out, sum(taken))), ffi.unpack(offsets, found), taken)
+            yield Runs(memoryview(ffi.buffer(out, start + sum(taken)))[start:], ffi.unpack(offsets, found), taken)
 
 
 def _check(status: int) -> None:

@@ -18,7 +18,7 @@ import stat
 import struct
 import sys
 import threading
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Protocol
@@ -30,6 +30,7 @@ from checkpointd.devices.block.tracking.storage_probe import StorageProbe
 from checkpointd.devices.block.volume import loop_of
 from checkpointd.native.async_write import WRITES_MAX, write_concurrently
 from checkpointd.native.extents import Runs
+from checkpointd.native.library import PAGE_SIZE, address_of
 from checkpointd.util.atomic import fsync_directory, make_directory
 from checkpointd.util.errors import StateError
 from checkpointd.util.fs import punch_hole
@@ -42,7 +43,6 @@ RESERVE: Final = 64 << 20
 _BLKDISCARD: Final = 0x1277  # <linux/fs.h>
 _FILE_HOLE: Final = 4 << 10  # bytes; the smallest hole of a raw file is one block of its file system
 _THIN_HOLE: Final = 64 << 10  # bytes; the smallest chunk that a thin pool can have
-_ZEROS: Final = bytes(_THIN_HOLE)
 
 
 class File(Protocol):
@@ -155,23 +155,30 @@ class DirectFile:
         for at, rest in self._make_holes(Runs(memoryview(data), [offset], [len(data)])).each():
             self._write(at, rest)
 
-    def _write(self, offset: int, data: BytesLike) -> None:
+    def _write(self, offset: int, data: memoryview) -> None:
         self._will_write()
         for at in range(0, len(data), STEP):
-            step = min(STEP, len(data) - at)
-            self._view[:step] = data[at : at + step]
-            done = 0
-            while done < step:  # a disk that fills up causes a short write
-                with self._calls.timing(self.name):
-                    done += os.pwritev(self._fd, [self._view[done:step]], offset + at + done)
+            with self._aligned(data[at : at + STEP]) as piece:
+                done = 0
+                while done < len(piece):  # a disk that fills up causes a short write
+                    with self._calls.timing(self.name):
+                        done += os.pwritev(self._fd, [piece[done:]], offset + at + done)
+
+    def _aligned(self, data: memoryview) -> memoryview:
+        """Return a page-aligned view of up to STEP bytes, if necessary of a copy. The caller releases it, as read()
+        does.
+        """
+        if address_of(data) % PAGE_SIZE == 0:
+            return data[:]
+        self._view[: len(data)] = data
+        return self._view[: len(data)]
 
     def write_scattered(self, runs: Runs) -> None:
         runs = self._make_holes(runs)
         if 1 < len(runs.offsets) <= WRITES_MAX and len(runs.data) <= STEP:
             self._will_write()
-            self._view[: len(runs.data)] = runs.data
-            with self._calls.timing(self.name):
-                if write_concurrently(self._fd, self._buffer, runs.offsets, runs.lengths):
+            with self._aligned(runs.data) as data, self._calls.timing(self.name):
+                if write_concurrently(self._fd, data, runs.offsets, runs.lengths):
                     return
         for offset, data in runs.each():  # this also completes short writes, and raises the error of a failed one
             self._write(offset, data)
@@ -180,20 +187,9 @@ class DirectFile:
         """Store the blocks of zeros in `runs` as holes, if the volume is sparse. Returns what remains to be written."""
         if not self._is_sparse:
             return runs
-        rest: list[tuple[int, memoryview]] = []
-        for offset, data in runs.each():
-            done = 0
-            for start, end in _zero_blocks(offset, data, _FILE_HOLE if self.is_raw_file else _THIN_HOLE):
-                if self._deallocate(offset + start, end - start):
-                    if done < start:
-                        rest.append((offset + done, data[done:start]))
-                    done = end
-            if done < len(data):
-                rest.append((offset + done, data[done:]))
-        lengths = [len(data) for _, data in rest]
-        if lengths == runs.lengths:
-            return runs
-        return Runs(memoryview(b"".join(data for _, data in rest)), [offset for offset, _ in rest], lengths)
+        zeros = runs.zero_blocks(_FILE_HOLE if self.is_raw_file else _THIN_HOLE)
+        holes = [(offset, length) for offset, length in zeros if self._deallocate(offset, length)]
+        return runs.without(holes) if holes else runs
 
     def _deallocate(self, offset: int, length: int) -> bool:
         """Free the space of a range, and return whether it now reads as zeros."""
@@ -300,20 +296,6 @@ class DirectFile:
         if busy:
             os.close(self._fd)
             raise OSError(errno.EBUSY, os.strerror(errno.EBUSY), str(path))
-
-
-def _zero_blocks(offset: int, data: memoryview, block: int) -> Iterator[tuple[int, int]]:
-    """Yield start and end in `data` of each sequence of whole blocks of zeros. `offset`: of `data` on the volume."""
-    start = end = -offset % block
-    for at in range(start, len(data) - block + 1, block):
-        if _ZEROS.startswith(data[at : at + block]):  # unlike ==, this is a memcmp()
-            end = at + block
-            continue
-        if start < end:
-            yield start, end
-        start = at + block
-    if start < end:
-        yield start, end
 
 
 def has_log_space(file: int | Path, length: int = STEP) -> bool:

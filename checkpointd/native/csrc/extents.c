@@ -242,3 +242,33 @@ uint32_t ck_extents_gather(const struct ck_extents *list, struct ck_extents_curs
     }
     return runs;
 }
+
+/* ---- runs ---- */
+
+static bool is_zero(const uint8_t *data, uint64_t length)
+{
+    return !data[0] && memcmp(data, data + 1, length - 1) == 0;
+}
+
+uint64_t ck_runs_find_zeros(const uint8_t *data, const uint64_t *offsets, const uint64_t *lengths, uint64_t count,
+                            uint64_t block, uint64_t *found)
+{
+    uint64_t words = 0;
+
+    for (uint64_t run = 0; run < count; data += lengths[run++]) {
+        bool follows_zeros = false;
+
+        for (uint64_t at = (block - offsets[run] % block) % block; at + block <= lengths[run]; at += block) {
+            bool zero = is_zero(data + at, block);
+
+            if (zero && follows_zeros) {
+                found[words - 1] += block;
+            } else if (zero) {
+                found[words++] = offsets[run] + at;
+                found[words++] = block;
+            }
+            follows_zeros = zero;
+        }
+    }
+    return words / 2;
+}

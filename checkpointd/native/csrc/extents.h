@@ -58,4 +58,10 @@ void ck_extents_table(const struct ck_extents *list, uint16_t disk, struct ck_ex
 uint32_t ck_extents_gather(const struct ck_extents *list, struct ck_extents_cursor *cursor, bool zeros, uint8_t *out,
                            uint64_t room, uint64_t *offsets, uint64_t *lengths, uint32_t max);
 
+/* Find the zeros in `count` runs, whose content is consecutive in `data`. Stores in `found` the offset and the length
+ * of each sequence of whole, aligned blocks of zeros, and returns their number. That is at most the number of blocks
+ * in `data`. `block` is in bytes, and not 0. */
+uint64_t ck_runs_find_zeros(const uint8_t *data, const uint64_t *offsets, const uint64_t *lengths, uint64_t count,
+                            uint64_t block, uint64_t *found);
+
 #endif

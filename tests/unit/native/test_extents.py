@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from checkpointd.devices.block.write_set import ENTRY
-from checkpointd.native.extents import ExtentList
+from checkpointd.native.extents import ExtentList, Runs
+from checkpointd.native.library import PAGE_SIZE, address_of
 from tests.support.fakes.disk_writes import written, zeroed
 
 SIZE = 96  # bytes of a disk; so few that most writes overlap
@@ -82,9 +83,37 @@ def test_gather_any_limits_yields_each_byte_once_in_order(zeros: bool) -> None:
         for runs in [*extents.gather(size, count, zeros=zeros)]:
             assert 0 < len(runs.data) == sum(runs.lengths) <= size
             assert len(runs.offsets) <= count
+            assert address_of(runs.data) % PAGE_SIZE == 0
             assert not {at + len(data) for at, data in runs.each()}.intersection(runs.offsets), "adjacent runs"
             found += [pair for at, data in runs.each() for pair in enumerate(data, at)]
         assert found == [(at, max(value, 0)) for at, value in sorted(model.items()) if zeros or value != ZERO]
+
+
+def test_zero_blocks_random_runs_match_the_model() -> None:
+    chance = Random(4)
+    for _ in range(300):
+        block, lengths = chance.randint(1, 6), [chance.randrange(SIZE // 2) for _ in range(chance.randrange(4))]
+        offsets = [at * SIZE + chance.randrange(SIZE // 2) for at in chance.sample(range(4), len(lengths))]
+        runs = Runs(memoryview(bytes(chance.choices((0, 0, 0, 0, 7), k=sum(lengths)))), offsets, lengths)
+        model = {at: value for offset, data in runs.each() for at, value in enumerate(data, offset)}
+        found = runs.zero_blocks(block)
+        assert [at for offset, length in found for at in range(offset, offset + length)] == [
+            at for at in model if all(model.get(at - at % block + n) == 0 for n in range(block))
+        ]
+        assert not {offset + length for offset, length in found} & {offset for offset, _ in found}, "adjacent"
+        holes = [each for each in found if chance.random() < 0.5]
+        for offset, length in holes:
+            for at in range(offset, offset + length):
+                del model[at]
+        rest = runs.without(holes)
+        assert all(rest.lengths)
+        assert {at: value for offset, data in rest.each() for at, value in enumerate(data, offset)} == model
+
+
+@pytest.mark.parametrize(("offsets", "lengths", "block"), [([0], [9], 4), ([0, 4], [4], 4), ([0], [8], 0)])
+def test_zero_blocks_beyond_its_buffers_raises_value_error(offsets: list[int], lengths: list[int], block: int) -> None:
+    with pytest.raises(ValueError, match="offsets"):
+        Runs(memoryview(bytes(8)), offsets, lengths).zero_blocks(block)
 
 
 def decoded(payload: bytes) -> list[tuple[int, int, int, int, int, bytes | None]] | None:

@@ -5,6 +5,7 @@ volume stays sparse, and a thick one thick.
 from __future__ import annotations
 
 import errno
+import mmap
 import os
 import resource
 from contextlib import closing
@@ -58,6 +59,18 @@ def test_write_scattered_any_sizes_writes_exactly_those_bytes(
     with closing(DirectFile(path)) as volume:
         volume.write_scattered(Runs(memoryview(content), offsets, [count * SECTOR for count in sectors]))
         assert volume.read(0, SIZE) == expected
+
+
+@pytest.mark.parametrize("skipped", [0, 1, SECTOR])
+@pytest.mark.parametrize("lengths", [[8 * SECTOR], [SECTOR, 7 * SECTOR]])
+def test_write_scattered_copies_only_unaligned_data(path: Path, skipped: int, lengths: list[int]) -> None:
+    data = memoryview(mmap.mmap(-1, STEP))[skipped : skipped + sum(lengths)]
+    data[:] = Random(1).randbytes(len(data))
+    runs = Runs(data, [0, STEP][: len(lengths)], lengths)
+    with closing(DirectFile(path)) as volume:
+        volume.write_scattered(runs)
+        assert all(volume.read(at, len(piece)) == piece for at, piece in runs.each())
+        assert any(volume._buffer[:SECTOR]) == bool(skipped) or len(lengths) > 1  # the kernel may have no AIO
 
 
 @pytest.mark.parametrize("limit", [4 * SECTOR, 5 * SECTOR], ids=["failed", "short"])
