@@ -99,8 +99,8 @@ class _Disk(Closing):
         self._info = DomainInfo(UUID, 4, "bench", 1, 1, "bench", HostIdentity("boot", 1, 1), disks={"xvda": size})
         self._key = DigestKey(bytes(32))
         self._epoch = 1
-        self._volume.touch()
-        os.truncate(self._volume, size)
+        with self._volume.open("wb") as file:
+            os.posix_fallocate(file.fileno(), 0, size)  # a sparse file would stay sparse when the zeros are written
         self._log.touch()
         with ExitStack() as undo:
             self._disks = GuestDisks(UUID, directory, area, Budget(2 * area), lambda _: self._paths, undo_limit=0)
