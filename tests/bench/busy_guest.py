@@ -23,7 +23,9 @@ LINKS = {"loopback": "", "1 Gb/s": "rate 1gbit burst 512kb latency 10ms"}  # par
 STEP_RATE = 100_000_000  # steps a second that the load requests: more than any processor runs
 STEPS_PER_PAGE = 64  # after which a page is incompressible, because each writes 64 random bytes
 THINK_TIME = 0.02  # s between a reply and the next request; without it the neighbour would not be quiet
-WAIT, FIRST_WAIT = Goal(250.0), Goal(1000.0)  # ms
+WAIT, FIRST_WAIT, PROBE_WAIT = Goal(250.0), Goal(1000.0), Goal(500.0)  # ms
+PROBES = 4  # requests in the time without a client; the first follows a quarter of that time
+KEPT = Goal(0.2, least=True)  # of the speed, in that time
 NEIGHBOUR = Goal(2.0)
 
 
@@ -51,6 +53,9 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
                     speed = (guest.step() - step) / (time.monotonic() - began)
                     (status,) = (one for one in guest.rig.statuses("primary") if one["domid"] == DOMID)
                     disturbed = beside.result()
+                    step, began = guest.step(), time.monotonic()
+                    probes = [_probe(client, steady / PROBES) for _ in range(PROBES)]
+                    batch_speed = (guest.step() - step) / (time.monotonic() - began)
                     client.request("load", "0")
                 what = f"{rewritten:,} of {memory:,} MiB, {link}"
                 throttle = status["throttle"]["share"] if status["throttle"] else 0.0
@@ -59,6 +64,9 @@ def run(size: Size, host: HostInfo) -> Iterator[Measurement]:
                 yield Measurement(f"{what}: longest wait as the load begins", "ms", Spread.of([first]), goal=FIRST_WAIT)
                 yield compare(f"{what}: speed", "M steps/s", [speed], "unprotected", [unprotected], scale=1e-6)
                 yield Measurement(f"{what}: throttle", "%", Spread.of([100 * throttle]))
+                label = f"{what}: speed, with a request every {steady / PROBES:g} s"
+                yield compare(label, "M steps/s", [batch_speed], "unprotected", [unprotected], KEPT, scale=1e-6)
+                yield Measurement(f"{what}: wait of those requests", "ms", Spread.of(probes), goal=PROBE_WAIT)
                 for name, share, goal in (("median", 50, NEIGHBOUR), ("99th percentile", 99, None)):
                     ours, other = [percentile(disturbed, share)], [percentile(alone, share)]
                     yield compare(f"{what}: neighbour's wait, {name}", "ms", ours, "without the load", other, goal)
@@ -92,6 +100,12 @@ def _wait(client: KvClient, *request: str) -> float:
     if error := client.request(*request).error:
         raise BenchError(f"The guest has rejected {request}: {error}")
     return (time.monotonic() - began) * 1000
+
+
+def _probe(client: KvClient, seconds: float) -> float:
+    """Send one request after `seconds`, and return the ms until its reply."""
+    time.sleep(seconds)
+    return _wait(client, "ping")
 
 
 def _waits(client: KvClient, seconds: float) -> list[float]:

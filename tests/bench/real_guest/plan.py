@@ -19,7 +19,7 @@ GUESTS = {
         vif=f"{DATABASE.vif},type=vif",
         parameters="i8042.nokbd i8042.noaux",
     ),
-    BUSY: replace(DATABASE, settings="memory = 320"),  # runs WORKLOADS; `xz -6` alone needs 94 MiB
+    BUSY: replace(VIRTIO_DATABASE, settings="memory = 320"),  # runs WORKLOADS; `xz -6` alone needs 94 MiB
 }
 METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms", "COLO"
 SUSPEND_ONLY, XL_REMUS = "suspend only", "xl remus"  # baselines at 100 ms; neither buffers output or replicates disks
@@ -45,6 +45,7 @@ WORKLOADS = {
     "1,000 threads": ("requests/s", 1),
     "file copy": ("MiB/s", 1 << 20),
 }
+BATCH_JOBS = "xz", "Node.js"  # are also measured without a client, which sends its only request at the end
 
 
 class Case(NamedTuple):
@@ -63,4 +64,5 @@ CASES = [
     *(Case(VIRTIO, method, *load) for method in (UNPROTECTED, DEFAULT) for load in TYPE_LOADS),
     *(Case(guest, method, *load) for guest in (HVM, MINIMAL_HVM) for method in (DEFAULT, FIXED) for load in COST_LOADS),
     *(Case(BUSY, method, load, 1) for method in (UNPROTECTED, DEFAULT) for load in WORKLOADS),
+    *(Case(BUSY, DEFAULT, load, 0) for load in BATCH_JOBS),
 ]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from itertools import product
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -176,22 +177,22 @@ def workload_table(trials: dict[Case, WorkloadTrial]) -> str:
     A program's speed changes as it runs, so the unprotected rate is that for the same work.
     """
     rows = []
-    for load, (unit, scale) in WORKLOADS.items():
-        free, trial = (trials.get(Case(BUSY, method, load, 1)) for method in (UNPROTECTED, DEFAULT))
+    for (load, (unit, scale)), clients in product(WORKLOADS.items(), (1, 0)):
+        free, trial = trials.get(Case(BUSY, UNPROTECTED, load, 1)), trials.get(Case(BUSY, DEFAULT, load, clients))
         if not (free and trial):
             continue
         free_waits, waits = ([wait for _, wait, _ in one.replies] for one in (free, trial))
         free_rate, rate = free.rate(max(trial.work, 1)), trial.work / trial.replies[-1][0]
         rows.append(
             [
-                *(load, "throughout" if trial.protected else "**interrupted**", str(len(waits))),
+                *(load, "throughout" if trial.protected else "**interrupted**", str(clients), str(len(waits))),
                 *(_number(wait * 1000) for wait in (median(free_waits), median(waits), max(waits))),
                 f"{_number(rate / scale)} of {_number(free_rate / scale)} {unit}",
                 *(f"{share:.0%}" for share in (rate / free_rate, trial.throttle)),
             ]
         )
-    numbers = ("replies", "median wait unprotected, ms", "median wait, ms", "longest, ms", "work", "kept", "throttle")
-    return _markdown(("workload", "protected"), numbers, rows)
+    times = ("median wait unprotected, ms", "median wait, ms", "longest, ms")
+    return _markdown(("workload", "protected"), ("clients", "replies", *times, "work", "kept", "throttle"), rows)
 
 
 def differences(earlier: dict[Case, Trial], later: dict[Case, Trial]) -> str:

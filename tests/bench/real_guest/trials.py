@@ -46,7 +46,8 @@ OPTIONS = {DEFAULT: (), FIXED: ("--interval=100ms",), COLO: ("--mode=colo", "--m
 UNSET = ("--interval=", "--mode=", "--max-interval=")  # for `checkpointd reload`
 SETTLE_EPOCHS = 20  # before the first trial. Around its 16th, a primary sends one uncompressed, to measure the link.
 # s of virtual time for a workload, by method. The throttle in the status covers the last 2 s.
-WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 3.0}
+WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 4.0}
+THINK_TIME = 0.02  # s between a reply and the next request, so that an unprotected guest has time for its workload
 WORKLOAD_PORT = 7000
 WORKLOAD_SERVER = f"setsid busybox nc -ll -p {WORKLOAD_PORT} -e /usr/local/bin/workload </dev/null >/dev/console 2>&1 &"
 PACKAGES = "postgresql-15,nginx-light,openssh-server,busybox-static,nodejs,xz-utils"
@@ -240,7 +241,8 @@ class Bench:
 
     def _measure_workload(self, case: Case) -> WorkloadTrial:
         state, window = self._report()[0], WORKLOAD_WINDOWS[case.method]
-        arguments = ADDRESS, str(WORKLOAD_PORT), case.load, str(window), FETCH_METRICS if self.primary else ":"
+        times = str(window), str(THINK_TIME if case.clients else window)
+        arguments = ADDRESS, str(WORKLOAD_PORT), case.load, *times, FETCH_METRICS if self.primary else ":"
         command = f"{daemons.python_program(waiting_client)} {shlex.join(arguments)}"
         try:
             replies, metrics = self.rig.a.ssh(command, timeout=WINDOW_LIMIT).out.split("\n", 1)

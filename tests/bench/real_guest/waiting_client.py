@@ -1,8 +1,8 @@
-"""Runs in dom0, whose clock is virtual: `waiting_client.py ADDRESS PORT WORKLOAD SECONDS COMMAND`.
+"""Runs in dom0, whose clock is virtual: `waiting_client.py ADDRESS PORT WORKLOAD SECONDS THINK_TIME COMMAND`.
 
-Starts a workload in the guest (see `workload`), and sends requests for SECONDS after its first reply. Prints one line
-of JSON with [s since the first reply, s waited, work since the first reply] for each later reply. Then runs the shell
-command, while the workload still runs.
+Starts a workload in the guest (see `workload`), and sends requests for SECONDS after its first reply, each THINK_TIME
+seconds after the previous reply. Prints one line of JSON with [s since the first reply, s waited, work since the first
+reply] for each later reply. Then runs the shell command, while the workload still runs.
 """
 
 from __future__ import annotations
@@ -12,10 +12,8 @@ import socket
 import sys
 import time
 
-THINK_TIME = 0.02  # s between a reply and the next request, so that an unprotected guest has time for its workload
 
-
-def main(address: str, port: str, workload: str, seconds: str, command: str) -> None:
+def main(address: str, port: str, workload: str, seconds: str, think_time: str, command: str) -> None:
     with socket.create_connection((address, int(port))) as connection, connection.makefile() as lines:
 
         def request() -> int:
@@ -26,7 +24,7 @@ def main(address: str, port: str, workload: str, seconds: str, command: str) -> 
         first, replies = request(), []
         began = now = time.monotonic()
         while now - began < float(seconds):
-            time.sleep(THINK_TIME)
+            time.sleep(float(think_time))
             sent, work, now = time.monotonic(), request(), time.monotonic()
             replies.append([now - began, now - sent, work - first])
         sys.stdout.write(f"{replies}\n")

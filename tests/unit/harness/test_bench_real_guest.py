@@ -38,7 +38,7 @@ def test_workload_table_compares_the_rates_for_the_same_work() -> None:
     )
     slow = replace(free, case=Case(BUSY, DEFAULT, "xz", 1), replies=[[1, 0.1, 10], [4, 0.3, 8192]], throttle=0.6)
     assert results.workload_table({one.case: one for one in (free, slow)}).splitlines()[2:] == [
-        "| xz | **interrupted** | 2 | 2.0 | 200 | 300 | 2.0 of 8.0 KiB/s | 25% | 60% |"
+        "| xz | **interrupted** | 1 | 2 | 2.0 | 200 | 300 | 2.0 of 8.0 KiB/s | 25% | 60% |"
     ]
 
 
