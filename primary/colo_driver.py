@@ -97,7 +97,7 @@ class ColoDriver:
         self._mirror: MirrorThread | None = None
         self._counted = Releases()  # the mirror's totals that the policy has
         self._attempt = 0  # of the mirror
-        self._transfer_ns: int | None = None  # as the scheduler has it
+        self._active = False  # as the scheduler has it
         self._has_left = True  # as the state machine has it
         self._next_request_ns = 0
         self._closed = -1  # the last output epoch that a checkpoint has closed
@@ -184,11 +184,10 @@ class ColoDriver:
             self._next_request_ns = now + REQUEST_INTERVAL_NS
             self._control.send(ColoRequest(policy.attempt))
         self._record_change()
-        if (transfer_ns := policy.transfer_ns) != self._transfer_ns:
-            if None in (transfer_ns, self._transfer_ns):
-                failpoints.point("primary.colo-started" if policy.active else "primary.colo-stopped")
-            self._transfer_ns = transfer_ns
-            self._loop.handle(e.ColoChanged(transfer_ns))
+        if policy.active != self._active:
+            failpoints.point("primary.colo-started" if policy.active else "primary.colo-stopped")
+            self._active = policy.active
+            self._loop.handle(e.ColoChanged(policy.active))
         if policy.has_left != self._has_left:
             self._has_left = policy.has_left
             self._loop.handle(e.ColoUseChanged(in_use=not policy.has_left))

@@ -67,8 +67,8 @@ class SecondaryPeer:
         *,
         lossless: bool,
     ) -> None:
-        """`record`: as at the engine's start. `part_bytes`: the most memory that one part takes on the secondary.
-        `lossless`: as in Hello.
+        """`record`: as at the engine's start. `part_bytes`: the memory that a part of the smallest arena can take on
+        the secondary. `lossless`: as in Hello.
         """
         self._lossless = lossless
         self._domain = domain

@@ -24,8 +24,9 @@ from checkpointd.ha.ownership import Ownership
 from checkpointd.ha.schema import Host
 from checkpointd.ha.state_probe import state_directory_probe
 from checkpointd.ha.store import EpochAllocator
-from checkpointd.hypervisor.base import PAGE_SIZE, Domain
+from checkpointd.hypervisor.base import Domain
 from checkpointd.hypervisor.capacity import total_memory
+from checkpointd.primary.buffer_driver import BufferDriver
 from checkpointd.primary.checkpointer import Checkpointer
 from checkpointd.primary.colo_driver import ColoDriver, ColoEvent
 from checkpointd.primary.disk.capture import DiskCapture
@@ -39,9 +40,9 @@ from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.exit_status import ExitStatus
 from checkpointd.primary.machine.policy import PrimaryPolicy, primary_policy
 from checkpointd.primary.machine.scheduler import Trigger
-from checkpointd.primary.machine.sizing import arena_bytes
+from checkpointd.primary.machine.sizing import Sizing, budget_of
 from checkpointd.primary.machine.states import REPLICATING
-from checkpointd.primary.memory.capture import MemoryCapture, part_bytes
+from checkpointd.primary.memory.capture import MemoryCapture, arena_pages_within, part_bytes
 from checkpointd.primary.peer import SecondaryLinks, SecondaryPeer, SessionMessage
 from checkpointd.primary.record import EngineRecord
 from checkpointd.primary.reload import Configuration, check_heartbeat, with_reloadable
@@ -186,10 +187,10 @@ class PrimaryService:
                 disk_capture.end_sync()
             self._content = ContentResponder(record.store, domain, volumes, disk_capture, thread, self._control)
         self._disk_capture = disk_capture
-        arena_pages = arena_bytes(options.checkpoint_buffer, info, total_memory()) // PAGE_SIZE
+        self._sizing = sizing = Sizing(budget_of(options.buffer_memory, total_memory()), info.nr_pfns)
         handover = self._handover_file.pending(stored)
         self._machine = PrimaryMachine(
-            primary_policy(options, domain, arena_pages),
+            primary_policy(options, domain, sizing.sizes),
             record.arbiter,
             epochs.first,
             clock(),
@@ -203,7 +204,8 @@ class PrimaryService:
         metrics.max_output_delay(options.max_output_delay)
         disk_bytes = sum(info.disks.values()) if disks else 0
         self._stats = PrimaryStats(metrics, info.ram_pages, disk_bytes, clock)
-        largest_part = part_bytes(arena_pages, disks.write_log.ring_bytes if disks else 0)
+        self._ring_bytes = disks.write_log.ring_bytes if disks else 0
+        largest_part = part_bytes(sizing.least.arena, self._ring_bytes)
         network = messages.ClientNetwork(None, uplinked_bridges(attachments), options.secondary.addresses)
         settings = _settings(options, self._machine.policy, network)
         lossless = self._machine.policy.lossless_failover
@@ -213,14 +215,16 @@ class PrimaryService:
             info.nr_pfns,
             self._peer.session.key,
             arenas=CHECKPOINT_BUFFERS,
-            arena_pages=arena_pages,
+            arena_pages=sizing.sizes.arena,
             mapping_budget=domain.mapping_limit(options.mapping_budget),
             audit_pages=options.audit_pages,
             suspend_timeout_ns=options.suspend_timeout,
-            cache_bytes=self._machine.policy.cache_pages * PAGE_SIZE,
+            cache_pages=sizing.sizes.cache,
+            most=sizing.most,
             unlogged=domain.unlogged,
             clock=clock,
         )
+        self._buffers = BufferDriver(self._machine, self._run_machine, self._memory, sizing, options.run_dir, clock)
         self._checkpointer = Checkpointer(domain, self._memory, disk_capture, self._stats, metrics, epochs, clock=clock)
         self._fencer = SecondaryFencer(options, info, self._peer, self._control, self._events.put, clock)
         bulk, compressor = links.bulk(self._control, clock), Compressor(options.compression, clock)
@@ -258,6 +262,7 @@ class PrimaryService:
             fencer=self._fencer,
             paths=self._paths,
             sync=self._sync,
+            buffers=self._buffers,
             colo=self._colo,
             observer=self._observer,
             metrics=self._metrics,
@@ -375,6 +380,7 @@ class PrimaryService:
             self._network_monitor.follow(self._attachments, self._peer.settings.network)
             self._control.start()
             self._scheduling.start()
+            self._buffers.start()
             self._send_hello()
             watchdog.start()
             while self._exit_status is None:
@@ -457,7 +463,8 @@ class PrimaryService:
                 write_window=ack.write_window if ack else None,
                 device_model_waiting=self._checkpointer.device_model_waiting(),
             )
-            self._has_changed |= storage_waiting or event.device_model_waiting  # the agent acts on `awaits_yield`
+            if storage_waiting or event.device_model_waiting:
+                self._has_changed = True  # the agent acts on `awaits_yield`
         if isinstance(event, BaseException):
             raise event
         if isinstance(event, ReplicaDigests):
@@ -504,7 +511,7 @@ class PrimaryService:
         old, options = self._options, configuration.options
         if options != old:
             self._options, now = options, self._clock()
-            policy = primary_policy(options, self._domain, self._machine.policy.arena_pages)
+            policy = primary_policy(options, self._domain, self._sizing.sizes)
             self._peer.change_settings(_settings(options, policy, self._peer.settings.network), now)
             self._network_monitor.follow(self._attachments, self._peer.settings.network)
             self._control.set_periods(options.heartbeat / 1e9, _probe_seconds(options))
@@ -574,8 +581,8 @@ class PrimaryService:
                 return staged
             case e.SendPart(arena):
                 self._sender.send(self._peer.session, step, self._checkpointer.part(arena))
-            case e.AbortSend():
-                self._sender.abort_part()
+            case e.AbortSend(epoch, part):
+                self._sender.abort_part(epoch, part)
             case e.RetainDirty(arena):
                 self._sender.release(arena)
                 self._checkpointer.retain(arena)
@@ -663,6 +670,8 @@ class PrimaryService:
         match message := received.message:
             case messages.HeartbeatAck():
                 self._checkpointer.synced(message.synced_epoch)
+            case messages.HelloAck():
+                self._buffers.limit_arena(arena_pages_within(message.epoch_limit_bytes, self._ring_bytes))
             case messages.RegionsReply() | messages.HolesReply() if self._comparer:
                 self._comparer.on_remote(message, self._peer.session.key)
             case messages.ContentRequest() if self._content:
@@ -741,6 +750,7 @@ class PrimaryService:
             return
         self._checkpointer.maintain()
         self._scheduling.maintain()
+        self._buffers.maintain()
         if machine.state is PrimaryState.PROTECTED and (
             found := self._checkpointer.scrub(self._record, output_waiting=machine.scheduler.output_waiting)
         ):
@@ -797,6 +807,7 @@ class PrimaryService:
         self._learner.close()
         self._colo.close()
         self._scheduling.close()
+        self._buffers.close()
         self._sync.close()
         self._sender.discard()
         if self._storage is not None:

@@ -34,7 +34,7 @@ class SlotTable(Closing):
         self._option = option
         self._fd = -1
         self._slot = 0
-        self._is_failing = False
+        self.is_failing = False  # the last publish() could not use the file
 
     def publish(self, now: int, *fields: object) -> list[list[Any]]:
         """Write this guest's entry, and return the fields of the other current ones. `now`: ns of CLOCK_MONOTONIC.
@@ -48,7 +48,7 @@ class SlotTable(Closing):
             content = os.pread(self._fd, MAX_SLOTS * size, 0)
         except OSError as error:
             self.close()
-            if not self._is_failing:
+            if not self.is_failing:
                 log.warning(
                     "Cannot use %s: %s. This guest does not share %s with the others. Check the permissions and the "
                     "free space of that directory.",
@@ -56,9 +56,9 @@ class SlotTable(Closing):
                     error.strerror,
                     self._option,
                 )
-            self._is_failing = True
+            self.is_failing = True
             return []
-        self._is_failing = False
+        self.is_failing = False
         entries = enumerate(self._layout.iter_unpack(content[: len(content) - len(content) % size]))
         return [entry for slot, (at, *entry) in entries if slot != self._slot and abs(now - at) < self._expiry_ns]
 

@@ -15,7 +15,8 @@ from checkpointd.daemon.history import StateChange
 from checkpointd.daemon.status import ColoStatus, LinkStatus, PrimaryStatus, unsafe_settings
 from checkpointd.daemon.status_snapshot import StatusSnapshot, aged, protection_since
 from checkpointd.ha.ownership import Ownership
-from checkpointd.hypervisor.base import Domain
+from checkpointd.hypervisor.base import PAGE_SIZE, Domain
+from checkpointd.primary.buffer_driver import BufferDriver
 from checkpointd.primary.colo.problems import VM_LOST
 from checkpointd.primary.colo_driver import ColoDriver
 from checkpointd.primary.disk.monitor import VolumePathMonitor
@@ -103,6 +104,7 @@ class EngineReporter:
         fencer: SecondaryFencer,
         paths: VolumePathMonitor | None,
         sync: SyncDriver,
+        buffers: BufferDriver,
         colo: ColoDriver,
         observer: EngineObserver,
         metrics: PrimaryMetrics,
@@ -120,6 +122,7 @@ class EngineReporter:
         self._fencer = fencer
         self._paths = paths
         self._sync = sync
+        self._buffers = buffers
         self._colo = colo
         self._observer = observer
         self._metrics = metrics
@@ -249,6 +252,7 @@ class EngineReporter:
         machine, options, info = self._machine, self._options, self._domain.info
         since = previous.status.since if previous and previous.status.state == machine.state else time.time()
         colo = self._colo.status()
+        throttle = machine.flow.status(self._clock())
         status = PrimaryStatus(
             uuid=info.uuid,
             domain=info.name,
@@ -275,7 +279,8 @@ class EngineReporter:
             options=self._options_status,
             on_peer_loss=options.on_peer_loss,
             secondary=str(options.secondary),
-            throttle=machine.flow.status(self._clock()),
+            throttle=throttle and replace(throttle, missing_buffer_bytes=self._buffers.shortage * PAGE_SIZE),
+            buffer_bytes=self._buffers.held * PAGE_SIZE,
             sync=self._sync.status(),
             colo=colo,
         )

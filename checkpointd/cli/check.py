@@ -23,14 +23,10 @@ SCHEMA = 3  # of --json; increases when a field is removed or changes its meanin
 EVERYDAY_OPTIONS = ("guest", "secondary", "mode")
 OTHER_OPTIONS = (
     *("domid", "uuid", "namespace", "hypervisor", "config", "run_dir", "state_dir"),
-    *("interval", "max_interval", "max_overhead"),
-    *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
+    *("interval", "buffer_memory", "mapping_budget", "compression"),
     *("on_peer_loss", "fence_command", "fence_check", "unsafe_disk", "unsafe_output", "unsafe_untested_xen"),
 )
-_FORWARDED = (
-    *("uuid", "mode", "estimate", "interval", "max_interval", "max_overhead"),
-    *("checkpoint_buffer", "mapping_budget", "compression", "delta_cache"),
-)
+_FORWARDED = ("uuid", "mode", "estimate", "interval", "buffer_memory", "mapping_budget", "compression")
 
 DESCRIPTION = """\
 Check whether a guest can be protected, and whether a failover would work. The command inspects this host and the

@@ -53,7 +53,7 @@ LAST_DOMID = 0x7FEF  # DOMID_FIRST_RESERVED - 1 (xen/include/public/xen.h)
 HEARTBEATS_MISSED = 3
 # The peer timeout is at least this many round trips: one to retransmit a lost packet, two more if it is lost again.
 ROUND_TRIPS_LOST = 3
-CHECKPOINT_BUFFERS = 2  # each of --checkpoint-buffer: one is filled while the other is sent
+CHECKPOINT_BUFFERS = 2  # arenas: one is filled while the other is sent
 # ns, by --mode. A Remus failover loses up to this much of the guest's work. A secondary VM repeats that work.
 DEFAULT_MAX_INTERVAL = {"remus": 1_000_000_000, "colo": 10_000_000_000}
 BASE_INTERVAL = 100_000_000  # ns; without --interval, the interval of a guest whose budget is spent
@@ -271,10 +271,11 @@ class PrimaryOptions(CommonOptions):
         "exit with an error after this long without progress; the guest continues unprotected",
         reloadable=True,
     )
-    checkpoint_buffer: int | None = setting(
-        size("1MiB", "64GiB"),
+    buffer_memory: int | None = setting(
+        size("4MiB", "1TiB"),
         "",
-        "buffer for the dirty pages of one checkpoint; by default 32MiB to 128MiB, by the memory of guest and host",
+        "memory that this host's guests share for their checkpoint buffers and delta caches, which follow their "
+        "working sets; by default a third of dom0's. Each guest always gets 128MiB, unless this is less",
         advanced=True,
     )
     mapping_budget: int | None = setting(
@@ -296,13 +297,6 @@ class PrimaryOptions(CommonOptions):
         "auto",
         "compress disk writes and pages with Zstandard; auto: only when that saves time",
         reloadable=True,
-    )
-    delta_cache: int | None = setting(
-        size("1MiB", "1TiB"),
-        "",
-        "cache of previously sent pages, for deltas and hot pages; allocated on demand, by default up to 64MiB to "
-        "256MiB",
-        advanced=True,
     )
     output_buffer: int = setting(
         size("1MiB", "64GiB"),
@@ -473,7 +467,7 @@ RELOADABLE = ("fence_devices", *(name for name, row in rows(PrimaryOptions).item
 PER_GUEST = (
     *("mode", "interval", "max_overhead", "max_interval", "max_output_delay", "max_throttle"),
     *("heartbeat", "peer_timeout", "ack_timeout", "suspend_timeout", "stall_timeout"),
-    *("checkpoint_buffer", "output_buffer", "mapping_budget", "compression", "delta_cache"),
+    *("buffer_memory", "output_buffer", "mapping_budget", "compression"),
     *("audit_pages", "probe_address"),
 )
 

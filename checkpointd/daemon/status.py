@@ -259,6 +259,7 @@ class ThrottleStatus:
     bottleneck: Bottleneck  # `link`: compressing, encrypting and sending; `secondary`: the wait for the ack after that
     bytes_per_s: int  # the dirty data that replication sustains, before compression
     at_limit: bool  # whether `--max-throttle` keeps the throttle from being sufficient
+    missing_buffer_bytes: int = 0  # what its buffers lack for the pages that it rewrites; 0: more would not help
 
     @property
     def note(self) -> str:
@@ -266,9 +267,14 @@ class ThrottleStatus:
         what = "its disks" if self.cause is ThrottleCause.DISKS else "memory"
         sync = " so that its sync completes" if self.cause is ThrottleCause.SYNC else ""
         limit = " --max-throttle prevents a sufficient throttle, so protection is at risk." if self.at_limit else ""
+        memory = (
+            f" Its buffers lack {self.missing_buffer_bytes >> 20:,} MiB: more memory for dom0, or a larger "
+            "--buffer-memory, would help."
+        )
         return (
             f"Throttled by {format_share(self.share)}{sync}. It writes to {what} faster than the "
             f"{format_rate(self.bytes_per_s)} that the {self.bottleneck} sustains.{limit}"
+            f"{memory if self.missing_buffer_bytes else ''}"
         )
 
 
@@ -330,6 +336,7 @@ class PrimaryStatus(GuestStatus):
     last_failure: Failure | None = None  # the last failure of a sync or of its checkpoint, until the guest is protected
     dirty_pages: int | None = None  # pages changed in the last epoch
     copied_pages: int = 0  # progress of the full sync of memory
+    buffer_bytes: int | None = None  # the size of its checkpoint buffers and delta cache, which follow its working set
     mapped_bytes: int | None = None  # guest memory that is kept mapped
     output_buffering: bool = False  # whether network output is buffered until it is acknowledged
     output_waiting_ns: int = 0  # how long the oldest buffered output has been waiting

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import errno
-import mmap
 from typing import TYPE_CHECKING
 
 from checkpointd.native.library import MAX_PFNS, ffi, lib, reserve
@@ -23,34 +21,29 @@ class Arena:
     pause() and precopy() refuse an arena whose `carried` bitmap is not empty, because its epoch is unacknowledged.
     """
 
-    def __init__(self, pages: int, nr_pfns: int, context_bytes: int = 1 << 20, audit_pages: int = 64) -> None:
+    def __init__(
+        self, pages: int, nr_pfns: int, context_bytes: int = 1 << 20, audit_pages: int = 64, *, max_pages: int = 0
+    ) -> None:
         """Allocate space for `pages` pages or deltas, and for as many zero and unpopulated pfns.
 
-        `context_bytes`: space for the tail records. `audit_pages`: clean pages to audit in each pause. Raises
-        ValueError, CheckpointdError (out of memory).
+        `context_bytes`: space for the tail records. `audit_pages`: clean pages to audit in each pause. `max_pages`:
+        the limit of resize(). Raises ValueError, CheckpointdError (out of memory).
         """
-        if not 0 < pages <= nr_pfns <= MAX_PFNS:
+        self._max_pages = max_pages = max(pages, max_pages)
+        if not 0 < pages <= max_pages <= nr_pfns <= MAX_PFNS:
             raise ValueError(f"an arena of {pages} pages: must be 1 to {nr_pfns}, the guest's size")
         if not 0 < context_bytes <= MAX_CONTEXT_BYTES:
             raise ValueError(f"context_bytes {context_bytes}: must be 1 to {MAX_CONTEXT_BYTES}")
         if not 0 <= audit_pages <= MAX_AUDIT_PAGES:
             raise ValueError(f"audit_pages {audit_pages}: must be 0 to {MAX_AUDIT_PAGES}")
-        self.capacity = pages
         self._audit_pages = audit_pages
         self.nr_pfns = nr_pfns
-        size = lib.ck_arena_size(pages, context_bytes, audit_pages)
-        self._memory = reserve(size, "--checkpoint-buffer")
-        try:
-            self._memory.madvise(mmap.MADV_HUGEPAGE)  # fewer TLB misses on the way in and out
-        except OSError as error:
-            if error.errno != errno.EINVAL:  # a kernel without huge pages; they are only a hint
-                raise
+        size = lib.ck_arena_size(max_pages, context_bytes, audit_pages)
+        self._memory = reserve(size, huge_pages=True)
         self._arena = ffi.new("struct ck_arena *")
         self._open()
-        # Prefault in one call: per-page faults are five times slower in a PV dom0. If the kernel does not support this,
-        # ck_arena_init() takes the faults, so that the first pause does not.
-        lib.ck_prefault(self._base, size)
-        lib.ck_arena_init(self._arena, self._base, pages, context_bytes, audit_pages)
+        lib.ck_arena_init(self._arena, self._base, pages, max_pages, context_bytes, audit_pages)
+        self.capacity = pages
 
     def _open(self) -> None:
         self._base: CData | None = ffi.from_buffer("uint8_t[]", self._memory, require_writable=True)
@@ -62,6 +55,13 @@ class Arena:
         if self._base is None:
             raise ValueError("this Arena is closed")
         return self._arena
+
+    def resize(self, pages: int) -> None:
+        """Set the capacity, and empty the arena. If it grows, earlier views stay valid. Raises ValueError."""
+        if not 0 < pages <= self._max_pages:
+            raise ValueError(f"an arena of {pages} pages: must be 1 to {self._max_pages}")
+        lib.ck_arena_resize(self.handle, pages)
+        self.capacity = pages
 
     def limit_audit(self, pages: int) -> None:
         """Make later pauses audit at most this many pages, and no more than `audit_pages`."""

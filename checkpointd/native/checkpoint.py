@@ -159,6 +159,12 @@ _STEPS = {
 _numbers = attrgetter(*CaptureResult.__match_args__[2:-1])  # the fields between `step` and `closed`
 
 
+def _cache_handle(cache: PageCache, mappings: Mappings) -> CData:
+    if cache.nr_pfns != mappings.nr_pfns:  # C does not check bounds
+        raise ValueError(f"a page cache for {cache.nr_pfns} pfns where one for {mappings.nr_pfns} is needed")
+    return cache.handle
+
+
 def pause(
     table: int,
     mappings: Mappings,
@@ -200,7 +206,7 @@ def pause(
     )
     request.key, request.keep_log, request.hot = key.key, keep_log, hot
     if cache is not None:
-        request.cache = cache.handle
+        request.cache = _cache_handle(cache, mappings)
     if audit is not None:
         request.audit = handle_of(audit, mappings.nr_pfns)
     request.suspend_timeout_ns = suspend_timeout_ns
@@ -251,7 +257,7 @@ def precopy(
     elif cache is not None or known is not None:
         raise ValueError("deltas and known digests require their key")
     if cache is not None:
-        request.cache = cache.handle
+        request.cache = _cache_handle(cache, mappings)
     if known is not None:
         digests = ffi.from_buffer("uint8_t[]", known, require_writable=True)
         if len(digests) != mappings.nr_pfns * DIGEST_SIZE:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import mmap
 import os
 import runpy
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -90,12 +91,18 @@ def address_of(buffer: ReadableBuffer) -> int:
     return int(ffi.cast("uintptr_t", ffi.from_buffer(buffer)))
 
 
-def reserve(nbytes: int, option: str) -> mmap.mmap:
-    """Reserve private memory, populated on first use. Raises CheckpointdError, which names `option` as the remedy."""
+def reserve(nbytes: int, *, huge_pages: bool = False) -> mmap.mmap:
+    """Reserve private memory, populated on first use. `huge_pages`: if possible, for fewer page faults and TLB
+    misses. Raises CheckpointdError.
+    """
     try:
-        return mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+        memory = mmap.mmap(-1, nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     except OSError as error:
         raise CheckpointdError(
-            f"Cannot allocate {nbytes >> 20} MiB of memory: {error.strerror}. "
-            f"Reduce {option}, or free memory on this host."
+            f"Cannot allocate {nbytes >> 20} MiB for a buffer: {error.strerror}. Free memory on this host, or reduce "
+            "--buffer-memory of the primary, or --checkpoint-buffer of `save`."
         ) from error
+    if huge_pages:
+        with suppress(OSError):  # a kernel without them
+            memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory

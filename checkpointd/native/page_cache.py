@@ -2,37 +2,32 @@
 
 from __future__ import annotations
 
-import errno
 import math
-import mmap
 from typing import TYPE_CHECKING
 
-from checkpointd.native.library import ffi, lib, reserve
+from checkpointd.native.library import MAX_PFNS, ffi, lib, reserve
 
 if TYPE_CHECKING:
     from checkpointd._native import CData
     from checkpointd.native.digest import DigestKey
 
+MAX_PAGES = (1 << 32) - 2  # a slot is numbered in 32 bits
+
 
 class PageCache:
-    """Recently staged pages, as the replica will have them. It uses up to `nbytes`, allocated as it fills."""
+    """Recently staged pages, as the replica will have them. Their memory is allocated as the cache fills."""
 
-    def __init__(self, nbytes: int) -> None:
-        """Reserve the memory. Raises ValueError if `nbytes` is not enough for 8 pages, CheckpointdError (no memory)."""
-        sets = nbytes // lib.ck_page_cache_size(1)
-        if sets < 1:
-            raise ValueError(f"a page cache of {nbytes} bytes: must be {lib.ck_page_cache_size(1)} at least")
-        self.capacity = sets * lib.CK_PAGE_CACHE_WAYS  # pages
-        self._memory = reserve(lib.ck_page_cache_size(sets), "--delta-cache")
-        try:
-            # The sets are 32 KiB apart, so with huge pages a few entries would populate all of the memory.
-            self._memory.madvise(mmap.MADV_NOHUGEPAGE)
-        except OSError as error:
-            if error.errno != errno.EINVAL:  # a kernel without huge pages
-                raise
+    def __init__(self, pages: int, nr_pfns: int, *, max_pages: int = 0) -> None:
+        """Reserve the address space. `max_pages`: the limit of resize(). Raises ValueError, CheckpointdError."""
+        self._max_pages = max(pages, max_pages)
+        if not (pages > 0 and self._max_pages <= MAX_PAGES and 0 < nr_pfns <= MAX_PFNS):
+            raise ValueError(f"a page cache of {pages} pages for {nr_pfns} pfns: must be 1 to {MAX_PAGES}")
+        self.nr_pfns = nr_pfns
+        self._memory = reserve(lib.ck_page_cache_size(self._max_pages, nr_pfns), huge_pages=True)
         self._base: CData | None = ffi.from_buffer("uint8_t[]", self._memory, require_writable=True)
         self._cache = ffi.new("struct ck_page_cache *")
-        lib.ck_page_cache_init(self._cache, self._base, sets)
+        lib.ck_page_cache_init(self._cache, self._base, self._max_pages)
+        self.resize(pages)
 
     @property
     def handle(self) -> CData:
@@ -40,11 +35,18 @@ class PageCache:
             raise ValueError("this PageCache is closed")
         return self._cache
 
+    def resize(self, pages: int) -> None:
+        """Set the capacity. Any pages beyond it are evicted, and their memory is freed. Raises ValueError."""
+        if not 0 < pages <= self._max_pages:
+            raise ValueError(f"a page cache of {pages} pages: must be 1 to {self._max_pages}")
+        lib.ck_page_cache_resize(self.handle, pages)
+        self.capacity = pages
+
     def audit(self, key: DigestKey, share: float, max_pages: int) -> bytes:
         """Scan the next `share` of the cache for up to `max_pages` pages that were omitted or sent as deltas since
         their last audit. Return their entries, in the format of Arena.audit.
         """
-        slots = math.ceil(share * self.capacity)
+        slots = math.ceil(share * self.handle.used)
         entries = ffi.new("struct ck_audit[]", min(slots, max_pages))
         count = lib.ck_page_cache_audit(self.handle, key.key, slots, entries, len(entries))
         return bytes(ffi.buffer(entries, count * ffi.sizeof("struct ck_audit")))

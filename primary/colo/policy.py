@@ -91,7 +91,7 @@ class _Window:
 
 
 class ColoPolicy:
-    """After each call, the driver applies `attempt` and `transfer_ns`. Call tick() a few times a second."""
+    """After each call, the driver applies `attempt` and `active`. Call tick() a few times a second."""
 
     def __init__(self, interval_ns: int, max_output_delay_ns: int = 0) -> None:
         """`max_output_delay_ns`: --max-output-delay; 0: unlimited."""
@@ -142,16 +142,6 @@ class ColoPolicy:
     def active(self) -> bool:
         """Whether checkpoints are taken only on a trigger, or at --max-interval."""
         return self._phase is ColoPhase.ACTIVE
-
-    @property
-    def transfer_ns(self) -> int | None:
-        """The value for Scheduler.stretch(): how long the transfer of an epoch may take. None: Remus is in effect.
-
-        Output waits for the transfer and the rollback. Its mean wait is lowest if both take equally long.
-        """
-        if not self.active:
-            return None
-        return max(self._interval_ns // 2, min(_mean(self._rollbacks) or 0, self._max_grace_ns // 4))
 
     def late_at(self, since: int) -> int:
         """Return when a frame that has waited since that time needs a checkpoint."""

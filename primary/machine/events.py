@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from checkpointd.primary.machine.exit_status import ExitStatus
     from checkpointd.primary.machine.policy import PrimaryPolicy
     from checkpointd.primary.machine.scheduler import Trigger
+    from checkpointd.primary.machine.sizing import Sizes
 
 # ---------------------------------------------------------------- events
 
@@ -52,6 +53,13 @@ class PolicyChanged:
     """The options were reloaded."""
 
     policy: PrimaryPolicy
+
+
+@dataclass(frozen=True, slots=True)
+class BuffersResized:
+    """The next part is captured with these sizes. Like a measurement, this causes no instruction."""
+
+    sizes: Sizes
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,9 +186,9 @@ class CheckpointRequested:
 
 @dataclass(frozen=True, slots=True)
 class ColoChanged:
-    """COLO has come into effect, has ended, or has a new limit on the transfer time (primary/colo/policy.py)."""
+    """COLO has come into effect, or has ended (primary/colo/policy.py)."""
 
-    transfer_ns: int | None  # see Scheduler.stretch()
+    active: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -408,7 +416,7 @@ ProtectionEvent = (
 )  # fmt: skip
 PrimaryEvent = (
     Measurement | ProtectionEvent | DetachRequested | PolicyChanged | FenceDelayChanged | FitnessChanged
-    | ColoUseChanged | PeerFenced | FenceFailed
+    | BuffersResized | ColoUseChanged | PeerFenced | FenceFailed
 )  # fmt: skip
 
 # ---------------------------------------------------------------- instructions

@@ -84,8 +84,14 @@ class FlowControl:
         self._limited_until = now  # STATUS_NS after --max-throttle last prevented or ended one
 
     def reconfigure(self, policy: PrimaryPolicy, now: int) -> None:
-        self._policy, self._allowed_from = policy, now
+        self._allowed_from = now
+        self.resize(policy)
+
+    def resize(self, policy: PrimaryPolicy) -> None:
+        """Apply the policy's sizes of the buffers."""
+        self._policy = policy
         self.window.reconfigure(policy)
+        self.hot.resize(policy.cache_pages, policy.arena_pages)
 
     # ------------------------------------------------------------ state
 
@@ -157,6 +163,8 @@ class FlowControl:
         """
         if self._suspended_ns is not None:
             return self._suspended_ns if self._run_ns is None else NEVER
+        if self.window.parts and not self.window.has_clients:  # a queued epoch would add to the next client's wait
+            scheduled = max(scheduled, self.window.drained_at - self.window.round_trip_ns)
         return min(max(scheduled, self._scheduled_from), self.due_at)
 
     def must_suspend(self, now: int, *, can_checkpoint: bool) -> bool:
@@ -245,6 +253,7 @@ class FlowControl:
 
     def checkpointed(self, part: Staged, now: int) -> None:
         self.counted(part.dirty if self.hot.pages else part.pages, part.writes, now)
+        self.window.captured(part.dirty * PAGE_SIZE, part.pause_ns - part.suspend_ns)
         self.hot.checkpointed(part.dirty, part.pages, part.uncached, part.mapping_fill)
         if (part.pages - part.empty) * PAGE_SIZE + part.writes > self.window.nbytes:
             self.hot.reset()  # hot pages would hide the next backlog
@@ -270,6 +279,7 @@ class FlowControl:
         """Let the guest run freely until the next part of memory is captured."""
         self._ceiling, self._log_full = math.inf, False
         self.hot.reset()
+        self.window.set_clients(has_clients=True)  # the output of a sync may not be buffered, and is then not seen
 
     def catch_up(self) -> None:
         """End an interruption while output is buffered. Clients wait anyway, so the guest stays suspended for all of

@@ -13,7 +13,7 @@ FAULT_COST: Final = 10
 # The log cannot show that a hot page is no longer written. So it is cleaned after this many comparisons for each page
 # that an epoch changes. An idle Linux guest reaches that in about 100 epochs, and any guest in about 400.
 MAX_COMPARISONS: Final = 400
-MAX_CACHE_FILL: Final = 0.5  # beyond this, more and more sets of the 8-way cache overflow
+MAX_CACHE_FILL: Final = 0.75  # the rest is for the new pages of an epoch, which would otherwise evict hot ones
 # The next epoch may need as many mappings again. Beyond the budget, each pause would have to map all hot pages again.
 MAX_MAPPING_FILL: Final = 0.5
 
@@ -22,10 +22,13 @@ class HotSet:
     """The pages that checkpoints have left in the dirty log."""
 
     def __init__(self, cache_pages: int, arena_pages: int) -> None:
-        """The arguments are the capacities. An arena has to hold the hot pages even if all of them change."""
-        self._max_pages = min(MAX_CACHE_FILL * cache_pages, arena_pages)
+        self.resize(cache_pages, arena_pages)
         self._written = 0  # pages per epoch: the recent peak, so that one short epoch does not clean the log
         self.reset()
+
+    def resize(self, cache_pages: int, arena_pages: int) -> None:
+        """The arguments are the capacities. An arena has to hold the hot pages even if all of them change."""
+        self._max_pages = min(MAX_CACHE_FILL * cache_pages, arena_pages)
 
     def reset(self) -> None:
         """Count no page as hot, and have the next checkpoint clean the log."""

@@ -23,6 +23,7 @@ class InFlightPart:
     delivered: bool = False  # all frames have arrived, or sending has failed; cleared by a retransmission
     queried_ns: int = 0  # when the part was last sent or queried
     delivered_ns: int = 0  # when `delivered` was first set; 0: the first transmission is in progress
+    is_complete: bool = True  # no frame is known to have been lost or dropped
 
     def send(self, now: int, ranges: tuple[tuple[int, int], ...] | None = None) -> SendPart:
         """Return the instruction to send this part, or only the frames in `ranges`."""
@@ -31,13 +32,23 @@ class InFlightPart:
         self.queried_ns = now
         return SendPart(self.arena, self.epoch, self.part, self.final, ranges)
 
+    def restart_timers(self, now: int) -> None:
+        """Count the time until the next query, and the ack timeout, from now."""
+        self.queried_ns = now
+        if self.delivered_ns:
+            self.delivered_ns = now
+
     def query(self, now: int) -> QueryMissing:
         self.queried_ns = now
         return QueryMissing(self.epoch, self.part)
 
 
 class InFlightParts:
-    """The parts in flight, in the order of their capture. Only the head is on the wire."""
+    """The parts in flight, in the order of their capture. One is on the wire at a time.
+
+    That is the head, or the next part of its epoch while the secondary applies the head. Only the head is queried,
+    retransmitted and acked.
+    """
 
     def __init__(self, arenas: int) -> None:
         self._arenas = arenas
@@ -65,44 +76,54 @@ class InFlightParts:
         self._queue.append(part)
 
     def send(self, now: int) -> SendPart | None:
-        """Return the instruction to send the head, unless it has been sent already."""
-        head = self.head
-        return None if head is None or head.sent else head.send(now)
+        """Return the instruction to send the next part, if the wire is free for it."""
+        for part in self._queue:
+            if not part.sent:
+                return part.send(now)
+            if part.final or part is not self.head or not (part.delivered and part.is_complete):
+                break
+        return None
 
     def delivered(self, epoch: int, part: int, now: int, *, complete: bool = True) -> bool:
-        """Record the end of a transmission; not `complete`: it failed. Return False if the part is not the head."""
-        head = self._on_wire(epoch, part)
-        if head is None:
+        """Record the end of a transmission; not `complete`: it failed. Return False if there was none."""
+        found = self._sent(epoch, part)
+        if found is None:
             return False
-        head.delivered = True
-        head.queried_ns = now
-        if complete or not head.delivered_ns:
-            head.delivered_ns = now
+        found.delivered, found.queried_ns = True, now
+        found.is_complete &= complete
+        if complete or not found.delivered_ns:
+            found.delivered_ns = now
         return True
 
-    def acked(self, epoch: int, part: int) -> InFlightPart | None:
+    def acked(self, epoch: int, part: int, now: int) -> InFlightPart | None:
         """Remove the head, free its arena, and return it. None: the ack is stale."""
-        head = self._on_wire(epoch, part)
-        if head is None or not head.sent:
+        head = self._sent(epoch, part)
+        if head is None or head is not self.head:
             return None
-        self._free.append(head.arena)
-        return self._queue.popleft()
+        self._free.append(self._queue.popleft().arena)
+        if following := self.head:
+            following.restart_timers(now)
+        return head
 
     def resend(self, epoch: int, part: int, ranges: tuple[tuple[int, int], ...] | None, now: int) -> SendPart | None:
         """Return the instruction to retransmit frames. None: the part is being sent, or is not the head."""
-        head = self._on_wire(epoch, part)
-        return None if head is None or not head.delivered else head.send(now, ranges)
+        head = self._sent(epoch, part)
+        if head is None or head is not self.head or not head.delivered:
+            return None
+        for later in [*self._queue][1:]:  # the secondary has dropped its frames
+            later.sent, later.delivered, later.delivered_ns = False, False, 0
+        head.is_complete = False
+        return head.send(now, ranges)
 
     def deferred(self, epoch: int, part: int, now: int) -> AbortSend | None:
         """Restart the ack timeout of a part that the secondary has deferred, and return the instruction to stop sending
-        it. None: the part is not on the wire.
+        it. None: the part was not sent.
         """
-        head = self._on_wire(epoch, part)
-        if head is None or not head.sent:
+        found = self._sent(epoch, part)
+        if found is None:
             return None
-        head.queried_ns = now
-        if head.delivered_ns:
-            head.delivered_ns = now
+        found.is_complete = False
+        found.restart_timers(now)
         return AbortSend(epoch, part)
 
     def reset_timers(self, now: int) -> None:
@@ -116,6 +137,8 @@ class InFlightParts:
         self._queue.clear()
         self._free = list(range(self._arenas))
 
-    def _on_wire(self, epoch: int, part: int) -> InFlightPart | None:
-        head = self.head
-        return head if head and (head.epoch, head.part) == (epoch, part) else None
+    def _sent(self, epoch: int, part: int) -> InFlightPart | None:
+        for each in self._queue:
+            if each.sent and (each.epoch, each.part) == (epoch, part):
+                return each
+        return None

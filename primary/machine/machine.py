@@ -31,7 +31,7 @@ Invariants enforced here (see docs/design/invariants.md):
    outcome goes through `DiscardInFlight`, which marks the pages as pending again before an arena is reused. An arena is
    free only when its part is acked, because a retransmission reads it again.
 
-At most one part is on the wire at a time. The others wait in their arenas.
+At most one part is on the wire at a time. The others wait in their arenas, to be sent or acked.
 """
 
 from __future__ import annotations
@@ -237,6 +237,10 @@ class PrimaryMachine:
         if isinstance(event, e.Measurement):
             self._next.measured(event, now)
             return []
+        if isinstance(event, e.BuffersResized):
+            self.policy = replace(self.policy, arena_pages=event.sizes.arena, cache_pages=event.sizes.cache)
+            self.flow.resize(self.policy)
+            return []
         if isinstance(event, _CaptureResult):
             self.flow.window.blocked_ns += now - self._now
         self._now, self._out = now, []
@@ -277,7 +281,7 @@ class PrimaryMachine:
             case e.Staged():
                 self._on_staged(event)
             case e.Acked(epoch, part):
-                if head := self._in_flight.acked(epoch, part):
+                if head := self._in_flight.acked(epoch, part, self._now):
                     self._complete_part(head)
             case e.HelloAcked():
                 self._on_hello_ack(event)
@@ -322,8 +326,8 @@ class PrimaryMachine:
                 self.scheduler.request(trigger, self._now)  # without a free arena, it starts as soon as there is one
                 if trigger is Trigger.DISKS_FULL:
                     self._next.disks_full(self._now, awaits_acks=self.acked_epoch is None and self.in_flight > 0)
-            case e.ColoChanged(transfer_ns):
-                self.scheduler.stretch(transfer_ns, self._now)
+            case e.ColoChanged(active):
+                self.scheduler.colo_changed(self._now, active=active)
             case e.Sent(epoch, part):
                 self._in_flight.delivered(epoch, part, self._now)
             case e.SendFailed(epoch, part, error):

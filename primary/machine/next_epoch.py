@@ -237,7 +237,8 @@ class NextEpoch:
             late_ns = self.suspend.finished()
             pause_ns = event.pause_ns + (0 if self.is_flushing else late_ns)  # a flush is the guest's own work
             self.advance()
-            self.scheduler.taken(now, pause_ns, event.pages / self._policy.arena_pages)
+            self.scheduler.taken(now, pause_ns)
+            self.flow.window.set_clients(has_clients=self.scheduler.has_clients(now))
             self.flow.checkpointed(event, now)
             self.stall.progressed(now + pause_ns)  # nothing is attempted until then
             return
@@ -265,7 +266,7 @@ class NextEpoch:
         """Fall back to pre-copy, because the checkpoint's dirty pages did not fit the arena."""
         self.stall.progressed(now)
         self.suspend.finished()
-        self.scheduler.overflowed(now, event.dirty / self._policy.arena_pages)
+        self.scheduler.overflowed(now)
         self.flow.overflowed(event.dirty, now)
         if buffering:
             self.flow.catch_up()

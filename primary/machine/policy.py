@@ -15,7 +15,7 @@ from checkpointd.daemon.config import (
 )
 from checkpointd.hypervisor.base import PAGE_SIZE, Domain
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
-from checkpointd.primary.machine.sizing import delta_cache_bytes
+from checkpointd.primary.machine.sizing import Sizes
 
 # While output is buffered, a checkpoint waits for the suspend for this fraction of --max-output-delay (2 s by default).
 # The epoch loop then polls for it, and can release earlier output, drain the write log, and enforce that limit.
@@ -120,11 +120,11 @@ class PrimaryPolicy:
         return self if min_ns <= self.peer_timeout_ns else replace(self, peer_timeout_ns=min_ns)
 
 
-def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) -> PrimaryPolicy:
+def primary_policy(options: PrimaryOptions, domain: Domain, sizes: Sizes) -> PrimaryPolicy:
     return PrimaryPolicy(
         interval=interval_policy(options, buffers_output=domain.output.table is not None),
         arenas=CHECKPOINT_BUFFERS,
-        arena_pages=arena_pages,
+        arena_pages=sizes.arena,
         ram_pages=domain.info.ram_pages,
         output_depth=domain.output.depth,
         peer_timeout_ns=options.peer_timeout,
@@ -132,7 +132,7 @@ def primary_policy(options: PrimaryOptions, domain: Domain, arena_pages: int) ->
         stall_timeout_ns=options.stall_timeout,
         max_output_delay_ns=options.max_output_delay,
         nr_pfns=domain.info.nr_pfns,
-        cache_pages=delta_cache_bytes(options.delta_cache, arena_pages * PAGE_SIZE) // PAGE_SIZE,
+        cache_pages=sizes.cache,
         max_throttle=options.max_throttle,
         disks=domain.disks is not None,
         buffers_output=domain.output.table is not None,

@@ -396,7 +396,7 @@ def receive_buffer_too_small(limit_bytes: int, part_bytes: int) -> Problem:
     return Problem(
         "receive-buffer-too-small",
         f"The secondary accepts {limit_bytes} bytes per part, but a checkpoint can take {part_bytes}.",
-        "Omit --checkpoint-buffer here and --receive-buffer on the secondary: their defaults fit each other.",
+        "Omit --receive-buffer on the secondary: its default is enough.",
     )
 
 

@@ -20,7 +20,6 @@ from typing import TypeAlias
 from checkpointd.daemon.config import BASE_INTERVAL, DEFAULT_MAX_INTERVAL, DEFAULT_MAX_OVERHEAD
 from checkpointd.daemon.status import LatencyLimit
 from checkpointd.primary.machine.budget import TokenBucket, fair_share
-from checkpointd.primary.machine.idle_interval import IdleInterval
 
 NEVER = 1 << 63
 # A checkpoint that is late by up to this fraction of the interval does not delay the next one. Threads always wake
@@ -40,6 +39,9 @@ SLOW_ACKS = 8
 # A checkpoint within this share of the base interval shows that the delay has passed, as after one slow suspend. It is
 # less than half, so that jitter on a long link does not have that effect.
 FAST_CHECKPOINT = 0.4
+# A guest has clients once its output has waited again and again for this long. A probe with a TLS handshake is shorter.
+SUSTAINED_NS = 2_000_000_000
+MAX_GAP_NS = 750_000_000  # without output, within that time; the throttle can delay a request by two long epochs
 STALL_NS = 2 * BASE_INTERVAL  # a longer pause is a stall, as when a task in the guest waits for `sync`
 BURST_NS = 250_000_000  # of cost beyond --max-overhead: 20 checkpoints of 12 ms, for an SSH login or a slow start
 # The guest's own CPU time and the cost of its checkpoints may add up to this share. Beyond it the guest is saturated,
@@ -100,21 +102,20 @@ class Scheduler:
     def __init__(self, policy: IntervalPolicy, now: int) -> None:
         self.policy = policy
         self.next_start = now
-        self.interval_ns = policy.ns  # the present interval, unless output or a trigger ends it
         self.overdue_since: int | None = None  # since when a checkpoint has been due that could not be taken
         self.early = dict.fromkeys(Trigger, 0)  # how often each has advanced a checkpoint
         self.share: float | None = None  # this guest's part of --max-overhead; None: the interval is fixed
         self.spent_ns = 0  # the total cost of the checkpoints that output has waited for
         self._neighbours: Sequence[float] = ()
-        self._idle = IdleInterval()
-        self._transfer_ns: int | None = None  # see stretch()
+        self._in_colo = False
+        self._fastest_ack_ns = NEVER  # the fixed cost of an epoch
+        self._output_since = self._output_until = now - MAX_GAP_NS  # the last period in which output has waited
         # The last attempt:
         self._started = now
         self._interval_start = now  # `_started` without the jitter
         self._length_ns = 0  # since the start of the one before
         self._pause_ns = 0
         self._run_ns = 0  # the least time for which the guest runs after it
-        self._fill = 0.0
         self._taken = now
         self._acked = now  # NEVER: the ack is outstanding
         self._has_output = False  # its ack releases output
@@ -137,6 +138,18 @@ class Scheduler:
     # ------------------------------------------------------------ state
 
     @property
+    def interval_ns(self) -> int:
+        """The present interval, unless output, a trigger or a full window ends it."""
+        return self.policy.colo_ns if self._in_colo else self.policy.idle_ns
+
+    def has_clients(self, now: int) -> bool:
+        """Return whether epochs have to be short: if output is sustained, and whenever it is not watched."""
+        if self.share is None or self._in_colo:
+            return True
+        until = now if self.output_waiting else self._output_until
+        return now - until < MAX_GAP_NS and until - self._output_since >= SUSTAINED_NS
+
+    @property
     def output_waiting(self) -> bool:
         """Whether a client waits for a checkpoint or its ack. Always False with --interval."""
         return self._first_output != NEVER or (self._has_output and self._acked == NEVER)
@@ -149,7 +162,7 @@ class Scheduler:
     @property
     def limit(self) -> LatencyLimit:
         """What determines the latency at present."""
-        if self._transfer_ns is not None:
+        if self._in_colo:
             return LatencyLimit.COMPARISON
         if 2 * self._pause_ns > self.policy.ns:
             return LatencyLimit.PAUSE
@@ -163,22 +176,19 @@ class Scheduler:
         self.share_with(self._neighbours)
         if self.share is None:
             self._first_output = NEVER
-        self._update_interval(now)
+        self._plan(now)
 
     def share_with(self, neighbours: Sequence[float]) -> None:
         """Record the shares of a CPU that the checkpoints of the host's other guests use."""
         self._neighbours = neighbours
         self.share = fair_share(self.policy.overhead, neighbours) if isinstance(self.policy, OutputDriven) else None
 
-    def stretch(self, transfer_ns: int | None, now: int) -> None:
-        """COLO is in effect: use an interval whose epochs take up to `transfer_ns` to send. None: Remus is in effect.
-
-        The next checkpoint of Remus is dropped, because it would make the secondary VM start over.
-        """
-        self._transfer_ns = transfer_ns
-        if transfer_ns is not None:
+    def colo_changed(self, now: int, *, active: bool) -> None:
+        """The start of COLO drops the next checkpoint of Remus, because that would make the secondary VM start over."""
+        self._in_colo = active
+        if active:
             self._first_output = NEVER
-        self._update_interval(now)
+        self._plan(now)
 
     # ------------------------------------------------------------ reasons for a checkpoint
 
@@ -186,7 +196,10 @@ class Scheduler:
         """Record when the guest has sent the newest packet of the open epoch. Call this after the first packet, and
         again when the checkpoint is due, which a later packet postpones.
         """
-        if self.share is not None and self._transfer_ns is None:
+        if self.share is not None and not self._in_colo:
+            if not self.output_waiting and sent - self._output_until >= MAX_GAP_NS:
+                self._output_since = sent
+            self._output_until = now
             self._first_output, self._last_output = min(self._first_output, sent), sent
             self._plan(now)
 
@@ -205,7 +218,7 @@ class Scheduler:
         self._plan(now)
 
     def precopied(self, now: int) -> None:
-        """Record the end of pre-copy. Its checkpoint restores protection, and so waits for no stretched interval."""
+        """Record the end of pre-copy. Its checkpoint restores protection, and so waits for no idle interval."""
         self._requested = min(
             self._requested, max(self._interval_start + self.policy.ns, self._not_before, self._retry)
         )
@@ -237,9 +250,9 @@ class Scheduler:
         self._engine_cpu_ns += engine_cpu_ns
         self._guest_cpu_ns += max(vcpus_ns, default=0)
 
-    def taken(self, now: int, pause_ns: int, fill: float) -> None:
-        """Record a successful checkpoint, whose pages take the fraction `fill` of an arena."""
-        self._pause_ns, self._fill, self._taken, self._acked = pause_ns, fill, now, NEVER
+    def taken(self, now: int, pause_ns: int) -> None:
+        """Record a successful checkpoint."""
+        self._pause_ns, self._taken, self._acked = pause_ns, now, NEVER
         self.overdue_since = None
         self._compensate(pause_ns, now)
         if (duration := now - self._started) > self.policy.ns // 2:
@@ -249,7 +262,7 @@ class Scheduler:
             cost = pause_ns + self._engine_cpu_ns
             self._budget.charge(cost, self.share, self._started)
             self._spare_cpu.charge(cost + self._guest_cpu_ns, SATURATION, self._started)
-            diverges = self._transfer_ns is not None and self._length_ns < self.policy.ns
+            diverges = self._in_colo and self._length_ns < self.policy.ns
             if self._has_output or diverges:
                 self.spent_ns += cost
         self._engine_cpu_ns = self._guest_cpu_ns = 0
@@ -257,24 +270,24 @@ class Scheduler:
 
     def acked(self, ack_ns: int, now: int) -> None:
         """Record the ack of a checkpoint, `ack_ns` after its taken()."""
+        if self.output_waiting:
+            self._output_until = now
         if now - ack_ns >= self._taken:  # otherwise a later one is outstanding
             self._acked = now
-        self._idle.acked(self._length_ns, self._fill, ack_ns)
-        shortest_ns = self._quiet_ns + self._pause_ns + self._idle.fastest_ack_ns
+        self._fastest_ack_ns = min(self._fastest_ack_ns, ack_ns)
+        shortest_ns = self._quiet_ns + self._pause_ns + self._fastest_ack_ns
         self._slow_acks = self._slow_acks + 1 if 2 * ack_ns > self.policy.ns else 0
         if self._first_output != NEVER and (2 * shortest_ns > self.policy.ns or self._slow_acks >= SLOW_ACKS):
             self._long_link_until = now + LONG_LINK_NS
         elif self._quiet_ns + self._pause_ns + ack_ns < FAST_CHECKPOINT * self.policy.ns:
             self._long_link_until = now
-        self._update_interval(now)
+        self._plan(now)
 
-    def overflowed(self, now: int, fill: float) -> None:
+    def overflowed(self, now: int) -> None:
         """Record an arena overflow. The next attempt follows pre-copy immediately, before the dirty set grows again."""
-        self._idle.overflowed(self.interval_ns, fill)
         self._overdue(now)
         self._not_before = now
         self.request(Trigger.TOO_LARGE, now)
-        self._update_interval(now)
 
     def failed(self, now: int, pause_ns: int = 0) -> None:
         """Retry after `policy.ns`. The failed attempt has suspended the guest for `pause_ns`."""
@@ -300,13 +313,6 @@ class Scheduler:
                 self._run_ns = BASE_INTERVAL
             self._stall_ended = now
         self._not_before = now + self._run_ns
-
-    def _update_interval(self, now: int) -> None:
-        """Under Remus, the transfer may take half of `policy.ns`, which is the mean wait at that fixed interval."""
-        policy = self.policy
-        longest = policy.idle_ns if self._transfer_ns is None else policy.colo_ns
-        self.interval_ns = self._idle.update(policy.ns, longest, self._transfer_ns or policy.ns // 2)
-        self._plan(now)
 
     def _plan(self, now: int) -> None:
         start = self._interval_start + (self.interval_ns if self.overdue_since is None else self.policy.ns)

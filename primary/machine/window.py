@@ -11,26 +11,21 @@ from typing import TYPE_CHECKING, Final
 
 from checkpointd.daemon.config import BASE_INTERVAL
 from checkpointd.daemon.status import Bottleneck
+from checkpointd.hypervisor.base import PAGE_SIZE
 
 if TYPE_CHECKING:
     from checkpointd.primary.machine.policy import PrimaryPolicy
 
 # Twice what the suspend of an idle Linux guest dirties. A throttle could not make such epochs any smaller.
 MIN_WINDOW_BYTES: Final = 8 << 20
+MAX_WINDOW_BYTES: Final = 512 << 20  # half of the largest arena; a guest that fills this can overshoot by 200 MiB
 MAX_WINDOW_FILL: Final = 0.75  # of an arena; the rest is for what the guest dirties until it has suspended
 MIN_SAMPLE_BYTES: Final = 2 << 20  # the time of a smaller part is mostly fixed cost
 INITIAL_NS_PER_BYTE: Final = 8.0  # 1 Gb/s
-
-
-def _target_ns(interval_ns: int) -> int:
-    """Return how long the transfer of an epoch should take at most."""
-    return max(interval_ns, BASE_INTERVAL)
-
-
-def window_bytes(ns_per_byte: float, interval_ns: int, arena_bytes: float) -> int:
-    """Return the size of an epoch that is replicated within the interval, or within BASE_INTERVAL if that is longer."""
-    in_time = _target_ns(interval_ns) / ns_per_byte
-    return round(min(max(in_time, MIN_WINDOW_BYTES), MAX_WINDOW_FILL * arena_bytes))
+# The capture and transfer of an epoch while the guest has no clients. The next one waits for up to two such epochs.
+LONG_TRANSFER_NS: Final = 200_000_000
+# An arena holds this many such epochs. The rate varies, and a guest that overflows it is sent in much slower parts.
+USEFUL_WINDOWS: Final = 3
 
 
 class Window:
@@ -38,6 +33,7 @@ class Window:
 
     def __init__(self, policy: PrimaryPolicy) -> None:
         self.ns_per_byte = INITIAL_NS_PER_BYTE
+        self._pause_ns_per_byte = 0.0  # with deltas, this exceeds the time of the transfer
         self.round_trip_ns = 0  # every part waits for one, whatever its size
         self.disk_limit: int | None = None  # see HeartbeatAck.write_window
         self.bottleneck = Bottleneck.LINK
@@ -45,11 +41,34 @@ class Window:
         self._is_measured = False
         self._started = 0  # when the transmission of the first began
         self.blocked_ns = 0  # time since then that the epoch loop has spent on captures, and could not send or receive
+        self.has_clients = True
         self.reconfigure(policy)
 
     def reconfigure(self, policy: PrimaryPolicy) -> None:
-        self._policy, self.target_ns = policy, _target_ns(policy.interval.ns)
-        self.nbytes = window_bytes(self.ns_per_byte, policy.interval.ns, policy.checkpoint_bytes)
+        """Set `target_ns`, the longest capture and transfer of an epoch, and `nbytes`, the size of such an epoch."""
+        self._policy = policy
+        self.target_ns = max(policy.interval.ns, BASE_INTERVAL if self.has_clients else LONG_TRANSFER_NS)
+        in_time = max(self._bytes_in(self.target_ns), MIN_WINDOW_BYTES)
+        self.nbytes = round(min(in_time, MAX_WINDOW_BYTES, MAX_WINDOW_FILL * policy.checkpoint_bytes))
+
+    def set_clients(self, *, has_clients: bool) -> None:
+        """See Scheduler.has_clients()."""
+        if has_clients != self.has_clients:
+            self.has_clients = has_clients
+            self.reconfigure(self._policy)
+
+    @property
+    def useful_arena_pages(self) -> int:
+        """The size beyond which a larger arena would not lengthen any epoch."""
+        return round(self._bytes_in(USEFUL_WINDOWS * max(self.target_ns, LONG_TRANSFER_NS)) / PAGE_SIZE)
+
+    def _bytes_in(self, ns: int) -> float:
+        return ns / (self._pause_ns_per_byte + self.ns_per_byte)
+
+    def captured(self, nbytes: int, ns: int) -> None:
+        """Record how long a checkpoint has taken to examine its pages. That applies from the next ack."""
+        if nbytes >= MIN_WINDOW_BYTES:
+            self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
     def queued(self, nbytes: int, now: int) -> None:
         if not self.parts:

@@ -1,6 +1,7 @@
 """Copies a guest's dirty pages into arenas with one native call, and turns them into frames.
 
-Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause allocates nothing.
+Arenas, bitmaps and the mapping cache are allocated at startup, so that a pause allocates nothing. Only the part by
+which an arena has grown takes page faults, once.
 
 The delta cache has pages as the replica will have them after all staged parts. So each part is either applied, in
 order, or passed to requeue() or requeue_all(), which clear the cache. The same applies to the device model's state.
@@ -18,8 +19,10 @@ from checkpointd.native import CaptureResult, DigestKey
 from checkpointd.native.arena import MAX_AUDIT_PAGES
 from checkpointd.native.checkpoint import SCAN_LIMIT
 from checkpointd.primary.machine.pacer import Pacer
+from checkpointd.primary.machine.sizing import Sizes
 from checkpointd.primary.memory.audit import AuditQueue
 from checkpointd.primary.memory.dirty import DirtySet
+from checkpointd.primary.memory.working_set import WorkingSet
 from checkpointd.util.clock import MONOTONIC, Clock
 from checkpointd.wire import device_state
 from checkpointd.wire.compression import ZstdCodec
@@ -38,13 +41,18 @@ TAIL_BYTES = 3 << 20
 AUDIT_PERIOD_NS = 1_000_000_000
 AUDIT_BATCH = 10  # samples that one checkpoint may take; those of COLO are 10 s apart by default
 CACHE_AUDIT_SHARE = 0.1  # of the delta cache, in each sample; for an idle guest this costs as much as the clean pages
-MAX_CACHE_AUDIT = 1 << 15  # pages per checkpoint: the largest hot set by default. Their entries take 3/4 of a frame
+MAX_CACHE_AUDIT = 1 << 15  # pages per checkpoint; their entries take 3/4 of a frame, and their digests about 30 ms
 
 
 def part_bytes(arena_pages: int, ring_bytes: int = 0) -> int:
     """Return the most memory that one part takes on the secondary. `ring_bytes`: the capacity of the write log."""
     payload = arena_pages * PAGE_SIZE + ring_bytes
     return payload + payload // OVERHEAD_DIVISOR + TAIL_BYTES
+
+
+def arena_pages_within(limit_bytes: int, ring_bytes: int) -> int:
+    """Return the largest arena for which part_bytes() is at most `limit_bytes`."""
+    return ((limit_bytes - TAIL_BYTES) * OVERHEAD_DIVISOR // (OVERHEAD_DIVISOR + 1) - ring_bytes) // PAGE_SIZE
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,13 +78,14 @@ class MemoryCapture:
         mapping_budget: int,
         audit_pages: int,
         suspend_timeout_ns: int,
-        cache_bytes: int = 0,
+        cache_pages: int = 0,
+        most: Sizes | None = None,
         sealed: bool = True,
         unlogged: Container[int] = (),
         clock: Clock = MONOTONIC,
     ) -> None:
-        """`audit_pages`: per second. `cache_bytes`: of the delta cache; 0: all pages are staged whole. `sealed`:
-        compute frame digests. `unlogged`: see Domain.unlogged.
+        """`audit_pages`: per second. `cache_pages`: of the delta cache; 0: all pages are staged whole. `most`: the
+        limits of resize(). `sealed`: compute frame digests. `unlogged`: see Domain.unlogged.
         """
         self._clock = clock
         self._table = table
@@ -85,8 +94,13 @@ class MemoryCapture:
         self._with_digests = sealed
         self.mappings = native.Mappings(table, nr_pfns, mapping_budget)
         self._copy_threads = native.CopyThreads(native.default_copy_threads())
-        self.arenas = [native.Arena(arena_pages, nr_pfns, audit_pages=MAX_AUDIT_PAGES) for _ in range(arenas)]
-        self._cache = native.PageCache(cache_bytes) if cache_bytes else None
+        most = most or Sizes(arena_pages, cache_pages)
+        self._arena_pages = arena_pages  # of the next part
+        self.arenas = [
+            native.Arena(arena_pages, nr_pfns, audit_pages=MAX_AUDIT_PAGES, max_pages=most.arena) for _ in range(arenas)
+        ]
+        self._cache = native.PageCache(cache_pages, nr_pfns, max_pages=most.cache) if cache_pages else None
+        self.working_set = WorkingSet(nr_pfns, clock())
         self.dirty = DirtySet(nr_pfns, arenas)
         # Digests of the secondary's pages, which the pre-copy of a full sync skips. The first checkpoint clears them,
         # because the secondary then receives newer versions.
@@ -117,8 +131,7 @@ class MemoryCapture:
         `outputs`, `keep_log`, `hot`: see native.pause(). `timeout_ns` can shorten the suspend timeout.
         `output_waiting` postpones the audit.
         """
-        arena = self.arenas[index]
-        self._parts[index] = ()
+        arena = self._emptied(index)
         samples = self._audit_pacer.take(self._clock(), output_waiting=output_waiting)
         arena.limit_audit(samples * self.audit_rate)
         outcome = native.pause(
@@ -141,6 +154,7 @@ class MemoryCapture:
         if outcome.status == 0:
             self.known = None
             self._audit_cursor = outcome.cursor
+            self.working_set.add(self.dirty.carried[index], outcome.dirty)
             self._audit.changed(self.dirty.carried[index])
             due = self._audit_entries(arena, samples) if samples else b""
             devices = [self._encode_devices(bytes(state))] if (state := arena.devices) else []
@@ -162,13 +176,12 @@ class MemoryCapture:
 
     def precopy(self, index: int, max_pages: int | None = None) -> CaptureResult:
         """Copy as many dirty pages into arena `index` as fit, or about `max_pages`. The guest may be running."""
-        self._parts[index] = ()
         outcome = native.precopy(
             self._table,
             self.mappings,
             self.dirty.pending,
             self.dirty.carried[index],
-            self.arenas[index],
+            self._emptied(index),
             key=self.key,
             cache=self._cache,
             cursor=self._precopy_cursor,
@@ -210,6 +223,18 @@ class MemoryCapture:
             self._suspend_pending = native.resume_late(self._table) is native.LateSuspendState.PENDING
         self.mappings.refresh()
 
+    def resize(self, sizes: Sizes) -> int:
+        """Set the sizes for the next part, and return the pages that all buffers take. An arena whose part is not acked
+        shrinks only at a later call, or before its next part.
+        """
+        self._arena_pages = sizes.arena
+        for arena, carried in zip(self.arenas, self.dirty.carried, strict=True):
+            if sizes.arena > arena.capacity or (sizes.arena < arena.capacity and not carried):
+                arena.resize(sizes.arena)
+        if self._cache:
+            self._cache.resize(sizes.cache)
+        return sum(arena.capacity for arena in self.arenas) + sizes.cache
+
     def part(self, index: int) -> Sequence[Frame]:
         """Return the content of arena `index`."""
         return self._parts[index]
@@ -222,6 +247,12 @@ class MemoryCapture:
         if self._cache:
             self._cache.close()
         self.mappings.close()
+
+    def _emptied(self, index: int) -> native.Arena:
+        arena, self._parts[index] = self.arenas[index], ()
+        if arena.capacity != self._arena_pages:
+            arena.resize(self._arena_pages)
+        return arena
 
     def _encode_devices(self, state: bytes) -> tuple[Kind, memoryview]:
         kind, payload = device_state.encode(state, self._devices_base, self.key, self._codec)

@@ -27,9 +27,8 @@ class PeerFacts:
 class PrimaryConfig:
     """The options of `checkpointd primary` that the checks depend on. Sizes are in bytes."""
 
-    checkpoint_buffer: int | None  # None: the default
+    buffer_memory: int | None  # None: the default
     mapping_budget: int | None  # None: the default
-    delta_cache: int | None  # None: the default
     secondary: str  # its address; "": the cluster has not chosen one
     has_peer_fence: bool = False
     peer_fence_problem: Problem | None = None  # why fencing the secondary's host would fail

@@ -73,9 +73,8 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
     fences = options.on_peer_loss == "fence"
     facts = Facts(
         config=PrimaryConfig(
-            checkpoint_buffer=options.checkpoint_buffer,
+            buffer_memory=options.buffer_memory,
             mapping_budget=options.mapping_budget,
-            delta_cache=options.delta_cache,
             secondary=str(options.secondary),
             has_peer_fence=fences,
             peer_fence_problem=_check_peer_fence(options) if fences else None,

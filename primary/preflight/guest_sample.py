@@ -97,7 +97,7 @@ class _Sampler:
         self._arena = stack.enter_context(closing(native.Arena(min(COPY_PAGES, nr_pfns), nr_pfns)))
         # A pause overflows this arena, and so copies nothing. Mapping pages for the first time could take it seconds.
         self._pause_arena = stack.enter_context(closing(native.Arena(1, nr_pfns, audit_pages=0)))
-        self._cache = stack.enter_context(closing(native.PageCache(CACHE_PAGES * PAGE_SIZE)))
+        self._cache = stack.enter_context(closing(native.PageCache(CACHE_PAGES, nr_pfns)))
         self._pending, self._carried = native.Bitmap(nr_pfns), native.Bitmap(nr_pfns)
         self._codec = ZstdCodec()
         self._key = native.DigestKey(bytes(32))  # nothing is verified

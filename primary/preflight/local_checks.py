@@ -14,7 +14,7 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, PAGE_TABLE_ENTR
 from checkpointd.hypervisor.capacity import MAPPED_WITH_MEMORY, PER_PFN
 from checkpointd.hypervisor.domain_facts import DomainFacts
 from checkpointd.native import DIGEST_SIZE
-from checkpointd.primary.machine.sizing import arena_bytes, delta_cache_bytes
+from checkpointd.primary.machine.sizing import budget_of, least_sizes
 from checkpointd.primary.preflight.peer_checks import check_secondary
 from checkpointd.util.check_result import MIB, CheckResult, Verdict, failed, mib, ok, refused, unknown, warning
 from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, UnsupportedGuestError
@@ -22,6 +22,8 @@ from checkpointd.util.errors import ENGINE_ATTACHED_HINT, CheckpointdError, Unsu
 if TYPE_CHECKING:
     from checkpointd.primary.preflight.facts import Facts, PrimaryConfig
     from checkpointd.util.problem import Problem
+
+CACHE_INDEX = 4  # bytes per page of the guest (csrc/page_cache.h)
 
 
 def run_checks(facts: Facts) -> list[CheckResult]:
@@ -161,11 +163,11 @@ def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> C
         return ok("memory", f"The primary has allocated its memory, and {mib(capacity.memory_free)} are still free.")
     info = domain.info
     ram = info.ram_pages * PAGE_SIZE
-    arena = arena_bytes(config.checkpoint_buffer, info, config.host_memory)
+    least = least_sizes(budget_of(config.buffer_memory, config.host_memory), info.nr_pfns)
     needs = {
-        "checkpoint buffers": CHECKPOINT_BUFFERS * arena,
+        "checkpoint buffers": CHECKPOINT_BUFFERS * least.arena * PAGE_SIZE,
         "mappings": _mapped(ram, config, capacity) // PAGE_SIZE * capacity.mapping_cost,
-        "delta cache": min(delta_cache_bytes(config.delta_cache, arena), ram),
+        "delta cache": min(least.cache * PAGE_SIZE, ram) + CACHE_INDEX * info.ram_pages,
         "digests": DIGEST_SIZE * info.ram_pages,  # for a resync to a secondary that already has an image
         "write log": domain.write_log,
         "bitmaps": PER_PFN * info.nr_pfns,
@@ -174,5 +176,5 @@ def _memory(domain: DomainFacts, config: PrimaryConfig, capacity: Capacity) -> C
     message = f"The primary needs {mib(total)}, and {mib(capacity.memory_free)} are free: {details}."
     if total <= capacity.memory_free:
         return ok("memory", message)
-    hint = "Reduce --checkpoint-buffer, --mapping-budget or --delta-cache, or add memory to this host."
+    hint = "Reduce --buffer-memory or --mapping-budget, or add memory to this host."
     return refused("memory", "insufficient-memory", message, hint)

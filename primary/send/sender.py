@@ -81,7 +81,7 @@ class Sender:
         self._clock = clock
         self._session: SendSession | None = None  # of the last job
         self._part: Transmission | None = None  # until it has arrived or failed
-        self._frame_digests: dict[int, bytes] = {}  # see Transmission
+        self._frame_digests: dict[int, dict[int, bytes]] = {}  # by arena; see Transmission
         self._fetched: mmap.mmap | None = None  # while the replica's digests are requested
         # The time, BulkLink.blocked_ns and sent_bytes at the job's first message; None: it has not been sent.
         self._start: tuple[int, int, int] | None = None
@@ -95,10 +95,13 @@ class Sender:
         return self._link.confirmed
 
     def send(self, session: SendSession, send: SendPart, frames: Sequence[Frame]) -> None:
-        """Start to send a part. Its memory is read until the result is reported, or until release() or discard()."""
+        """Start to send a part, in place of any other. Its memory is read until the result is reported, or until
+        release() or discard().
+        """
         if send.ranges is None:
-            self._frame_digests = {}
-        self._session, self._part = session, Transmission(session, send, frames, self._frame_digests)
+            self._frame_digests[send.arena] = {}
+        digests = self._frame_digests.setdefault(send.arena, {})
+        self._session, self._part = session, Transmission(session, send, frames, digests)
         self.compressor.policy.begin(self._part.nbytes)
         self.step()
 
@@ -106,14 +109,14 @@ class Sender:
         """Start to request the digests of the replica's pages."""
         try:
             # Mapped lazily, because zeroing the digests of a large guest would stall the loop.
-            self._session, self._fetched = session, reserve(nr_pfns * DIGEST_BYTES, "--checkpoint-buffer")
+            self._session, self._fetched = session, reserve(nr_pfns * DIGEST_BYTES)
         except CheckpointdError as error:
             self._report_no_digests(error)
         self.step()
 
-    def abort_part(self) -> None:
-        """Skip the remaining frames of the part that is being sent, if any, except PART_END."""
-        if self._part:
+    def abort_part(self, epoch: int, part: int) -> None:
+        """Skip the remaining frames of this part, except PART_END, if it is being sent."""
+        if self._part and (self._part.send.epoch, self._part.send.part) == (epoch, part):
             self._part.abort()
             self.step()
 

@@ -717,7 +717,7 @@ class GuestDriver:
                 last_epoch=step.last_epoch,
                 replica_epoch=step.replica_epoch,
                 has_image=self._receiver.has_pages,
-                epoch_limit_bytes=self._host.buffer.parts.limit,
+                epoch_limit_bytes=self._host.buffer.parts.spare,
                 secondary=self._host.identity,
                 disks=self._worker.disks.synced_disks,
                 peer_timeout_ns=self._host.timeouts.peer_ns,

@@ -229,8 +229,12 @@ class EpochReceiver:
             self.assembler.restart_part()
 
     def acked(self, epoch: int, part: int, *, final: bool) -> None:
-        if self.assembler:
-            self.assembler.acked(epoch, part, final=final)
+        """Advance to the next part, and admit it if it has arrived meanwhile."""
+        result = self.assembler.acked(epoch, part, final=final) if self.assembler else None
+        if isinstance(result, Part):
+            self._admit(result, may_run_inline=False)  # the driver is in the middle of an event
+        else:
+            self._reply(result)
 
     def commit(self, epoch: int, *, write_ahead: bool) -> None:
         """See ev.Commit."""
@@ -278,13 +282,13 @@ class EpochReceiver:
 
     # ------------------------------------------------------------ complete parts
 
-    def _admit(self, part: Part) -> None:
+    def _admit(self, part: Part, *, may_run_inline: bool = True) -> None:
         session = self._machine.session.number
         assert session is not None, "frames belong to a session"
         self.has_pages = True  # early, because a new session may start before the job is done
         self._admitting = part
         job = partial(self._try_admission, session, part)
-        if not self._try_inline(part, job):
+        if not (may_run_inline and self._try_inline(part, job)):
             self._jobs.submit(job)
 
     def _try_inline(self, part: Part, job: Callable[[], ReceiverEvent]) -> bool:

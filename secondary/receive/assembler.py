@@ -125,8 +125,8 @@ class EpochAssembler:
     """Assembles one session's frames into parts, one part at a time.
 
     Invariant 2: a partial epoch leaves no trace. Frames are kept only here until their part is complete. A frame of a
-    higher epoch, a new session or a protocol error discards them. Each Part is returned once. No frame of the next part
-    is accepted before acked() is called.
+    higher epoch, a new session or a protocol error discards them. Each Part is returned once, and only after acked()
+    for the one before. While a pre-copy part waits for that, the frames of the next are kept, so that the link is busy.
     """
 
     def __init__(
@@ -145,6 +145,7 @@ class EpochAssembler:
         self._budget = budget
         self._urgent = urgent
         self._current = PartBuffer(first_epoch, 0, budget)
+        self._next: PartBuffer | None = None  # only while `_current` is complete
         self._last: Ack | None = None  # of the last epoch that was acked
         self._steps = budget.steps  # at the last query
         self._shared_steps: int | None = None  # the same
@@ -169,19 +170,24 @@ class EpochAssembler:
             self._abort_epoch(header.epoch)
         buffer = self._current
         if header.part > buffer.number:
-            raise FrameError("part", f"is {header.part}, but part {buffer.number} is not acked yet")
-        if buffer.complete:
+            if header.part > buffer.number + 1 or (buffer.end and buffer.end.final):
+                raise FrameError("part", f"is {header.part}, but part {buffer.number} is not acked yet")
+            if not buffer.complete:
+                return None  # the primary sends it again after the retransmission of the current part
+            buffer = self._next = self._next or PartBuffer(*at, self._budget)
+        elif buffer.complete:
             return None
+        starved = buffer.starved
         if ends:
             check_digest(header, payload, self._key)
             buffer.finish(PartEnd.unpack(header, payload))
-            # A starved part is not requested yet, because there is still no memory for it.
-            return buffer.join() or (None if buffer.starved else Missing(*at, buffer.gaps()))
-        starved = buffer.starved
-        self._keep(header, payload)
+        else:
+            self._keep(buffer, header, payload)
         if buffer.starved and not starved:
             return Missing(*at, ())  # stops the primary from sending the rest
-        return buffer.join()
+        if buffer is self._next:
+            return None
+        return self._completed() if ends else buffer.join()
 
     def query(self, epoch: int, part: int) -> Missing | Ack | None:
         """Return the reply to QUERY: the part's missing frames, or its ack. None: the part waits.
@@ -206,7 +212,10 @@ class EpochAssembler:
         return Missing(epoch, part, buffer.gaps())
 
     def tick(self) -> Missing | None:
-        """Request a starved part once there is memory for it."""
+        """Request a starved part once there is memory for it. A part that has arrived early gives way to others."""
+        if self._next and self._next.memory.is_wanted and self._next.memory.is_charged:
+            self._next.starved = True
+            self._next.defer()
         buffer = self._current
         if buffer.starved and buffer.end and buffer.claim_rest(urgent=self._urgent()):
             return Missing(buffer.epoch, buffer.number, buffer.gaps())
@@ -214,15 +223,21 @@ class EpochAssembler:
             buffer.defer()  # immediately, because the part ahead may delay a guest's output
         return None
 
-    def acked(self, epoch: int, part: int, *, final: bool) -> None:
-        """Advance to the next part."""
+    def acked(self, epoch: int, part: int, *, final: bool) -> Part | Missing | None:
+        """Advance to the next part. If its PART_END has arrived, return what frame() would have."""
         if (epoch, part) != self.current:
-            return  # the primary has aborted that epoch meanwhile
+            return None  # the primary has aborted that epoch meanwhile
         if final:
             self._last = Ack(epoch, part, final)
             self._begin(epoch + 1, 0)
-        else:
-            self._begin(epoch, part + 1)
+            return None
+        self._current.close()
+        self._current, self._next = self._next or PartBuffer(epoch, part + 1, self._budget), None
+        try:
+            return self._completed() if self._current.end else None
+        except FrameError:  # frame() raises it when the part is sent again
+            self.restart_part()
+            return Missing(*self.current, EVERYTHING)
 
     def restart_part(self) -> None:
         """Discard the frames of the current part. Earlier parts of its epoch stay acked."""
@@ -241,8 +256,13 @@ class EpochAssembler:
 
     # ------------------------------------------------------------ parts
 
-    def _keep(self, header: Header, payload: BytesLike) -> None:
-        buffer, kind = self._current, header.kind
+    def _completed(self) -> Part | Missing | None:
+        """Return the result of the current part's PART_END. A starved part is requested only once it has memory."""
+        buffer = self._current
+        return buffer.join() or (None if buffer.starved else Missing(*self.current, buffer.gaps()))
+
+    def _keep(self, buffer: PartBuffer, header: Header, payload: BytesLike) -> None:
+        kind = header.kind
         if kind is Kind.COMPRESSED:
             kind, payload = self._codec.unpack(payload)
         if (section := SECTIONS.get(kind)) is None:
@@ -262,7 +282,9 @@ class EpochAssembler:
 
     def _begin(self, epoch: int, number: int) -> None:
         self._current.close()
-        self._current = PartBuffer(epoch, number, self._budget)
+        if self._next:
+            self._next.close()
+        self._current, self._next = PartBuffer(epoch, number, self._budget), None
 
     def _acked_before(self, epoch: int, part: int) -> Ack | None:
         """Return the ack of an earlier part again; None: it was not acked, or is too old."""

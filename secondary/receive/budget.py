@@ -10,8 +10,8 @@ from checkpointd.daemon.config import SecondaryOptions
 
 # The default of --receive-buffer is this fraction of the host's memory, within the two limits that follow.
 HOST_SHARE: Final = 8
-DEFAULT_MIN: Final = 256 << 20  # bytes; holds the largest part of a default primary: a full arena and write log
-DEFAULT_MAX: Final = 2 << 30  # bytes; holds such a part for each of ten guests
+DEFAULT_MIN: Final = 256 << 20  # bytes; holds a part with an arena of 128 MiB and a full write log
+DEFAULT_MAX: Final = 2 << 30  # bytes; holds one for each of ten guests
 # A guest's allowance is this fraction of a limit, up to ALLOWANCE_MAX.
 ALLOWANCE_SHARE: Final = 8
 ALLOWANCE_MAX: Final = 32 << 20  # bytes; two epochs of 100 ms at 1 Gb/s: one arrives while the other is committed
@@ -33,8 +33,9 @@ class ReceiveBuffer(NamedTuple):
         """`memory_total`: in bytes; on Xen, that of dom0. Allocates nothing."""
         size = options.receive_buffer or min(max(memory_total // HOST_SHARE, DEFAULT_MIN), DEFAULT_MAX)
         allowance = min(size // ALLOWANCE_SHARE, ALLOWANCE_MAX)
-        # A part keeps its memory while its guest's storage hangs. The spare memory holds a part of another guest.
-        parts = Budget(size, allowance, spare=min(size, DEFAULT_MIN))
+        # A part keeps its memory while its guest's storage hangs. The spare memory holds a part of another guest,
+        # because each primary limits its parts to that size.
+        parts = Budget(size, allowance, spare=max(min(size, DEFAULT_MIN), size // 2))
         return cls(parts, Budget(size // 2), Budget(size // 2, allowance // 2))
 
     def maximum(self, guests: int) -> int:

@@ -237,7 +237,7 @@ class _Epochs(threading.Thread):
             transfer, taken = int((traffic - earlier) / LINK_RATE), now + PAUSE
             time.sleep(max(0, taken + ACK + transfer - time.monotonic_ns()) / 1e9)
             scheduler.charge(ENGINE_CPU + transfer, [0])
-            scheduler.taken(taken, PAUSE, 0)
+            scheduler.taken(taken, PAUSE)
             now = self._poll_output()
             self._output.release(closed[0])
             scheduler.acked(now - taken, now)

@@ -95,7 +95,7 @@ def _cached(
         evictor.evict()
         return copies.scattered(pfns)
 
-    with closing(PageCache(8 * len(pfns) * PAGE)) as cache:
+    with closing(PageCache(len(pfns), domain.nr_pfns)) as cache:
         ours()
         taken = interleave({"ours": ours, "floor": baseline}, rounds)
     what = f"{len(pfns):,} cached pages, {changed:,} bytes of each changed"

@@ -123,7 +123,7 @@ def inject_and_compare(directory: Path, injector: FaultInjector) -> None:
                 secondary,
                 via=(one.port, other.port),
                 tap=injector.tap,
-                checkpoint_buffer=2 * MIB,
+                buffer_memory=8 * MIB,
                 mapping_budget=4 * MIB,
                 peer_timeout=300 * MS,
                 ack_timeout=500 * MS,

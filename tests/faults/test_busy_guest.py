@@ -48,7 +48,7 @@ class Load:
 
 
 # The program reserves a little over half of the memory for its keys.
-SMALL = Load(40, 16, ("--checkpoint-buffer", "2MiB"))
+SMALL = Load(40, 16, ("--buffer-memory", "8MiB"))
 LARGE = Load(2056, 1024)
 
 

@@ -17,7 +17,6 @@ from checkpointd.hypervisor.embedded.secondary_vm import EmbeddedSecondaryVm
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
 from checkpointd.primary.machine.events import CheckpointRequested
-from checkpointd.primary.machine.idle_interval import IdleInterval
 from checkpointd.primary.machine.scheduler import Trigger
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.secondary.guest import colo_driver as vm_driver
@@ -97,7 +96,6 @@ def start(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[...,
     monkeypatch.setattr(Comparator, "tick", lambda *_: None)  # a descheduled primary VM has not diverged
     monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
     monkeypatch.setattr(policy.ColoPolicy, "late_at", lambda _, since: since + HOUR)
-    monkeypatch.setattr(IdleInterval, "update", lambda _, shortest_ns, longest_ns, __: longest_ns)
     made: list[Colo] = []
 
     def make(**options: int) -> Colo:

@@ -152,7 +152,7 @@ def test_reload_by_command_and_signal_keeps_the_session_and_survives_a_reboot(si
     done = site.checkpointd("reload", str(DOMID), "--interval", "30ms")
     assert (done.returncode, "--interval=30ms" in done.stdout) == (0, True), done.stderr
     assert status_of(site.rig, primary)["interval_ns"] == 30_000_000
-    for bad in ("--compression=some", "--checkpoint-buffer=8MiB", "--fence-command=ipmitool"):
+    for bad in ("--compression=some", "--buffer-memory=8MiB", "--fence-command=ipmitool"):
         done = site.checkpointd("reload", str(DOMID), "--interval=40ms", bad)
         assert (done.returncode, "Nothing was changed" in done.stderr) == (UsageError.exit_code, True)
 

@@ -8,6 +8,7 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -20,8 +21,10 @@ from checkpointd.devices.net.base import OutputStats
 from checkpointd.hypervisor.embedded import toolstack
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.hypervisor.embedded.lib import ENGINE_POINTS
-from checkpointd.primary import service
-from checkpointd.primary.machine.idle_interval import IdleInterval
+from checkpointd.primary import buffer_driver, service
+from checkpointd.primary.machine import sizing
+from checkpointd.primary.machine.scheduler import Scheduler
+from checkpointd.primary.memory import working_set
 from checkpointd.primary.overhead_table import OverheadTable
 from checkpointd.secondary.machine.events import OutOfSpace
 from checkpointd.util import failpoints
@@ -93,7 +96,7 @@ def test_full_output_buffer_triggers_an_early_epoch(pair: Pair, monkeypatch: pyt
 
 @pytest.mark.representative
 def test_without_interval_each_reply_starts_a_checkpoint(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(IdleInterval, "update", lambda *_: NEVER_NS)
+    monkeypatch.setattr(Scheduler, "interval_ns", NEVER_NS)
     guest, secondary = pair.guest(), pair.secondary()
     engine = pair.engine(guest, secondary, interval=None)
     engine.wait("protected")
@@ -135,7 +138,7 @@ def assert_new_engine_syncs(pair: Pair, guest: Guest, secondary: Secondary) -> N
 
 def test_guest_smaller_than_the_arena_is_protected(pair: Pair) -> None:
     """Regression test: a guest of 1 MiB crashed the engine with the default arena of 32 MiB."""
-    guest, secondary, _ = pair.protected(memory=MIB, checkpoint_buffer=32 * MIB)
+    guest, secondary, _ = pair.protected(memory=MIB, buffer_memory=128 * MIB)
     assert secondary.replica(guest).equal
 
 
@@ -293,21 +296,50 @@ def test_mapping_budget_smaller_than_the_guest_keeps_the_replica_exact(pair: Pai
 
 @pytest.mark.usefixtures("audit_each_epoch")
 def test_delta_cache_smaller_than_the_working_set_keeps_the_replica_exact(pair: Pair) -> None:
-    """The cache holds half of the 512 written pages. An evicted page is sent without delta encoding."""
+    """The cache holds half of the 1024 written pages. An evicted page is sent without delta encoding."""
     guest, secondary, engine = pair.protected(
-        "dirty:512@4", memory=8 * MIB, compression="always", delta_cache=MIB, audit_pages=64
+        "dirty:1024@2", memory=8 * MIB, compression="always", buffer_memory=4 * MIB, audit_pages=64
     )
     engine.acked_beyond(2048 // 64 + 1)
-    assert engine.machine.policy.cache_pages < 512
+    assert engine.machine.policy.cache_pages == 512
     assert secondary.replica(guest).equal
     assert not secondary.alarm(guest)
+
+
+@pytest.mark.usefixtures("audit_each_epoch")
+@pytest.mark.parametrize("ends_with", ["growth", "shrinking"])
+def test_guest_fails_over_exactly_while_its_buffers_are_resized(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch, ends_with: str
+) -> None:
+    monkeypatch.setattr(sizing, "MIN_ARENA", 128)
+    monkeypatch.setattr(sizing, "STEP", 128)
+    monkeypatch.setattr(buffer_driver, "PERIOD", 0.02)
+    monkeypatch.setattr(buffer_driver, "available_memory", lambda: 1 << 50)
+    monkeypatch.setattr(working_set, "PERIOD_NS", NEVER_NS)
+    guest, secondary, engine = pair.protected("kv:1024@10", memory=16 * MIB, buffer_memory=64 * MIB)
+    client = guest.client("c")
+
+    def wait_for_arena(reached: Callable[[int], bool]) -> None:
+        until(lambda: client.incr("key") and reached(engine.machine.policy.arena_pages), "the size of the arenas")
+        assert secondary.replica(guest).equal
+
+    wait_for_arena(lambda pages: pages > 512)
+    if ends_with == "shrinking":  # dom0 runs out of memory, while the guest keeps writing
+        wait_for_arena(lambda pages: pages > 1024)
+        monkeypatch.setattr(buffer_driver, "available_memory", lambda: 0)
+        wait_for_arena(lambda pages: pages < 1024)
+    count = int(client.incr("key").value)
+    assert not secondary.alarm(guest)
+    guest.kill()
+    secondary.expire(guest, "active")
+    assert int(client.incr("key").value) == count + 1
 
 
 @pytest.mark.representative
 def test_burst_larger_than_the_arena_is_sent_by_precopy(pair: Pair) -> None:
     guest, secondary = pair.guest("dirty:2000@10", memory=8 * MIB), pair.secondary()
     toolstack.pause(guest.info)
-    engine = pair.engine(guest, secondary, checkpoint_buffer=MIB)
+    engine = pair.engine(guest, secondary, buffer_memory=4 * MIB)
     engine.wait("protected")
     iterations = value_of(engine.metrics, "precopy_iterations_total")
     with engine.no_epochs():
@@ -335,7 +367,7 @@ def test_dirty_log_that_keeps_reporting_all_pages_does_not_stop_the_guest(pair: 
 
         table.replace("harvest", harvest)
 
-    guest, secondary, engine = pair.protected("dirty:64@20", memory=4 * MIB, checkpoint_buffer=MIB, tap=dirty_all)
+    guest, secondary, engine = pair.protected("dirty:64@20", memory=4 * MIB, buffer_memory=4 * MIB, tap=dirty_all)
     iterations = value_of(engine.metrics, "precopy_iterations_total")
     everything.append(True)
     until(lambda: value_of(engine.metrics, "precopy_iterations_total") > iterations + 20, "five passes over memory")

@@ -20,24 +20,35 @@ static uint8_t *slot_data(const struct ck_arena *arena, uint64_t slot)
     return arena->slots + slot * CK_SLOT_SIZE + CK_PAGE_SIZE;
 }
 
+static uint64_t slots_size(uint64_t pages) { return (nr_slots(pages) + 1) * CK_SLOT_SIZE; }
+
+/* In one call if the kernel supports that: faults for each page are five times slower in a PV dom0. */
+static void prefault(uint8_t *memory, uint64_t length)
+{
+    if (ck_prefault(memory, length))
+        memset(memory, 0, length);
+}
+
 uint64_t ck_arena_size(uint64_t pages, uint64_t context_bytes, uint32_t audit_pages)
 {
-    return (nr_slots(pages) + 1) * CK_SLOT_SIZE + 2 * page_align(pages * sizeof(uint64_t))
+    return slots_size(pages) + 2 * page_align(pages * sizeof(uint64_t))
            + page_align(context_bytes) + CK_DEVICES_SIZE + page_align(audit_pages * sizeof(struct ck_audit));
 }
 
-void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t context_bytes, uint32_t audit_pages)
+void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t max_pages, uint64_t context_bytes,
+                   uint32_t audit_pages)
 {
-    uint64_t words = page_align(pages * sizeof(uint64_t));
+    uint64_t words = page_align(max_pages * sizeof(uint64_t));
     uint8_t *at = memory;
 
-    memset(memory, 0, ck_arena_size(pages, context_bytes, audit_pages));
+    prefault(at, slots_size(pages));
+    prefault(at + slots_size(max_pages), ck_arena_size(max_pages, context_bytes, audit_pages) - slots_size(max_pages));
     memset(arena, 0, sizeof *arena);
     arena->capacity = pages;
     arena->context_capacity = context_bytes;
     arena->audit_capacity = audit_pages;
     arena->slots = at;
-    at += (nr_slots(pages) + 1) * CK_SLOT_SIZE;
+    at += slots_size(max_pages);
     arena->zero = (uint64_t *)at;
     at += words;
     arena->gone = (uint64_t *)at;
@@ -47,6 +58,16 @@ void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_
     arena->devices = at;
     at += CK_DEVICES_SIZE;
     arena->audit = (struct ck_audit *)at;
+}
+
+void ck_arena_resize(struct ck_arena *arena, uint64_t pages)
+{
+    uint64_t before = slots_size(arena->capacity), after = slots_size(pages);
+
+    if (after < before)
+        ck_free_private(arena->slots + after, before - after);
+    arena->capacity = pages;
+    ck_arena_clear(arena);
 }
 
 void ck_arena_clear(struct ck_arena *arena)

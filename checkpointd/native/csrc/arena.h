@@ -1,5 +1,6 @@
 /*
- * An arena is the buffer into which one epoch or pre-copy iteration is staged. It is allocated and prefaulted at start.
+ * An arena is the buffer into which one epoch or pre-copy iteration is staged. It is prefaulted at start. If it grows
+ * later, the new slots get their memory at their first use, because deltas need only few of them.
  *
  *   slot 0 | slot 1 | ... | zero words | gone words | context | devices | audit
  *
@@ -56,11 +57,15 @@ struct ck_arena {
     uint64_t pages, deltas, delta_slots, zeros, nr_gone, context_length, devices_length;
 };
 
-/* Bytes of memory that an arena with these limits needs. */
+/* Bytes of address space that an arena with these limits needs. */
 uint64_t ck_arena_size(uint64_t pages, uint64_t context_bytes, uint32_t audit_pages);
 
-/* Initialise an arena in `memory` (page aligned, ck_arena_size() bytes), and prefault it. */
-void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t context_bytes, uint32_t audit_pages);
+/* Initialise an arena of `pages` in private, zeroed, page aligned memory of ck_arena_size() bytes for `max_pages`. */
+void ck_arena_init(struct ck_arena *arena, void *memory, uint64_t pages, uint64_t max_pages, uint64_t context_bytes,
+                   uint32_t audit_pages);
+
+/* Set the capacity, up to `max_pages`, and clear the arena. If it grows, no byte of it changes. */
+void ck_arena_resize(struct ck_arena *arena, uint64_t pages);
 
 void ck_arena_clear(struct ck_arena *arena);
 

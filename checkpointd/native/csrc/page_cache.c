@@ -2,93 +2,88 @@
 #include "page_cache.h"
 
 #include <stddef.h>
-#include <string.h>
 
 #include "hypervisor.h"
+#include "scatter.h"
 #include "simd.h"
 
 #define AGE_NEW 2u
 #define AGE_MAX 3u
 
-#define NONE UINT64_MAX
+#define NONE UINT32_MAX
 
-uint64_t ck_page_cache_size(uint64_t nr_sets)
+static uint8_t *page_at(const struct ck_page_cache *cache, uint64_t slot) { return cache->pages + slot * CK_PAGE_SIZE; }
+
+uint64_t ck_page_cache_size(uint32_t max_pages, uint64_t nr_pfns)
 {
-    return nr_sets * CK_PAGE_CACHE_WAYS * (CK_PAGE_SIZE + sizeof(uint64_t) + sizeof(uint8_t) + sizeof(bool));
+    return max_pages * (CK_PAGE_SIZE + sizeof(struct ck_cache_slot)) + nr_pfns * sizeof(uint32_t);
 }
 
-void ck_page_cache_init(struct ck_page_cache *cache, void *memory, uint64_t nr_sets)
+void ck_page_cache_init(struct ck_page_cache *cache, void *memory, uint32_t max_pages)
 {
-    uint64_t slots = nr_sets * CK_PAGE_CACHE_WAYS;
-
-    cache->nr_sets = nr_sets;
-    cache->pages = memory;
-    cache->tags = (uint64_t *)(cache->pages + slots * CK_PAGE_SIZE);
-    cache->ages = (uint8_t *)(cache->tags + slots);
-    cache->needs_audit = (bool *)(cache->ages + slots);
-    cache->audit_cursor = 0;
+    *cache = (struct ck_page_cache){.pages = memory, .capacity = max_pages};
+    cache->slots = (struct ck_cache_slot *)page_at(cache, max_pages);
+    cache->index = (uint32_t *)(cache->slots + max_pages);
 }
 
-static uint64_t first_of(const struct ck_page_cache *cache, uint64_t pfn)
+void ck_page_cache_resize(struct ck_page_cache *cache, uint32_t pages)
 {
-    return pfn % cache->nr_sets * CK_PAGE_CACHE_WAYS;
+    if (pages < cache->capacity)
+        ck_free_private(page_at(cache, pages), (uint64_t)(cache->capacity - pages) * CK_PAGE_SIZE);
+    if (pages < cache->used)
+        cache->used = pages;
+    cache->capacity = pages;
 }
 
-static uint64_t slot_of(const struct ck_page_cache *cache, uint64_t pfn)
+static uint32_t slot_of(const struct ck_page_cache *cache, uint64_t pfn)
 {
-    uint64_t first = first_of(cache, pfn);
+    uint32_t slot = cache->index[pfn];
 
-    for (uint64_t slot = first; slot < first + CK_PAGE_CACHE_WAYS; slot++)
-        if (cache->tags[slot] == pfn + 1)
-            return slot;
-    return NONE;
+    return slot < cache->used && cache->slots[slot].tag == pfn + 1 ? slot : NONE;
 }
 
 uint8_t *ck_page_cache_find(struct ck_page_cache *cache, uint64_t pfn)
 {
-    uint64_t slot = slot_of(cache, pfn);
+    uint32_t slot = slot_of(cache, pfn);
 
     if (slot == NONE)
         return NULL;
-    cache->ages[slot] = 0;
-    cache->needs_audit[slot] = true;
-    return cache->pages + slot * CK_PAGE_SIZE;
+    cache->slots[slot].age = 0;
+    cache->slots[slot].needs_audit = true;
+    return page_at(cache, slot);
 }
 
-/* The set has no empty slot. */
-static uint64_t oldest(struct ck_page_cache *cache, uint64_t first)
+/* Return the used slot at a cursor, and advance that. At least one slot is used. */
+static uint32_t advance(const struct ck_page_cache *cache, uint32_t *cursor)
 {
+    if (*cursor >= cache->used)
+        *cursor = 0;
+    return (*cursor)++;
+}
+
+static uint32_t allocate(struct ck_page_cache *cache)
+{
+    if (cache->used < cache->capacity)
+        return cache->used++;
     for (;;) {
-        for (uint64_t slot = first; slot < first + CK_PAGE_CACHE_WAYS; slot++)
-            if (cache->ages[slot] == AGE_MAX)
-                return slot;
-        for (uint64_t slot = first; slot < first + CK_PAGE_CACHE_WAYS; slot++)
-            cache->ages[slot]++;
+        uint32_t slot = advance(cache, &cache->hand);
+
+        if (cache->slots[slot].age == AGE_MAX)
+            return slot;
+        cache->slots[slot].age++;
     }
-}
-
-static uint64_t allocate(struct ck_page_cache *cache, uint64_t pfn)
-{
-    uint64_t first = first_of(cache, pfn), slot;
-
-    for (slot = first; slot < first + CK_PAGE_CACHE_WAYS; slot++)
-        if (!cache->tags[slot])
-            break;
-    if (slot == first + CK_PAGE_CACHE_WAYS)
-        slot = oldest(cache, first);
-    cache->tags[slot] = pfn + 1;
-    cache->ages[slot] = AGE_NEW;
-    return slot;
 }
 
 void ck_page_cache_store(struct ck_page_cache *cache, uint64_t pfn, const uint8_t *page)
 {
-    uint64_t slot = slot_of(cache, pfn);
+    uint32_t slot = slot_of(cache, pfn);
 
-    if (slot == NONE)
-        slot = allocate(cache, pfn);
-    cache->needs_audit[slot] = false;
-    ck_simd->copy_page(cache->pages + slot * CK_PAGE_SIZE, page);
+    if (slot == NONE) {
+        slot = cache->index[pfn] = allocate(cache);
+        cache->slots[slot] = (struct ck_cache_slot){.tag = pfn + 1, .age = AGE_NEW};
+    }
+    cache->slots[slot].needs_audit = false;
+    ck_simd->copy_page(page_at(cache, slot), page);
 }
 
 uint32_t ck_page_cache_audit(struct ck_page_cache *cache, const struct ck_digest_key *key, uint64_t nr_slots,
@@ -96,28 +91,24 @@ uint32_t ck_page_cache_audit(struct ck_page_cache *cache, const struct ck_digest
 {
     uint32_t count = 0;
 
-    for (; nr_slots > 0 && count < capacity; nr_slots--) {
-        uint64_t slot = cache->audit_cursor;
+    for (; cache->used && nr_slots > 0 && count < capacity; nr_slots--) {
+        uint32_t slot = advance(cache, &cache->audit_cursor);
 
-        cache->audit_cursor = (slot + 1) % (cache->nr_sets * CK_PAGE_CACHE_WAYS);
-        if (!cache->tags[slot] || !cache->needs_audit[slot])
+        if (!cache->slots[slot].needs_audit)
             continue;
-        cache->needs_audit[slot] = false;
-        out[count].pfn = cache->tags[slot] - 1;
-        ck_digest(key, cache->pages + slot * CK_PAGE_SIZE, CK_PAGE_SIZE, out[count++].digest);
+        cache->slots[slot].needs_audit = false;
+        out[count].pfn = cache->slots[slot].tag - 1;
+        ck_digest(key, page_at(cache, slot), CK_PAGE_SIZE, out[count++].digest);
     }
     return count;
 }
 
 void ck_page_cache_invalidate(struct ck_page_cache *cache, uint64_t pfn)
 {
-    uint64_t slot = slot_of(cache, pfn);
+    uint32_t slot = slot_of(cache, pfn);
 
     if (slot != NONE)
-        cache->tags[slot] = 0;
+        cache->slots[slot] = (struct ck_cache_slot){.age = AGE_MAX};
 }
 
-void ck_page_cache_clear(struct ck_page_cache *cache)
-{
-    memset(cache->tags, 0, cache->nr_sets * CK_PAGE_CACHE_WAYS * sizeof *cache->tags);
-}
+void ck_page_cache_clear(struct ck_page_cache *cache) { cache->used = 0; }

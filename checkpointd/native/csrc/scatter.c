@@ -278,6 +278,14 @@ int ck_prefault(uint8_t *image, uint64_t length)
     return madvise(image, length, MADV_POPULATE_WRITE) ? -errno : 0;
 }
 
+void ck_free_private(uint8_t *memory, uint64_t length)
+{
+    const int dontneed_locked = 24; /* MADV_DONTNEED_LOCKED of Linux 5.18: the range stays locked against swapping */
+
+    if (madvise(memory, length, dontneed_locked))
+        ck_unmap_in_steps(memory, length);
+}
+
 void ck_unmap_in_steps(uint8_t *image, uint64_t length)
 {
     const uint64_t step = 64ull << 20; /* bytes; takes milliseconds in a PV dom0 */

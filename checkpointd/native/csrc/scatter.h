@@ -110,6 +110,9 @@ int ck_map_file(uint8_t *image, uint64_t length, int fd);
  * are multiples of the page size. 0, or a negative errno (-EINVAL before Linux 5.14). */
 int ck_prefault(uint8_t *image, uint64_t length);
 
+/* Free a page aligned range of private anonymous memory, which then reads as zeros. */
+void ck_free_private(uint8_t *memory, uint64_t length);
+
 /* Remove a range of an image from the page tables, in steps. A single call for a large guest would block the other
  * threads' memory allocation for seconds. The data stays in the file. */
 void ck_unmap_in_steps(uint8_t *image, uint64_t length);

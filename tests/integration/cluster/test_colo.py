@@ -141,7 +141,7 @@ def test_protect_changes_mode_and_interval_within_one_session(tmp_path: Path, mo
         until(lambda: alpha.status("primary")["colo"] is None, "the end of COLO")
 
         assert "Use `checkpointd protect web`" in alpha.call("reload", "web", "--interval", "1s").stdout
-        assert "applies only from" in beta.call("protect", "web", "--checkpoint-buffer", "4MiB").stdout
+        assert "applies only from" in beta.call("protect", "web", "--buffer-memory", "4MiB").stdout
         assert replica_on(beta)["session"] == session
         beta.run("switchover", "web")
-        assert beta.status("primary")["options"]["in_effect"]["checkpoint-buffer"] == "4MiB"
+        assert beta.status("primary")["options"]["in_effect"]["buffer-memory"] == "4MiB"

@@ -14,7 +14,7 @@ from checkpointd.ha.owner.arbiter import SwitchedOver
 from checkpointd.hypervisor.embedded.domain import EmbeddedOutput
 from checkpointd.primary.colo import policy
 from checkpointd.primary.colo.pending_output import WaitingFrames
-from checkpointd.primary.machine.idle_interval import IdleInterval
+from checkpointd.primary.machine.scheduler import Scheduler
 from checkpointd.secondary.colo.comparator import Comparator
 from checkpointd.util.errors import HypervisorError
 from checkpointd.wire.frames import OutputAck
@@ -30,9 +30,7 @@ HOUR = 3_600_000 * MS
 @pytest.fixture
 def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
     """In COLO mode only triggers cause checkpoints, and a fallback keeps its reason."""
-    monkeypatch.setattr(
-        IdleInterval, "update", lambda _, shortest_ns, longest_ns, __: HOUR if longest_ns > shortest_ns else shortest_ns
-    )
+    monkeypatch.setattr(Scheduler, "interval_ns", property(lambda self: HOUR if self._in_colo else self.policy.idle_ns))
     monkeypatch.setattr(policy, "FIRST_BACKOFF_NS", HOUR)
     monkeypatch.setattr(Comparator, "tick", lambda *_: None)  # a descheduled primary VM has not diverged
     with pair_in(tmp_path) as pair:
@@ -110,7 +108,7 @@ def test_output_ack_for_another_output_epoch_releases_nothing_and_falls_back(
 def test_guest_that_dirties_memory_without_output_gets_a_checkpoint(pair: Pair) -> None:
     """The working set exceeds an arena, so neither hot pages nor those of a resume can account for it."""
     guest = pair.guest(memory=64 << 20)
-    options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "checkpoint_buffer": 16 << 20}
+    options: dict[str, Any] = {"mode": "colo", "interval": 200 * MS, "buffer_memory": 64 << 20}
     engine = pair.engine(guest, pair.secondary(), **options)
     await_colo(engine)
     before = engine.service.status().early_epochs["window-full"]

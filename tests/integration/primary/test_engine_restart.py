@@ -185,7 +185,7 @@ def test_arena_larger_than_receive_buffer_aborts_protection(pair: Pair) -> None:
     """A full arena with its overhead would exceed the receive buffer at every attempt."""
     guest = pair.guest(memory=8 << 20)
     secondary = pair.secondary(receive_buffer=4 << 20)
-    engine = pair.engine(guest, secondary, checkpoint_buffer=4 << 20)
+    engine = pair.engine(guest, secondary, buffer_memory=16 << 20)
     engine.thread.join()
     assert engine.thread.ending is not None
     assert engine.thread.ending.reason.code == "receive-buffer-too-small"
@@ -199,12 +199,12 @@ def test_arena_larger_than_receive_buffer_invalidates_previous_replica(pair: Pai
     """
     guest = pair.guest(memory=8 << 20)
     secondary = pair.secondary(receive_buffer=5 << 20)
-    first = pair.engine(guest, secondary, checkpoint_buffer=1 << 20)
+    first = pair.engine(guest, secondary, buffer_memory=4 << 20)
     first.wait("protected")
     first.service._events.put(RuntimeError("the engine dies"))
     first.thread.join()
     first.stop()
-    engine = pair.engine(guest, secondary, checkpoint_buffer=4 << 20)
+    engine = pair.engine(guest, secondary, buffer_memory=16 << 20)
     engine.thread.join()
     secondary.wait(guest, "invalidated")
 

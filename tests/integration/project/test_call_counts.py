@@ -23,8 +23,8 @@ from tests.support.rigs.pair import MS, pair_in
 from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, small_epochs
 
 # Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread.
-EPOCH = {"engine": 665, "secondary": 400}
-EPOCH_WITH_DISK = {"engine": 735, "secondary": 635, "replica": 115}  # the last one writes the journal
+EPOCH = {"engine": 675, "secondary": 400}
+EPOCH_WITH_DISK = {"engine": 745, "secondary": 635, "replica": 115}  # the last one writes the journal
 EPOCH_OS_CALLS = {"engine": 2, "secondary": 0}  # each costs far more than a Python call, and may block
 EPOCH_WITH_DISK_OS_CALLS = {"engine": 2, "secondary": 1, "replica": 8}
 OTHERS = "all other threads"

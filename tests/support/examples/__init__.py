@@ -1,1 +1,1 @@
-"""Inputs for tests: frames, messages, records, statuses, outages and dirty-page traces."""
+"""Inputs for tests: frames, messages, records, statuses and outages."""

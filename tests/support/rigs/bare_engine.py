@@ -35,7 +35,8 @@ class Engine:
     def __init__(self, domid: int, *, ignore_changes: bool = False, keep_log: bool = False) -> None:
         """`keep_log`: pauses keep the dirty log, and stage deltas."""
         self.domid = domid
-        self.cache = PageCache(32 * MIB) if keep_log else None
+        self._keep_log = keep_log
+        self.cache: PageCache | None = None
         out, server = ffi.new("struct xen_domain **"), ffi.new("uint16_t *")
         check(lib.xen_domain_new(open_libs(), domid, 1 << 36, EMULATORS, out), "attach")
         self.domain = out[0]
@@ -59,6 +60,7 @@ class Engine:
         self.pending, self.carried = Bitmap(self.nr_pfns), Bitmap(self.nr_pfns)
         self.populated = Bitmap(self.nr_pfns)
         self.arena = Arena(ARENA, self.nr_pfns, 1 << 18, 16)
+        self.cache = PageCache(32 * MIB // PAGE, self.nr_pfns) if self._keep_log else None
         # Sparse: only pages that the guest has take memory.
         self.memory = mmap.mmap(-1, self.nr_pfns * PAGE, mmap.MAP_PRIVATE | _MAP_NORESERVE)
         self.image = int(ffi.cast("uintptr_t", ffi.from_buffer(self.memory)))

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
+from random import Random
 
 from checkpointd.ha.owner.pair import PairOwnerArbiter
 from checkpointd.hypervisor.base import PAGE_SIZE
 from checkpointd.primary.machine import PrimaryMachine, PrimaryState
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import NEVER, IntervalPolicy, OutputDriven, Trigger
+from checkpointd.primary.machine.sizing import BudgetShare, Claim, Sizing
 from tests.support.rigs.primary_machine import BASE, MS
 
 MIB, GIB, SECOND = 1 << 20, 1 << 30, 1000 * MS
@@ -54,6 +56,7 @@ class Guest:
         self.suspended = False
         self.unsent = self.sent = 0.0  # bytes: left of the part on the wire, and delivered in total
         self.part: e.SendPart | None = None  # on the wire
+        self.part_bytes = 0.0
         self.inbox: list[tuple[int, e.PrimaryEvent]] = [(0, e.HelloAcked(same_process=False, has_image=False))]
         self.failures: list[e.PrimaryEvent] = []  # the results of the next attempts to suspend
         self._unread = 0  # bytes that the first pass has left
@@ -66,6 +69,7 @@ class Guest:
         self._replies: list[tuple[int, int, int]] = []  # output epoch, time of the request, time of the reply
         self._open = 1  # output epoch
         self._log_signalled = False
+        self.applied_at = 0  # when the secondary has applied the last part
 
     @property
     def _pages(self) -> int:
@@ -125,6 +129,12 @@ class Guest:
         if self.states[-1:] != [self.machine.state]:
             self.states.append(self.machine.state)
 
+    def resize(self, sizing: Sizing, granted: int, now: int) -> None:
+        """Like BufferDriver.maintain()."""
+        if not self._result:
+            sizing.measured(self.load.working_set // PAGE_SIZE, self.machine.flow.window.useful_arena_pages)
+            self.machine.handle(e.BuffersResized(sizing.step(granted)), now)
+
     def _execute(self, step: e.Instruction, now: int) -> None:
         match step:
             case e.CaptureDisks(arena):
@@ -147,6 +157,7 @@ class Guest:
                 self.suspended, self._works_from = False, now + round(THAW * self.suspend_ns)
             case e.SendPart(arena):
                 self.part, self.unsent = step, sum(self._arenas[arena]) + PAGE_SIZE
+                self.part_bytes = self.unsent
             case e.RetainDirty(arena) | e.ClearDirty(arena):
                 del self._arenas[arena]
             case e.ReleaseOutput(closed):
@@ -215,6 +226,7 @@ class Host:
     link: float = GIGABIT  # bytes/s; 0: the secondary reads nothing
     round_trip_ns: int = MS // 5
     heartbeats: bool = True
+    apply_rate: float = math.inf  # bytes/s; the secondary acks a part once it has applied it
     now: int = 0
     _last_contact: int = 0
 
@@ -241,7 +253,9 @@ class Host:
         guest.unsent, guest.sent = guest.unsent - nbytes, guest.sent + nbytes
         if guest.unsent < 1 and (part := guest.part):
             guest.part, at = None, now + self.round_trip_ns
-            guest.inbox += [(at, e.Sent(part.epoch, part.part)), (at, e.Acked(part.epoch, part.part))]
+            guest.applied_at = max(guest.applied_at, at) + round(guest.part_bytes * SECOND / self.apply_rate)
+            guest.inbox += [(at, e.Sent(part.epoch, part.part)), (guest.applied_at, e.Acked(part.epoch, part.part))]
+            guest.inbox.sort(key=lambda entry: entry[0])
 
     def protect(self, within_s: float = 600) -> None:
         """Run until every guest is protected."""
@@ -255,3 +269,40 @@ class Host:
         for guest in self.guests:
             guest.waits, guest.work_ns, guest.throttles = [], 0, 0
         self.run(seconds)
+
+
+class SharedBudget:
+    """Resizes the buffers of a host's guests. The steps of their exchanges interleave at random."""
+
+    def __init__(self, host: Host, budget: int, rng: Random) -> None:
+        """`budget`: bytes."""
+        self._host, self._budget, self._rng = host, budget // PAGE_SIZE, rng
+        self.sizings = [Sizing(self._budget, guest.ram // PAGE_SIZE) for guest in host.guests]
+        self._shares = [BudgetShare(self._budget, 0) for _ in host.guests]
+        self._table = [Claim(each.least.total, each.least.total) for each in self.sizings]
+        self._has_claimed = [False] * len(host.guests)
+        self.run(0)
+
+    def run(self, seconds: float) -> None:
+        """Run the host, and check the total after each step."""
+        for _ in range(1 + round(seconds * SECOND / TICK)):
+            for index, (guest, sizing, share) in enumerate(
+                zip(self._host.guests, self.sizings, self._shares, strict=True)
+            ):
+                if self._rng.random() < 0.3:
+                    self._exchange(index)
+                guest.resize(sizing, share.granted, self._host.now)
+            total, least = (
+                sum(each.total for each in sizes)
+                for sizes in zip(*((s.sizes, s.least) for s in self.sizings), strict=True)
+            )
+            assert total <= max(self._budget, least), "the budget is exceeded"
+            self._host.run(TICK / SECOND)
+
+    def _exchange(self, index: int) -> None:
+        sizing, share = self.sizings[index], self._shares[index]
+        if self._has_claimed[index]:
+            share.grant(self._table[:index] + self._table[index + 1 :], available=NEVER)
+        else:
+            self._table[index] = share.claim(sizing.wanted.total, sizing.sizes.total)
+        self._has_claimed[index] ^= True

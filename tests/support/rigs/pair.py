@@ -456,7 +456,7 @@ class Engine:
             chosen = {
                 "interval": 20 * MS,
                 "heartbeat": 20 * MS,
-                "checkpoint_buffer": 4 << 20,
+                "buffer_memory": 16 << 20,
                 "mapping_budget": 64 << 20,
                 **OPTIONS,
                 "metrics": ListenAddress("127.0.0.1", 0),

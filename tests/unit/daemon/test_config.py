@@ -51,7 +51,7 @@ def test_primary_defaults() -> None:
     assert (parsed.interval, parsed.max_overhead) == (None, 0.75)
     assert parsed.secondary == SecondaryAddress("127.0.0.1", 10946, 10947)
     assert parsed.metrics == ListenAddress("127.0.0.1", None)
-    assert parsed.checkpoint_buffer is None
+    assert parsed.buffer_memory is None
     assert parsed.unsafe == []
     assert parsed == PrimaryOptions(domid=4)  # the dataclass has the same defaults
 
@@ -178,20 +178,20 @@ def test_errors_from_all_sources_are_reported_together(tmp_path: Path) -> None:
         "pray",
         "--intreval=3",
         environ={
-            "CHECKPOINTD_DELTA_CACHE": "32",
-            "CHECKPOINTD_DELTA_CACHEE": "32MiB",
+            "CHECKPOINTD_BUFFER_MEMORY": "32",
+            "CHECKPOINTD_BUFFER_MEMORYY": "32MiB",
             "CHECKPOINTD_LISTEN": "other role",
         },
     )
     assert expected == [
         "--intreval=3: no such option; did you mean --interval?",
-        "CHECKPOINTD_DELTA_CACHEE: no such option; did you mean CHECKPOINTD_DELTA_CACHE?",
+        "CHECKPOINTD_BUFFER_MEMORYY: no such option; did you mean CHECKPOINTD_BUFFER_MEMORY?",
         f"{file}:9: 'primry' is not one of the tables [primary], [secondary], [agent], [[fence]]",
         f"{file}:5: interval must be a string in quotes, not 100",
         f"{file}:6: no such option: hart-beat; did you mean heartbeat?",
         f"{file}:8: no-metrics must be true or false, not 'yes'",
         f"{file}:7: audit-pages: -1 is not between 0 and 1024",
-        "CHECKPOINTD_DELTA_CACHE: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
+        "CHECKPOINTD_BUFFER_MEMORY: '32' is not a size with its unit, such as 64KiB, 256MiB or 1GB",
         "--on-peer-loss: 'pray' is not one of block, fence",
         "GUEST, --domid, --uuid: no guest was specified. Give its name, domain ID or UUID",
     ]

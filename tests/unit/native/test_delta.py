@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import random
 from collections.abc import Callable, Iterable
 from contextlib import closing
@@ -9,9 +10,8 @@ from typing import Any
 
 import pytest
 
-from checkpointd.native import TOO_MANY, CaptureResult, CopyThreads, PageCache, library
+from checkpointd.native import TOO_MANY, Arena, CaptureResult, CopyThreads, PageCache, library
 from checkpointd.primary.machine.hot_set import HotSet
-from checkpointd.util.errors import CheckpointdError
 from checkpointd.wire.frames import AUDIT_ENTRY
 from checkpointd.wire.stream.records import PFN_MASK
 from tests.support.fakes.hypervisor import CALLS, EXTENT, KEY, NR_PFNS, PAGE, ZERO, Guest, staged, text, words_of
@@ -23,9 +23,9 @@ MAX_WORDS = library.lib.CK_CHANGED_WORDS_MAX
 class Replicated:
     """A guest, its cache, and the replica that results from the staged parts."""
 
-    def __init__(self, guest: Guest, sets: int = 256) -> None:
+    def __init__(self, guest: Guest, pages: int = 2048) -> None:
         self.guest = guest
-        self.cache = PageCache(library.lib.ck_page_cache_size(sets))
+        self.cache = PageCache(pages, guest.nr_pfns)
         self.replica: dict[int, bytes] = {}
         self._hot = 0
 
@@ -166,11 +166,13 @@ def test_failed_pause_leaves_no_change_only_in_the_cache(guest: Guest, call: str
 
 
 @pytest.mark.representative
-@pytest.mark.parametrize("sets", [1, 3, 32], ids=["tiny-cache", "small-cache", "large-cache"])
+@pytest.mark.parametrize("pages", [8, 24, 256], ids=["tiny-cache", "small-cache", "large-cache"])
 @pytest.mark.parametrize("seed", range(3))
-def test_replica_is_exact_with_a_moving_working_set(make_guest: Callable[..., Guest], sets: int, seed: int) -> None:
+def test_replica_is_exact_with_moving_working_set_and_sizes(
+    make_guest: Callable[..., Guest], pages: int, seed: int
+) -> None:
     rng, guest = random.Random(seed), make_guest(nr_pfns=128, capacity=24)
-    pair, deltas = Replicated(guest, sets), 0
+    pair, deltas = Replicated(guest, pages), 0
     for epoch in range(100):
         for pfn in rng.sample(range(epoch, epoch + 20), 8):
             if guest.read(pfn) is None:
@@ -184,6 +186,9 @@ def test_replica_is_exact_with_a_moving_working_set(make_guest: Callable[..., Gu
                 pair.change(pfn, rng.sample(range(512), rng.choice([0, 1, 20, MAX_WORDS])))
         if rng.random() < 0.1:
             guest.fail(rng.choice([call for call in CALLS if call != "resume"]))
+        if rng.random() < 0.2:
+            pair.cache.resize(rng.randint(1, pages))
+            guest.arena.resize(rng.randint(12, 24))
         while (result := pair.pause(keep_log=rng.random() < 0.9)).status:
             pair.precopy()
         deltas += result.deltas
@@ -192,7 +197,7 @@ def test_replica_is_exact_with_a_moving_working_set(make_guest: Callable[..., Gu
 
 
 def test_audit_covers_each_page_that_was_not_sent_whole_once(guest: Guest) -> None:
-    pair = Replicated(guest, sets=8)
+    pair = Replicated(guest, pages=64)
     pair.fill(range(40))
     pair.pause()
     assert pair.audit() == []
@@ -205,7 +210,7 @@ def test_audit_covers_each_page_that_was_not_sent_whole_once(guest: Guest) -> No
 
 
 def test_cache_keeps_hot_pages_during_scan(guest: Guest) -> None:
-    pair = Replicated(guest, sets=8)  # 64 pages
+    pair = Replicated(guest, pages=64)
     pair.fill(range(32))
     pair.pause()
     for first in range(100, 1000, 32):
@@ -213,13 +218,43 @@ def test_cache_keeps_hot_pages_during_scan(guest: Guest) -> None:
         assert forms(pair.pause(keep_log=False)) == (32, 0, 0, 32)
 
 
-def test_page_cache_rejects_invalid_sizes_and_use_after_close() -> None:
-    with pytest.raises(ValueError, match="must be 32848 at least"):
-        PageCache(32847)
-    with pytest.raises(CheckpointdError, match="Reduce --delta-cache"):
-        PageCache(1 << 48)  # larger than the address space
-    cache = PageCache(3 * 32848)
-    assert cache.capacity == 24
+def resident(buffer: Arena | PageCache) -> int:
+    """Return the pages of a buffer's address space that have memory."""
+    size = len(buffer._memory)
+    found = ctypes.create_string_buffer(-(-size // PAGE))
+    assert (
+        ctypes.CDLL(None).mincore(ctypes.c_void_p(library.address_of(buffer._memory)), ctypes.c_size_t(size), found)
+        == 0
+    )
+    return sum(each & 1 for each in found.raw)
+
+
+def test_buffers_take_only_the_memory_of_their_capacity(guest: Guest) -> None:
+    with closing(Arena(256, 1 << 16, max_pages=1 << 16)) as arena:
+        small = resident(arena)
+        arena.resize(1 << 13)
+        assert resident(arena) == small < 1 << 12
+        arena._memory[: PAGE << 13] = bytes(PAGE << 13)
+        arena.resize(256)
+        assert resident(arena) <= small + 1024  # two huge pages
+    pair = Replicated(guest, pages=256)
+    pair.fill(range(200))
+    pair.pause()
+    full = resident(pair.cache)
+    pair.cache.resize(50)
+    assert resident(pair.cache) <= full - 150  # a cache this small has no huge page
+    pair.cache.resize(256)
+    assert forms(pair.pause()) == (150, 0, 0, 50)
+
+
+def test_page_cache_rejects_invalid_sizes_and_use_after_close(guest: Guest) -> None:
+    with pytest.raises(ValueError, match="must be 1 to"):
+        PageCache(0, 8)
+    cache = PageCache(8, 8, max_pages=24)
+    with pytest.raises(ValueError, match="must be 1 to 24"):
+        cache.resize(25)
+    with pytest.raises(ValueError, match="for 8 pfns"):
+        guest.pause(cache=cache)
     cache.close()
     cache.close()
     with pytest.raises(ValueError, match="closed"):

@@ -72,9 +72,9 @@ def test_reload_that_the_engine_refuses_does_not_reach_the_next_engine(file: Pat
 
 def test_option_that_is_not_reloadable_is_pending_until_it_is_reverted(file: Path) -> None:
     reloader = started(file)
-    status = reloader.reload({"checkpoint-buffer": "8MiB", "interval": "1s"})
-    assert (status.in_effect, status.pending_restart) == ({"interval": "1s"}, ("checkpoint-buffer",))
-    assert reloader.reload().pending_restart == ("checkpoint-buffer",)
+    status = reloader.reload({"buffer-memory": "8MiB", "interval": "1s"})
+    assert (status.in_effect, status.pending_restart) == ({"interval": "1s"}, ("buffer-memory",))
+    assert reloader.reload().pending_restart == ("buffer-memory",)
     assert reloader.reload({}).pending_restart == ()
 
 

@@ -232,7 +232,7 @@ def test_secondary_with_another_key_is_refused(pair: Pair, guest: Guest, seconda
 
 
 def test_buffers_and_mappings_are_capped_at_the_guest_size(pair: Pair, guest: Guest, secondary: Secondary) -> None:
-    results = check(pair, secondary.ports, checkpoint_buffer=1 << 40, mapping_budget=1 << 40)
+    results = check(pair, secondary.ports, buffer_memory=1 << 40, mapping_budget=1 << 40)
     assert not refused(results)
 
 

@@ -416,7 +416,7 @@ class Site(Deployment, ABC):
     @property
     def primary_options(self) -> tuple[str, ...]:
         timing = ("--interval", INTERVALS[self.mode], "--heartbeat", "200ms", "--peer-timeout", PEER_TIMEOUT)
-        return ("--mode", self.mode, *timing, "--max-output-delay", "0s", "--checkpoint-buffer", "4MiB")
+        return ("--mode", self.mode, *timing, "--max-output-delay", "0s", "--buffer-memory", "16MiB")
 
     def begin_resync(self, host: Machine, variables: dict[str, str]) -> None:
         """Let the guest on a host write without protection. Its next primary gets these environment variables."""

@@ -54,7 +54,7 @@ class Model:
         self.policy = ColoPolicy(INTERVAL)
         self.scheduler = Scheduler(workload.policy, -S)  # the full sync has taken a second
         self.frames = WaitingFrames()
-        self.transfer_ns: int | None = None
+        self.active = False
         self.counted = Releases()
         self.queue: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self.order = itertools.count()
@@ -110,9 +110,9 @@ class Model:
         self.policy.released(self.frames.releases.since(self.counted))
         self.counted = self.frames.releases
         self.policy.tick(self.obstacle, self.now, self.scheduler.share)
-        if self.policy.transfer_ns != self.transfer_ns:
-            self.transfer_ns = self.policy.transfer_ns
-            self.scheduler.stretch(self.transfer_ns, self.now)
+        if self.policy.active != self.active:
+            self.active = self.policy.active
+            self.scheduler.colo_changed(self.now, active=self.active)
         if self.buffer and self.buffer[-1][0] == self.open:
             self.scheduler.output_waits(self.buffer[-1][2], self.now)
         if self.policy.attempt != self.vm.attempt:
@@ -134,7 +134,7 @@ class Model:
         ack_ns = ACK + round(self.workload.transfer * (self.now - self.checkpoints[-1]))
         self.checkpoints.append(self.now)
         self.scheduler.start(self.now)
-        self.scheduler.taken(self.now + PAUSE, PAUSE, 0.0)
+        self.scheduler.taken(self.now + PAUSE, PAUSE)
         self.policy.staged(epoch, self.now)
         self.frames.checkpoint(epoch, epoch)
         self.ack_at = max(self.ack_at, self.now + PAUSE + ack_ns)

@@ -48,7 +48,37 @@ def test_disks_are_synced_before_memory() -> None:
     assert kinds(steps) == [e.SendPart, e.CaptureDisks], "the other arena takes what was recorded meanwhile"
     steps = machine.handle(e.Staged(1, 0, writes=1 << 20, to_copy=0), 11 * MS)
     assert steps == [], "both arenas are in flight"
-    assert kinds(deliver_and_ack(machine, step, 12 * MS)) == [e.RetainDirty, e.SendPart, e.Precopy]
+    assert kinds(machine.handle(e.Sent(step.epoch, 0), 12 * MS)) == [e.SendPart], "the first is being applied"
+    assert kinds(machine.handle(e.Acked(step.epoch, 0), 13 * MS)) == [e.RetainDirty, e.Precopy]
+
+
+def both_parts_sent() -> tuple[p.PrimaryMachine, int]:
+    machine, step = copying()
+    for arena in (0, 1):
+        machine.handle(e.Staged(arena, 0, writes=1 << 20, to_copy=GIB), 0)
+    assert machine.handle(e.Sent(step.epoch, 0), 0) == [e.SendPart(1, step.epoch, 1, final=False)]
+    return machine, step.epoch
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_retransmission_of_a_part_repeats_the_next_one_after_its_ack(has_arrived: bool) -> None:
+    machine, epoch = both_parts_sent()
+    if has_arrived:
+        machine.handle(e.Sent(epoch, 1), 0)
+    assert machine.handle(e.FramesMissing(epoch, 0, ((0, 0),)), MS) == [e.SendPart(0, epoch, 0, False, ((0, 0),))]
+    for event in (e.Sent(epoch, 1), e.Acked(epoch, 1), e.Sent(epoch, 0)):
+        assert machine.handle(event, 2 * MS) == []
+    assert e.SendPart(1, epoch, 1, final=False) in machine.handle(e.Acked(epoch, 0), 3 * MS)
+
+
+def test_ack_timeout_of_the_next_part_starts_at_the_ack_of_the_one_before() -> None:
+    machine, epoch = both_parts_sent()
+    machine.handle(e.Sent(epoch, 1), MS)
+    almost = BASE.ack_timeout_ns - MS
+    machine.handle(e.Acked(epoch, 0), almost)
+    machine.handle(e.Staged(0, 0, to_copy=GIB), almost)
+    assert e.QueryMissing(epoch, 1) in machine.handle(e.Tick(2 * almost), 2 * almost)
+    assert machine.state is p.PrimaryState.SYNCING
 
 
 def test_resync_is_unlimited_only_while_output_is_buffered() -> None:

@@ -10,11 +10,11 @@ import pytest
 
 from checkpointd.daemon.status import ThrottleCause
 from checkpointd.hypervisor.base import PAGE_SIZE, EndReason, SuspendState
-from checkpointd.primary.machine import PrimaryState, flow_control, problems
+from checkpointd.primary.machine import PrimaryState, flow_control, problems, sizing
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.scheduler import Fixed, IntervalPolicy, OutputDriven
 from checkpointd.util.fitness import OK, Evidence, Fitness
-from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, RING, SECOND, Guest, Host, Load
+from tests.support.rigs.busy_guests import GIB, GIGABIT, MIB, RING, SECOND, Guest, Host, Load, SharedBudget
 from tests.support.rigs.primary_machine import MS, kinds
 
 HEAVY = Load(GIB, 2e9)
@@ -30,7 +30,7 @@ each_schedule = pytest.mark.parametrize("interval", [OutputDriven(), Fixed(100 *
 def protected(guest: Guest, link: float = GIGABIT) -> tuple[Host, Guest]:
     host = Host([guest], link)
     host.protect()
-    host.run(2)
+    host.run(3)  # until its output counts as clients
     return host, guest
 
 
@@ -360,3 +360,81 @@ def test_hot_pages_beyond_the_window_throttle_only_once_they_change() -> None:
     assert guest.throttles
     host.run(1)
     assert (guest.hot, guest.states, guest.log) == (0, ALWAYS_PROTECTED, [])
+
+
+# ---------------------------------------------------------------- long epochs
+
+BATCH = Load(18 * MIB, 2e9)  # between the two windows of 1 Gb/s
+
+
+@pytest.mark.parametrize("probe_s", [3, 5, 1000])
+def test_batch_job_keeps_its_speed_beside_occasional_output(probe_s: int) -> None:
+    host, guest = protected(Guest(BATCH, think_ns=probe_s * SECOND))
+    host.measure(20)
+    assert guest.work_ns > 0.9 * 20 * SECOND
+    assert max(guest.waits, default=0) <= 500 * MS
+
+
+@pytest.mark.parametrize("load", [BATCH, HEAVY])
+def test_first_client_waits_for_two_long_epochs_and_then_shortens_them(load: Load) -> None:
+    host, guest = protected(Guest(load, think_ns=1000 * SECOND))
+    guest.think_ns = guest._next_request = 0
+    host.measure(5)
+    assert 150 * MS < max(guest.waits) <= 500 * MS
+    host.measure(3)
+    assert max(guest.waits) <= 250 * MS
+
+
+def test_fixed_interval_has_no_long_epochs() -> None:
+    _, guest = protected(Guest(HEAVY, interval=Fixed(100 * MS), think_ns=1000 * SECOND))
+    assert guest.machine.flow.window.target_ns == 100 * MS
+
+
+@pytest.mark.parametrize("apply_rate", [1.5 * GIGABIT, 5e8])
+def test_sync_uses_the_link_while_the_secondary_applies_a_part(apply_rate: float) -> None:
+    host = Host([guest := Guest(IDLE, ram=2 * GIB, arena=32 * MIB)], apply_rate=apply_rate)
+    host.protect()
+    assert guest.sent > 0.95 * GIGABIT * host.now / SECOND
+
+
+# ---------------------------------------------------------------- the buffers' budget
+
+
+def compete(seed: int, guests: int) -> None:
+    rng = random.Random(seed)
+    host = Host([Guest(IDLE, 512 * MIB, 32 * MIB, think_ns=300 * MS) for _ in range(guests)], guests * 10 * GIGABIT)
+    budget = SharedBudget(host, rng.randint(200, 300) * guests * MIB, rng)
+    host.protect()
+    for _ in range(4):
+        for guest in host.guests:
+            guest.load = rng.choice([IDLE, Load(rng.randint(40, 400) * MIB, 1e9), Load(400 * MIB, 1e10, 1e8)])
+        budget.run(rng.uniform(0.3, 2))
+    for guest in host.guests:
+        guest.load = Load(400 * MIB, 2e9)
+    host.measure(0)
+    budget.run(5)
+    totals = [each.sizes.total * PAGE_SIZE for each in budget.sizings]
+    assert 190 * MIB < 0.95 * max(totals) < min(totals)
+    for guest in host.guests:
+        assert (guest.states, guest.log) == (ALWAYS_PROTECTED, [])
+        assert guest.work_ns
+        assert max(guest.waits) < SECOND
+        guest.load = IDLE
+    budget.run(2)
+    assert all(each.sizes == each.least for each in budget.sizings)
+
+
+@pytest.mark.parametrize(("seed", "guests"), [(0, 2), (1, 3), pytest.param(2, 10, marks=pytest.mark.slow)])
+def test_competing_guests_share_the_budget_stay_protected_and_return_their_memory(seed: int, guests: int) -> None:
+    compete(seed, guests)
+
+
+def test_planted_grant_that_ignores_the_neighbours_reservations_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    grant = sizing.BudgetShare.grant
+    monkeypatch.setattr(
+        sizing.BudgetShare,
+        "grant",
+        lambda self, others, available: grant(self, [each._replace(reserved=0) for each in others], available),
+    )
+    with pytest.raises(AssertionError, match="budget is exceeded"):
+        compete(1, 3)

@@ -402,7 +402,7 @@ def test_slow_first_transmission_counts_as_progress() -> None:
 def test_checkpoint_that_ends_a_resync_waits_for_no_idle_interval() -> None:
     machine = protected(interval=OutputDriven())
     machine.scheduler.start(100 * MS)
-    machine.scheduler.taken(100 * MS, 0, 0)
+    machine.scheduler.taken(100 * MS, 0)
     machine.scheduler.acked(0, 100 * MS)
     assert machine.deadline() == 1100 * MS
     *_, precopy = machine.handle(e.WriteLogOverflow(), 110 * MS)
@@ -412,7 +412,7 @@ def test_checkpoint_that_ends_a_resync_waits_for_no_idle_interval() -> None:
 
 
 def test_outage_does_not_count_as_ack_latency() -> None:
-    machine = protected(interval=OutputDriven())
+    machine = protected()
     (pause,) = machine.handle(e.Tick(100 * MS), 100 * MS)
     assert isinstance(pause, e.Checkpoint)
     machine.handle(e.Staged(pause.arena, 0, 0, closed=2, pause_ns=MS), 100 * MS)
@@ -421,7 +421,7 @@ def test_outage_does_not_count_as_ack_latency() -> None:
     machine.handle(e.HelloAcked(same_process=True, has_image=True), 60_000 * MS)
     machine.handle(e.Sent(pause.epoch, pause.part), 60_010 * MS)
     machine.handle(e.Acked(pause.epoch, pause.part), 60_010 * MS)
-    assert machine.scheduler.interval_ns > 400 * MS
+    assert not machine.scheduler._slow_acks
 
 
 def test_no_checkpoint_without_free_arena() -> None:

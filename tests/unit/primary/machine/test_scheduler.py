@@ -1,4 +1,4 @@
-"""The rules of the scheduler, partly on recorded traces of dirty pages. See also test_scheduler_model.py."""
+"""The rules of the scheduler. See also test_scheduler_model.py."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import random
 import pytest
 
 from checkpointd.primary.machine.scheduler import BURST_EPOCHS, Fixed, IntervalPolicy, OutputDriven, Scheduler, Trigger
-from tests.support.examples.traces import FIRST, Trace
 
 MS = 1_000_000
 S = 1_000_000_000
@@ -39,7 +38,7 @@ def test_long_pause_does_not_catch_up() -> None:
     scheduler = Scheduler(Fixed(100), 0)
     scheduler.start(0)
     scheduler.start(109)
-    scheduler.taken(169, 30, 0)
+    scheduler.taken(169, 30)
     assert scheduler.next_start == 209
 
 
@@ -47,20 +46,20 @@ def test_long_pause_does_not_catch_up() -> None:
 def test_long_checkpoint_leaves_the_guest_time_to_run(end: int, pause: int, expected: int) -> None:
     scheduler = Scheduler(Fixed(100), 0)
     scheduler.start(0)
-    scheduler.taken(end, pause, 0)
+    scheduler.taken(end, pause)
     assert scheduler.next_start == expected
 
 
 def test_request_waits_until_guest_has_run_as_long_as_it_paused() -> None:
     scheduler = Scheduler(Fixed(1000), 0)
     scheduler.start(0)
-    scheduler.taken(30, 30, 0)
+    scheduler.taken(30, 30)
     scheduler.request(Trigger.OUTPUT_FULL, 40)
     assert scheduler.next_start == 60
     scheduler.request(Trigger.OUTPUT_FULL, 50)
     assert scheduler.early[Trigger.OUTPUT_FULL] == 1, "the checkpoint was already scheduled for that time"
     scheduler.start(60)
-    scheduler.taken(65, 5, 0)
+    scheduler.taken(65, 5)
     scheduler.request(Trigger.OUTPUT_FULL, 80)
     assert scheduler.next_start == 80, "now"
 
@@ -69,7 +68,7 @@ def checkpointed(policy: IntervalPolicy = DEFAULT, *, acked: bool = True) -> Sch
     """Return a scheduler after an idle minute, a pause from 0 to 9 ms, and its ack at 20 ms."""
     scheduler = Scheduler(policy, -60 * S)
     scheduler.start(0)
-    scheduler.taken(9 * MS, 9 * MS, 0)
+    scheduler.taken(9 * MS, 9 * MS)
     if acked:
         scheduler.acked(11 * MS, 20 * MS)
     return scheduler
@@ -99,7 +98,7 @@ def test_burst_covers_a_login_and_then_the_base_interval_applies() -> None:
         starts.append(now := scheduler.next_start)
         scheduler.start(now)
         scheduler.charge(9 * MS, [])
-        scheduler.taken(now + 3 * MS, 3 * MS, 0)
+        scheduler.taken(now + 3 * MS, 3 * MS)
         scheduler.acked(9 * MS, now + 12 * MS)
     gaps = [after - before for before, after in itertools.pairwise(starts)]
     assert max(gaps[:20]) < 25 * MS
@@ -128,30 +127,22 @@ def test_new_policy_applies_at_once_and_makes_no_checkpoint_overdue() -> None:
     assert (scheduler.next_start, scheduler.share, scheduler.output_waiting) == (8 * S, None, False)
 
 
-def overflows(trace: Trace, arena: int) -> int:
-    """Return how often the epochs of a guest without output exceed an arena of that many pages."""
-    scheduler, last, count = Scheduler(DEFAULT, 0), 0, 0
-    while (now := scheduler.next_start) < trace.seconds * S:
-        dirty, last = trace.dirty(last / S, now / S), now
+@pytest.mark.parametrize(
+    ("gap_ms", "packets", "expected"),
+    [(20, 110, True), (600, 5, True), (20, 50, False), (400, 4, False), (1000, 100, False)],
+    ids=["client", "slow-client", "burst", "tls-probe", "ping"],
+)
+def test_only_sustained_output_counts_as_clients(gap_ms: int, packets: int, expected: bool) -> None:
+    scheduler, now = checkpointed(), 10 * S
+    for _ in range(packets):
+        now += gap_ms * MS
+        scheduler.output_waits(now, now)
         scheduler.start(now)
-        if dirty > arena:
-            count += 1
-            scheduler.overflowed(now, dirty / arena)
-        else:
-            scheduler.taken(now, 0, dirty / arena)
-            scheduler.acked(ACK, now + ACK)
-    return count
-
-
-@pytest.mark.parametrize("name", ["oltp", "idle", "writer"])
-def test_idle_interval_keeps_dirty_set_within_arena(name: str) -> None:
-    trace = Trace.load(name)
-    assert overflows(trace, 2 * max(trace.dirty(at / 10, (at + 1) / 10) for at in range(100)) + 1) == 0
-
-
-def test_overflow_shortens_idle_interval() -> None:
-    quiet, burst = Trace([{FIRST: 1}] * 4000), Trace([{FIRST: 200}] * 2000)
-    assert 0 < overflows(quiet + burst, 8192) <= 2
+        scheduler.taken(now, 0)
+        scheduler.acked(MS, now + MS)
+    assert scheduler.has_clients(now + MS) is expected
+    assert not scheduler.has_clients(now + S)
+    assert checkpointed(Fixed(100 * MS)).has_clients(now)
 
 
 def output_delays(
@@ -177,7 +168,7 @@ def output_delays(
         pause = round(slower * (PAUSE + PAUSE_A_PAGE * dirty))
         ack = round(slower * (ACK + ACK_A_PAGE * dirty))
         scheduler.start(start)
-        scheduler.taken(start + pause, pause, dirty / 8192)
+        scheduler.taken(start + pause, pause)
         scheduler.acked(ack, start + pause + ack)
         last, acked = start, start + pause + ack
         waits += [acked - one for one in waiting]
@@ -192,11 +183,10 @@ def at_random(rate: float, seconds: int) -> list[int]:
     return sorted(chance.randrange(seconds * S) for _ in range(round(rate * seconds)))
 
 
-@pytest.mark.parametrize("slower", [1, 10])
-@pytest.mark.parametrize("pages", [0, 1000, 10_000, 40_000])
+@pytest.mark.parametrize(("pages", "slower"), [(0, 1), (0, 10), (1000, 1), (1000, 10), (10_000, 1)])
 @pytest.mark.parametrize("rate", [0.2, 1, 10, 100])
 def test_default_delay_is_at_most_that_of_fixed_interval(rate: float, pages: int, slower: float) -> None:
-    """Also if one second of writes takes longer than an interval to send. The 5% margin covers a saturated link."""
+    """For a guest whose writes of one second are sent within an interval. test_flow_control.py has busier ones."""
     sent = at_random(rate, min(300, round(1000 / rate)))
     default, _ = output_delays(DEFAULT, sent, pages=pages, slower=slower)
     fixed, _ = output_delays(Fixed(100 * MS), sent, pages=pages, slower=slower)
@@ -207,47 +197,19 @@ def test_colo_divergences_at_a_fixed_interval_get_one_burst() -> None:
     scheduler, now = Scheduler(Fixed(100 * MS), 0), 10 * S
     for _ in range(1 + BURST_EPOCHS):
         scheduler.start(now)
-        scheduler.taken(now + MS, MS, 0)
+        scheduler.taken(now + MS, MS)
         scheduler.request(Trigger.DIVERGED, now + 3 * MS)
         now = scheduler.next_start
     assert now == 10 * S + 100 * MS
 
 
-def colo_intervals(fill_per_s: float, ack_ns_per_s: int) -> list[int]:
-    """Return the times between 20 checkpoints in COLO mode, for a guest that dirties memory at a constant rate."""
-    scheduler, starts = Scheduler(Fixed(100 * MS, 10 * S), 0), [0]
-    scheduler.acked(MS, 0)
-    scheduler.stretch(50 * MS, 0)
-    for _ in range(20):
-        now = scheduler.next_start
-        seconds = (now - starts[-1]) / S
-        starts.append(now)
-        scheduler.start(now)
-        scheduler.taken(now, 0, seconds * fill_per_s)
-        scheduler.acked(MS + round(seconds * ack_ns_per_s), now)
-    return [after - before for before, after in itertools.pairwise(starts)]
-
-
-@pytest.mark.parametrize(
-    ("fill_per_s", "ack_ns_per_s", "expected_ns"), [(0.01, MS, 10 * S), (0.3, MS, 2 * S), (0.01, 100 * MS, S // 2)]
-)
-def test_colo_interval_keeps_epochs_within_arena_and_transfer_time(
-    fill_per_s: float, ack_ns_per_s: int, expected_ns: int
-) -> None:
-    assert colo_intervals(fill_per_s, ack_ns_per_s)[3:] == pytest.approx([expected_ns] * 17, rel=0.01)
-
-
-def test_colo_expensive_epoch_or_end_of_colo_advances_planned_checkpoint() -> None:
+def test_end_of_colo_advances_planned_checkpoint() -> None:
     scheduler = Scheduler(Fixed(100 * MS, 10 * S), -S)
-    scheduler.start(0)
-    scheduler.acked(MS, 0)
-    scheduler.stretch(50 * MS, 0)
+    scheduler.colo_changed(0, active=True)
     scheduler.start(10 * S)
-    scheduler.taken(10 * S, 0, 0.1)
+    scheduler.taken(10 * S, 0)
     assert scheduler.next_start == 20 * S
-    scheduler.acked(501 * MS, 10 * S)  # ten times too long
-    assert scheduler.next_start == 11 * S
-    scheduler.stretch(None, 10 * S)
+    scheduler.colo_changed(10 * S, active=False)
     assert scheduler.next_start == 10 * S + 100 * MS
 
 
@@ -255,11 +217,11 @@ def test_colo_expensive_epoch_or_end_of_colo_advances_planned_checkpoint() -> No
 def test_colo_start_postpones_only_a_periodic_checkpoint(requested: bool, expected_ns: int) -> None:
     scheduler = Scheduler(Fixed(100 * MS, 10 * S), 0)
     scheduler.start(S)
-    scheduler.taken(S, 0, 0.0)
+    scheduler.taken(S, 0)
     scheduler.acked(MS, S + MS)
     if requested:
         scheduler.request(Trigger.DISKS_FULL, S + MS)
-    scheduler.stretch(50 * MS, S + MS)
+    scheduler.colo_changed(S + MS, active=True)
     assert scheduler.next_start == S + expected_ns
 
 

@@ -119,7 +119,7 @@ class Guest:
         scheduler.start(start)
         busy_ns = pause // 4 + (max(0, start - self.resumed) if load.batch else self.served_ns)
         scheduler.charge(self.engine_ns, [0] * load.idle_vcpus + [busy_ns])
-        scheduler.taken(self.now, pause, 0.01)
+        scheduler.taken(self.now, pause)
         self.engine_ns, self.served_ns = self.vary(load.engine + self.served_ns / 3), 0
         stall = pause + pause // 4 + load.shared_cpu * self.engine_ns
         self.busy_until, self.resumed = max(self.busy_until, start) + stall, start + stall

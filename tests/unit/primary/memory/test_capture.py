@@ -19,7 +19,7 @@ from tests.support.fakes.hypervisor import EXTENT, KEY, PAGE, SECOND, Guest, tex
 PFNS = 200
 
 
-def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC, cache_bytes: int = 0) -> MemoryCapture:
+def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC, cache_pages: int = 0) -> MemoryCapture:
     return MemoryCapture(
         guest.table,
         guest.nr_pfns,
@@ -29,7 +29,7 @@ def memory_capture(guest: Guest, audit_pages: int, clock: Clock = MONOTONIC, cac
         mapping_budget=EXTENT * PAGE,
         audit_pages=audit_pages,
         suspend_timeout_ns=SECOND,
-        cache_bytes=cache_bytes,
+        cache_pages=cache_pages,
         clock=clock,
     )
 
@@ -102,7 +102,7 @@ def test_audit_continues_if_each_first_attempt_fails(guest: Guest, failure: str)
 @pytest.mark.parametrize("per_second", [0.1, 1, 20])
 def test_each_hot_page_is_audited_within_12_seconds_and_a_checkpoint(guest: Guest, per_second: float) -> None:
     now, period, audited_at = 0, round(SECOND / per_second), dict.fromkeys(range(60), 0)
-    memory = memory_capture(guest, audit_pages=0, clock=Clock(lambda: now), cache_bytes=128 * PAGE)
+    memory = memory_capture(guest, audit_pages=0, clock=Clock(lambda: now), cache_pages=128)
     while now < 40 * SECOND:
         for pfn in range(30 if now else 60):
             guest.write(pfn, b"%d" % now)
@@ -118,7 +118,7 @@ def test_each_hot_page_is_audited_within_12_seconds_and_a_checkpoint(guest: Gues
 
 @pytest.mark.parametrize("undo", [lambda memory: memory.requeue(0), MemoryCapture.requeue_all], ids=["one", "all"])
 def test_pages_of_an_aborted_part_are_sent_whole(guest: Guest, undo: Callable[[MemoryCapture], None]) -> None:
-    memory = memory_capture(guest, audit_pages=0, cache_bytes=128 * PAGE)
+    memory = memory_capture(guest, audit_pages=0, cache_pages=128)
     guest.write(1, text(1))
     assert memory.take(0).pages == 1
     undo(memory)
@@ -184,7 +184,7 @@ def test_mark_all_makes_every_page_pending() -> None:
 
 
 def test_device_state_is_a_delta_only_against_an_epoch_that_is_sent(guest: Guest) -> None:
-    memory = memory_capture(guest, audit_pages=0, cache_bytes=1 << 20)
+    memory = memory_capture(guest, audit_pages=0, cache_pages=256)
 
     def take(length: int) -> list[Kind]:
         guest.lib.fake_devices_length(guest.handle, length)

@@ -51,7 +51,7 @@ from tests.support.fakes.scripts import script
 from tests.support.fakes.xl_configs import xl_config
 
 MIB, GIB = 1 << 20, 1 << 30
-CONFIG = PrimaryConfig(32 * MIB, GIB, 256 * MIB, "standby:10946:10947", has_peer_fence=True)
+CONFIG = PrimaryConfig(128 * MIB, GIB, "standby:10946:10947", has_peer_fence=True)
 # A PVH guest of 160 MiB: its p2m has the hole below 4 GiB.
 INFO = DomainInfo("12345678-1234-4234-8234-123456789abc", 4, "web", 1_044_480, 40_960, "xen", HostIdentity("b", 0, 0))
 BITMAPS = 2 * INFO.nr_pfns  # bytes
@@ -370,8 +370,8 @@ def test_guest_beyond_the_map_count_is_a_warning() -> None:
 
 
 def test_memory_counts_every_allocation_of_the_primary() -> None:
-    # 64 MiB of checkpoint buffers, 160 MiB of mappings, and as much for the delta cache.
-    need = 64 * MIB + 160 * MIB + 160 * MIB + DIGESTS + BITMAPS
+    # 64 MiB of checkpoint buffers, 160 MiB of mappings, and 64 MiB for the delta cache, beside its index.
+    need = 64 * MIB + 160 * MIB + 64 * MIB + 160 * MIB // 1024 + DIGESTS + BITMAPS
     ballooned = replace(CAPACITY, mapping_cost=4096)
     assert exit_code(run_checks(replace(GOOD, capacity=replace(ballooned, memory_free=need)))) == 0
     is_refused(replace(GOOD, capacity=replace(ballooned, memory_free=need - 1)), "memory")
@@ -380,17 +380,16 @@ def test_memory_counts_every_allocation_of_the_primary() -> None:
     assert exit_code(run_checks(replace(with_disk, capacity=replace(ballooned, memory_free=need + RING_BYTES)))) == 0
 
 
-def test_memory_counts_the_delta_cache_up_to_its_limit() -> None:
-    rest = 64 * MIB + 160 * MIB // 512 + DIGESTS + BITMAPS
-    for history in (0, 8 * MIB):
-        good = replace(GOOD, config=replace(GOOD.config, delta_cache=history))
-        enough = replace(CAPACITY, memory_free=rest + history)
-        assert exit_code(run_checks(replace(good, capacity=enough))) == 0
-        is_refused(replace(good, capacity=replace(CAPACITY, memory_free=rest + history - 1)), "memory")
+def test_memory_counts_only_the_smallest_buffers() -> None:
+    rest = 160 * MIB // 512 + 160 * MIB // 1024 + DIGESTS + BITMAPS
+    for budget, needed in ((8 * MIB, 8 * MIB), (1 << 40, 128 * MIB)):
+        good = replace(GOOD, config=replace(GOOD.config, buffer_memory=budget))
+        assert exit_code(run_checks(replace(good, capacity=replace(CAPACITY, memory_free=rest + needed)))) == 0
+        is_refused(replace(good, capacity=replace(CAPACITY, memory_free=rest + needed - 1)), "memory")
 
 
 def test_memory_in_a_pv_dom0_counts_only_page_tables() -> None:
-    need = 64 * MIB + 160 * MIB // 512 + 160 * MIB + DIGESTS + BITMAPS
+    need = 128 * MIB + 160 * MIB // 512 + 160 * MIB // 1024 + DIGESTS + BITMAPS
     assert exit_code(run_checks(replace(GOOD, capacity=replace(CAPACITY, memory_free=need)))) == 0
     is_refused(replace(GOOD, capacity=replace(CAPACITY, memory_free=need - 1)), "memory")
 

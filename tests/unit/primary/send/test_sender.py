@@ -246,7 +246,7 @@ def test_retransmission_has_only_missing_frames_with_their_first_digests(bench: 
 def test_deferred_part_sends_only_its_end(bench: Bench, frames: list[Frame]) -> None:
     bench.send(frames)
     before = len(bench.headers)
-    bench.sender.abort_part()
+    bench.sender.abort_part(PART.epoch, PART.part)
     bench.confirm()
     bench.confirm()
     assert [(each.kind, each.sequence) for each in bench.headers[before:]] == [(Kind.PART_END, len(frames))]

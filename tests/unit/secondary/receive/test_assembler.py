@@ -103,8 +103,10 @@ class Bench:
                 answers.append(answer)
         return answers
 
-    def ack(self, part: Part) -> None:
-        self.assembler.acked(part.epoch, part.number, final=part.final)
+    def ack(self, part: Part) -> Part | Missing | None:
+        if isinstance(following := self.assembler.acked(part.epoch, part.number, final=part.final), Part):
+            self.parts.append(following)
+        return following
 
     def close(self) -> None:
         for part in self.parts:
@@ -188,13 +190,13 @@ def test_query_before_part_end_lists_open_range(bench: Bench) -> None:
     assert bench.assembler.query(7, 0) == Missing(7, 0, ((0, U32_MAX),))
 
 
-def test_next_part_before_ack_is_rejected(bench: Bench) -> None:
+def test_part_beyond_the_next_is_rejected(bench: Bench) -> None:
     precopy, last = a_part(part=0, final=False), a_part(part=1)
     (complete,) = bench.feed(*precopy)
     assert isinstance(complete, Part)
     assert not complete.final
     with pytest.raises(FrameError, match="part 0 is not acked"):
-        bench.feed(last[0])
+        bench.feed(a_part(part=2)[0])
     bench.ack(complete)
     (complete,) = bench.feed(*last)
     assert isinstance(complete, Part)
@@ -361,6 +363,44 @@ def test_starved_part_completes_once_memory_is_free() -> None:
     assert 0 < len(again) < len(frames)
     assert isinstance(bench.feed(*again)[-1], Part)
     bench.close()
+
+
+@pytest.mark.parametrize("early", [0, 3, 11])
+def test_next_part_is_kept_until_the_ack_of_the_one_before(bench: Bench, early: int) -> None:
+    bench.feed(*a_part(final=False))
+    frames = a_part(part=1)
+    assert bench.feed(*frames[:early]) == []
+    assert (bench.ack(bench.parts[0]) is None) == (early < len(frames))
+    bench.feed(*frames[early:])
+    check(bench.parts[1], frames)
+
+
+def test_gaps_of_the_next_part_are_requested_after_the_ack(bench: Bench) -> None:
+    assert len(bench.feed(*a_part(final=False), *a_part(part=1)[1:])) == 1
+    assert bench.ack(bench.parts[0]) == Missing(1, 1, ((0, 0),))
+
+
+@pytest.mark.parametrize("is_rejected", [False, True], ids=["incomplete", "rejected"])
+def test_next_part_is_dropped_unless_the_one_before_is_acked(bench: Bench, is_rejected: bool) -> None:
+    first = a_part(final=False)
+    bench.feed(*first[not is_rejected :], *a_part(part=1))
+    if is_rejected:
+        bench.assembler.restart_part()
+    bench.feed(*first)
+    assert bench.ack(bench.parts[-1]) is None
+    assert bench.assembler.query(1, 1) == Missing(1, 1, ((0, U32_MAX),))
+
+
+def test_next_part_gives_its_memory_to_a_waiting_guest(bench: Bench) -> None:
+    bench.feed(*a_part(final=False))
+    alone = bench.budget.used
+    bench.feed(*(frames := a_part(part=1)))
+    assert not bench.others.claim(bench.budget.limit - alone, urgent=True)
+    bench.assembler.tick()
+    assert bench.others.claim(bench.budget.limit - alone, urgent=True)
+    bench.others.release()
+    assert bench.ack(bench.parts[0]) is None
+    assert bench.assembler.tick() == Missing(1, 1, ((0, len(frames) - 2),))
 
 
 @dataclass
