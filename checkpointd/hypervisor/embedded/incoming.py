@@ -186,8 +186,8 @@ class EmbeddedIncoming:
         """End the waiting process. Idempotent. Does nothing to a guest that was started."""
         if self._socket.fileno() < 0:
             return
-        self._socket.close()
         self._process.kill()  # it has left no trace, and may still be loading its modules
+        self._socket.close()
         self._process.wait()
 
 
