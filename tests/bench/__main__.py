@@ -16,7 +16,7 @@ CLUSTER_NAMES = ("cluster_outages", "role_reversal", "agents", "floods")
 NAMES = (
     *("pause", "idle_epoch", "protected_pause", "device_model", "full_sync", "compression", "send", "commit"),
     *("latency", "colo", "slowdown", "many_guests", "failover", "nbd_server", "disk_writes", "network", "services"),
-    *("busy_guest", "resync", "durable_ack"),
+    *("busy_guest", "sync_time", "resync", "durable_ack"),
     *CLUSTER_NAMES,
 )
 SCENARIOS = {name: import_module(f"tests.bench.{name}") for name in NAMES}

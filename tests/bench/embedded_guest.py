@@ -23,17 +23,17 @@ POLL_INTERVAL = 0.2  # s
 
 
 class BenchGuest(Closing):
-    """Runs an embedded guest in a temporary directory, and daemons that protect it. `program` and `memory`: as for
+    """Runs an embedded guest in a temporary directory, and daemons that protect it. The arguments are those of
     `checkpointd guest`.
     """
 
-    def __init__(self, program: str, memory: str) -> None:
+    def __init__(self, program: str, memory: str, *options: str) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="b", dir="/tmp"))
         self.rig = Rig(self._directory)
         self._clients = 0
         self._transports: list[UdpTransport] = []
         try:
-            self.process = self.rig.guest(DOMID, "--memory", memory, "--program", program)
+            self.process = self.rig.guest(DOMID, "--memory", memory, "--program", program, *options)
             self.rig.guest_is_up(self.process)
             self._info = EmbeddedHypervisor("primary", self.rig.run_dir).find(domid=DOMID)
         except BaseException:
