@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.hypervisor.base import PAGE_SIZE
-from checkpointd.hypervisor.capacity import available_memory, total_memory
+from checkpointd.hypervisor.capacity import available_memory, private_memory, total_memory
 from checkpointd.primary.machine import PrimaryMachine
 from checkpointd.primary.machine import events as e
 from checkpointd.primary.machine.sizing import BudgetShare, Claim, Sizing
@@ -87,5 +87,6 @@ class BufferDriver:
         """For the Poller. Without the table the use of the other guests is unknown, so nothing is granted."""
         claim = self._share.claim(self._sizing.wanted.total, self.held)
         others = [Claim(*entry) for entry in self._table.publish(self._clock.to_monotonic(self._clock()), *claim)]
-        self._share.grant(others, 0 if self._table.is_failing else available_memory() // PAGE_SIZE)
+        available = 0 if self._table.is_failing else available_memory()
+        self._share.grant(others, available // PAGE_SIZE, private_memory() // PAGE_SIZE)
         return PERIOD

@@ -219,6 +219,9 @@ class Checkpointer:
         if not isinstance(writes, int):
             return writes
         self._stats.precopied(outcome)
+        if not self.sync.in_first_pass:  # a guest may get no checkpoint until its arenas have grown
+            staged = self._memory.dirty.carried[step.arena]
+            self._memory.working_set.add(staged, staged.count())
         skipped = outcome.zeros + outcome.known + outcome.unchanged
         self.sync.precopied(outcome.pages + outcome.deltas, skipped, self._clock())
         first_pass = self.sync.in_first_pass or outcome.dirty == self._domain.info.nr_pfns

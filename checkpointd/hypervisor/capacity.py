@@ -48,6 +48,12 @@ def total_memory() -> int:
     return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
 
 
+def private_memory() -> int:
+    """Return the bytes of anonymous memory that this process has allocated."""
+    _, resident, shared, *_ = Path("/proc/self/statm").read_text(encoding="ascii").split()
+    return (int(resident) - int(shared)) * os.sysconf("SC_PAGE_SIZE")
+
+
 def available_memory() -> int:
     """Return how many bytes new processes could take without swapping: MemAvailable of proc(5)."""
     for line in _MEMINFO.read_text(encoding="ascii").splitlines():

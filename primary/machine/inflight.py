@@ -46,8 +46,8 @@ class InFlightPart:
 class InFlightParts:
     """The parts in flight, in the order of their capture. One is on the wire at a time.
 
-    That is the head, or the next part of its epoch while the secondary applies the head. Only the head is queried,
-    retransmitted and acked.
+    That is the head, or the next part of its epoch while the secondary applies the head. Only the head is queried
+    and retransmitted.
     """
 
     def __init__(self, arenas: int) -> None:
@@ -96,11 +96,13 @@ class InFlightParts:
         return True
 
     def acked(self, epoch: int, part: int, now: int) -> InFlightPart | None:
-        """Remove the head, free its arena, and return it. None: the ack is stale."""
-        head = self._sent(epoch, part)
-        if head is None or head is not self.head:
+        """Remove the head, free its arena, and return it. Repeat this until it returns None, because an ack includes
+        the part before, whose own ack may have been lost.
+        """
+        if self._sent(epoch, part) is None:
             return None
-        self._free.append(self._queue.popleft().arena)
+        head = self._queue.popleft()
+        self._free.append(head.arena)
         if following := self.head:
             following.restart_timers(now)
         return head

@@ -281,7 +281,7 @@ class PrimaryMachine:
             case e.Staged():
                 self._on_staged(event)
             case e.Acked(epoch, part):
-                if head := self._in_flight.acked(epoch, part, self._now):
+                while head := self._in_flight.acked(epoch, part, self._now):
                     self._complete_part(head)
             case e.HelloAcked():
                 self._on_hello_ack(event)
@@ -328,6 +328,7 @@ class PrimaryMachine:
                     self._next.disks_full(self._now, awaits_acks=self.acked_epoch is None and self.in_flight > 0)
             case e.ColoChanged(active):
                 self.scheduler.colo_changed(self._now, active=active)
+                self.flow.window.set_clients(has_clients=True)  # until the next checkpoint decides
             case e.Sent(epoch, part):
                 self._in_flight.delivered(epoch, part, self._now)
             case e.SendFailed(epoch, part, error):
@@ -642,7 +643,8 @@ class PrimaryMachine:
         self._next.staged(event, self._now)
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
-            self.flow.window.queued((event.pages - event.empty) * PAGE_SIZE + event.writes, self._now)
+            nbytes = (event.pages - event.empty) * PAGE_SIZE + event.writes
+            self.flow.window.queued(nbytes, self._now, is_whole=2 * event.uncached >= event.pages)
         else:
             # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier
             # epoch can clear them, because the first checkpoint ends the use of the secondary's digests

@@ -115,10 +115,12 @@ class BudgetShare:
         self._claim, self._held = Claim(wanted, max(held, self.granted, min(wanted, self._share))), held
         return self._claim
 
-    def grant(self, others: Sequence[Claim], available: int) -> None:
-        """Set `granted`. `available`: the memory that dom0 has left."""
+    def grant(self, others: Sequence[Claim], available: int, resident: int) -> None:
+        """Set `granted`. `available`: the memory that dom0 has left. `resident`: the most that the buffers have taken
+        from it; the rest of their capacity still counts as available.
+        """
         self._share = int(fair_share(self._budget, [each.wanted for each in others]))
         unreserved = self._budget - sum(each.reserved for each in others)
         spare = (available - self._reserve) // (len(others) + 1)  # negative: each guest frees its part of the shortage
-        self.limit = min(self._share, self._held + spare)
+        self.limit = min(self._share, min(self._held, resident) + spare)
         self.granted = min(*self._claim, self.limit, max(unreserved, self._held))

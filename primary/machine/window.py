@@ -7,7 +7,7 @@ CPU, the content of the pages, the guest's share of the link, and the secondary.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from checkpointd.daemon.config import BASE_INTERVAL
 from checkpointd.daemon.status import Bottleneck
@@ -26,18 +26,27 @@ INITIAL_NS_PER_BYTE: Final = 8.0  # 1 Gb/s
 LONG_TRANSFER_NS: Final = 200_000_000
 # An arena holds this many such epochs. The rate varies, and a guest that overflows it is sent in much slower parts.
 USEFUL_WINDOWS: Final = 3
+# Deltas can stop working at any time, as when a garbage collector moves the heap. So the window is also limited to the
+# whole pages that are replicated in this time, unless that is less than RISKED_BYTES.
+WHOLE_TRANSFER_NS: Final = 1_000_000_000
+RISKED_BYTES: Final = 128 << 20  # what 1 Gb/s carry in about that time; enough for the working set of `xz -6`
+
+
+class Part(NamedTuple):
+    nbytes: int
+    is_whole: bool  # the delta cache lacked most of its pages
 
 
 class Window:
     """Follows the parts in flight. Call queued(), and later completed(), for each of them in order."""
 
     def __init__(self, policy: PrimaryPolicy) -> None:
-        self.ns_per_byte = INITIAL_NS_PER_BYTE
+        self.ns_per_byte = self._whole_ns_per_byte = INITIAL_NS_PER_BYTE
         self._pause_ns_per_byte = 0.0  # with deltas, this exceeds the time of the transfer
         self.round_trip_ns = 0  # every part waits for one, whatever its size
         self.disk_limit: int | None = None  # see HeartbeatAck.write_window
         self.bottleneck = Bottleneck.LINK
-        self.parts: deque[int] = deque()  # the size of each part in flight
+        self.parts: deque[Part] = deque()  # those in flight
         self._is_measured = False
         self._started = 0  # when the transmission of the first began
         self.blocked_ns = 0  # time since then that the epoch loop has spent on captures, and could not send or receive
@@ -49,7 +58,7 @@ class Window:
         self._policy = policy
         self.target_ns = max(policy.interval.ns, BASE_INTERVAL if self.has_clients else LONG_TRANSFER_NS)
         in_time = max(self._bytes_in(self.target_ns), MIN_WINDOW_BYTES)
-        self.nbytes = round(min(in_time, MAX_WINDOW_BYTES, MAX_WINDOW_FILL * policy.checkpoint_bytes))
+        self.nbytes = round(min(in_time, self._most_bytes, MAX_WINDOW_FILL * policy.checkpoint_bytes))
 
     def set_clients(self, *, has_clients: bool) -> None:
         """See Scheduler.has_clients()."""
@@ -60,7 +69,13 @@ class Window:
     @property
     def useful_arena_pages(self) -> int:
         """The size beyond which a larger arena would not lengthen any epoch."""
-        return round(self._bytes_in(USEFUL_WINDOWS * max(self.target_ns, LONG_TRANSFER_NS)) / PAGE_SIZE)
+        in_time = self._bytes_in(USEFUL_WINDOWS * max(self.target_ns, LONG_TRANSFER_NS))
+        return round(min(in_time, 2 * self._most_bytes) / PAGE_SIZE)
+
+    @property
+    def _most_bytes(self) -> float:
+        whole = max(self.target_ns, WHOLE_TRANSFER_NS) / self._whole_ns_per_byte
+        return min(max(whole, RISKED_BYTES), MAX_WINDOW_BYTES)
 
     def _bytes_in(self, ns: int) -> float:
         return ns / (self._pause_ns_per_byte + self.ns_per_byte)
@@ -70,10 +85,10 @@ class Window:
         if nbytes >= MIN_WINDOW_BYTES:
             self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
-    def queued(self, nbytes: int, now: int) -> None:
+    def queued(self, nbytes: int, now: int, *, is_whole: bool = True) -> None:
         if not self.parts:
             self._started, self.blocked_ns = now, 0
-        self.parts.append(nbytes)
+        self.parts.append(Part(nbytes, is_whole))
 
     def reconnected(self, now: int) -> None:
         """Keep an outage out of the measured rate."""
@@ -81,7 +96,7 @@ class Window:
 
     def completed(self, delivered: int, now: int) -> None:
         """Record the ack of the oldest part, whose last frame has arrived at the time `delivered`."""
-        nbytes, elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
+        (nbytes, is_whole), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         if nbytes >= MIN_SAMPLE_BYTES:
             # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
@@ -90,6 +105,8 @@ class Window:
             # A mean of times, not of rates: a slow part shrinks the window at once, and a fast one at most doubles it.
             self.ns_per_byte = (self.ns_per_byte + sample) / 2 if self._is_measured else sample
             self._is_measured = True
+            if is_whole:
+                self._whole_ns_per_byte = (self._whole_ns_per_byte + sample) / 2
             self.bottleneck = (
                 Bottleneck.SECONDARY
                 if 2 * (now - delivered - blocked_ns) > elapsed_ns - blocked_ns
@@ -110,4 +127,4 @@ class Window:
     @property
     def drained_at(self) -> int:
         """When all parts in flight are expected to be acked. In the past if there are none."""
-        return self._started + sum(map(self.transfer_ns, self.parts))
+        return self._started + sum([self.transfer_ns(part.nbytes) for part in self.parts])

@@ -1,4 +1,4 @@
-"""Measures a guest's working set: the pages that recent checkpoints have found dirty. Times are nanoseconds."""
+"""Measures a guest's working set: the pages that were recently captured, except in the first pass of a sync."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ REUSE: Final = 2  # a working set is rewritten if its pages were captured this o
 
 
 class WorkingSet:
-    """Epoch loop thread only."""
+    """Times are nanoseconds. Epoch loop thread only."""
 
     def __init__(self, nr_pfns: int, now: int) -> None:
         self.pages = 0  # as of the last measure()
@@ -26,7 +26,7 @@ class WorkingSet:
         return self._captured_before + self._captured >= REUSE * self.pages
 
     def add(self, dirty: Bitmap, count: int) -> None:
-        """Record the `count` pages of a checkpoint."""
+        """Record the `count` pages of a part."""
         self._current.update(dirty)
         self._captured += count
 

@@ -213,9 +213,9 @@ class EpochAssembler:
 
     def tick(self) -> Missing | None:
         """Request a starved part once there is memory for it. A part that has arrived early gives way to others."""
-        if self._next and self._next.memory.is_wanted and self._next.memory.is_charged:
-            self._next.starved = True
-            self._next.defer()
+        if (early := self._next) and early.memory.is_wanted and (early.starved or early.memory.is_charged):
+            early.starved = True
+            early.close()  # also leaves the queue, where it would block the others until the ack
         buffer = self._current
         if buffer.starved and buffer.end and buffer.claim_rest(urgent=self._urgent()):
             return Missing(buffer.epoch, buffer.number, buffer.gaps())

@@ -43,6 +43,7 @@ class Guest:
     max_throttle: float = 1.0
     think_ns: int = 0  # the least time between two requests
     thaw_bytes: int = 0  # that each resume dirties
+    delta_share: float = 1.0  # of a page, that is sent; below 1, the delta cache has all pages
 
     def __post_init__(self) -> None:
         pages = {"arena_pages": min(self.arena, self.ram) // PAGE_SIZE, "ram_pages": self.ram // PAGE_SIZE}
@@ -156,7 +157,8 @@ class Guest:
             case e.ResumeGuest():
                 self.suspended, self._works_from = False, now + round(THAW * self.suspend_ns)
             case e.SendPart(arena):
-                self.part, self.unsent = step, sum(self._arenas[arena]) + PAGE_SIZE
+                memory, writes = self._arenas[arena]
+                self.part, self.unsent = step, memory * self.delta_share + writes + PAGE_SIZE
                 self.part_bytes = self.unsent
             case e.RetainDirty(arena) | e.ClearDirty(arena):
                 del self._arenas[arena]
@@ -203,7 +205,8 @@ class Guest:
         self._unread = max(self._unread - pages * PAGE_SIZE, 0)
         self._dirty, self._writes, self._log_signalled = left - self._unread, 0, False
         self._arenas[arena] = pages * PAGE_SIZE, writes
-        return e.Staged(arena, pages, self._changed, writes=writes, first_pass=self._unread > 0)
+        uncached = max(pages - self.hot, 0) if self.delta_share == 1 else 0
+        return e.Staged(arena, pages, self._changed, writes=writes, first_pass=self._unread > 0, uncached=uncached)
 
     def _send_request(self, now: int) -> None:
         if self._request is None and now >= self._next_request:
@@ -302,7 +305,7 @@ class SharedBudget:
     def _exchange(self, index: int) -> None:
         sizing, share = self.sizings[index], self._shares[index]
         if self._has_claimed[index]:
-            share.grant(self._table[:index] + self._table[index + 1 :], available=NEVER)
+            share.grant(self._table[:index] + self._table[index + 1 :], NEVER, sizing.sizes.total)
         else:
             self._table[index] = share.claim(sizing.wanted.total, sizing.sizes.total)
         self._has_claimed[index] ^= True

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from unittest.mock import Mock, call
+from unittest.mock import MagicMock, Mock, call
 
 import pytest
 
@@ -184,3 +184,14 @@ def test_device_model_hangs_only_while_its_suspend_is_pending_or_repeated(status
     assert not checkpointer.device_model_waiting()
     clock.return_value = 60 * 10**9  # no attempt has followed, as when the link is down
     assert checkpointer.device_model_waiting() is is_hung
+
+
+@pytest.mark.parametrize(("ram_pages", "counts"), [(1000, False), (0, True)], ids=["first-pass", "later"])
+def test_precopy_after_the_first_pass_counts_toward_the_working_set(ram_pages: int, *, counts: bool) -> None:
+    """With --max-throttle, a guest may get no checkpoint until its arenas have grown."""
+    memory = MagicMock()
+    memory.precopy.return_value = Mock(status=0, pages=1, deltas=0, zeros=0, gone=0, known=0, unchanged=0)
+    checkpointer = Checkpointer(Mock(), memory, None, Mock(), Mock(), Mock())
+    checkpointer.sync.start(ram_pages, peer_empty=True)
+    checkpointer.precopy(e.Precopy(0, 1, 0))
+    assert memory.working_set.add.called is counts

@@ -71,6 +71,11 @@ def test_retransmission_of_a_part_repeats_the_next_one_after_its_ack(has_arrived
     assert e.SendPart(1, epoch, 1, final=False) in machine.handle(e.Acked(epoch, 0), 3 * MS)
 
 
+def test_ack_of_the_next_part_includes_the_one_before() -> None:
+    machine, epoch = both_parts_sent()
+    assert machine.handle(e.Acked(epoch, 1), MS)[:2] == [e.RetainDirty(0), e.RetainDirty(1)]
+
+
 def test_ack_timeout_of_the_next_part_starts_at_the_ack_of_the_one_before() -> None:
     machine, epoch = both_parts_sent()
     machine.handle(e.Sent(epoch, 1), MS)

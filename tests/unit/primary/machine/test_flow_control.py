@@ -385,6 +385,23 @@ def test_first_client_waits_for_two_long_epochs_and_then_shortens_them(load: Loa
     assert max(guest.waits) <= 250 * MS
 
 
+def test_wait_is_bounded_when_deltas_stop_working() -> None:
+    host, guest = protected(Guest(IDLE, arena=GIB, think_ns=2 * SECOND))
+    guest.load, guest.delta_share = Load(450 * MIB, 4e9), 0.01
+    host.run(5)
+    assert guest.machine.flow.window.nbytes > 100 * MIB
+    guest.delta_share = 1
+    host.measure(15)
+    assert max(guest.waits) < 3.5 * SECOND
+    assert (guest.states, guest.log) == (ALWAYS_PROTECTED, [])
+
+
+def test_start_of_colo_ends_long_epochs() -> None:
+    host, guest = protected(Guest(BATCH, think_ns=1000 * SECOND))
+    guest.machine.handle(e.ColoChanged(active=True), host.now)
+    assert guest.machine.flow.window.target_ns == 100 * MS
+
+
 def test_fixed_interval_has_no_long_epochs() -> None:
     _, guest = protected(Guest(HEAVY, interval=Fixed(100 * MS), think_ns=1000 * SECOND))
     assert guest.machine.flow.window.target_ns == 100 * MS
@@ -434,7 +451,7 @@ def test_planted_grant_that_ignores_the_neighbours_reservations_is_detected(monk
     monkeypatch.setattr(
         sizing.BudgetShare,
         "grant",
-        lambda self, others, available: grant(self, [each._replace(reserved=0) for each in others], available),
+        lambda self, others, *memory: grant(self, [each._replace(reserved=0) for each in others], *memory),
     )
     with pytest.raises(AssertionError, match="budget is exceeded"):
         compete(1, 3)

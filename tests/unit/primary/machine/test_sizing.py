@@ -50,5 +50,14 @@ def test_grant_leaves_an_eighth_of_dom0_available(available: int, granted: int) 
     share = BudgetShare(4 * GIB, 8 * GIB)
     for _ in range(2):
         share.claim(2 * GIB, held=500 * MIB)
-        share.grant([Claim(LEAST.total, LEAST.total)], available)
+        share.grant([Claim(LEAST.total, LEAST.total)], available, resident=GIB)
     assert share.granted == granted
+
+
+def test_capacity_that_is_not_allocated_yet_counts_against_the_available_memory() -> None:
+    sizing, share = Sizing(3 * GIB, 16 * GIB), BudgetShare(3 * GIB, 8 * GIB)
+    for _ in range(10):
+        share.claim(sizing.wanted.total, sizing.sizes.total)
+        share.grant([], available=GIB + 300 * MIB, resident=400 * MIB)
+        settled(sizing, 400 * MIB, share.granted)
+    assert sizing.sizes.total == 700 * MIB

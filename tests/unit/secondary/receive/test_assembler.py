@@ -403,6 +403,19 @@ def test_next_part_gives_its_memory_to_a_waiting_guest(bench: Bench) -> None:
     assert bench.assembler.tick() == Missing(1, 1, ((0, len(frames) - 2),))
 
 
+def test_starved_next_part_does_not_block_the_queue_until_the_ack() -> None:
+    bench = Bench(60_000)
+    bench.feed(*a_part(final=False, kinds=2))
+    bench.parts[0].memory.release()  # it is admitted, and its ack waits for a fence
+    assert bench.others.resize(50_000)
+    bench.feed(*a_part(part=1, kinds=8))
+    bench.others.release()
+    assert not bench.others.claim(20_000, urgent=False)
+    bench.assembler.tick()
+    assert bench.others.claim(20_000, urgent=False)
+    bench.close()
+
+
 @dataclass
 class Copying:
     """An engine that sends these parts in order, and follows the replies."""
