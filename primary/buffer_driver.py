@@ -50,7 +50,7 @@ class BufferDriver:
 
     @property
     def shortage(self) -> int:
-        """The pages that the guest's buffers lack for a working set that it rewrites."""
+        """The further pages that the guest's buffers would need for a working set that it rewrites."""
         sizing = self._sizing
         return max(sizing.needed - max(self._share.limit, self.held), 0) if self._memory.working_set.is_rewritten else 0
 

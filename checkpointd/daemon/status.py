@@ -259,7 +259,7 @@ class ThrottleStatus:
     bottleneck: Bottleneck  # `link`: compressing, encrypting and sending; `secondary`: the wait for the ack after that
     bytes_per_s: int  # the dirty data that replication sustains, before compression
     at_limit: bool  # whether `--max-throttle` keeps the throttle from being sufficient
-    missing_buffer_bytes: int = 0  # what its buffers lack for the pages that it rewrites; 0: more would not help
+    missing_buffer_bytes: int = 0  # further buffer memory for the pages that it rewrites; 0: that would not help
 
     @property
     def note(self) -> str:
@@ -268,7 +268,7 @@ class ThrottleStatus:
         sync = " so that its sync completes" if self.cause is ThrottleCause.SYNC else ""
         limit = " --max-throttle prevents a sufficient throttle, so protection is at risk." if self.at_limit else ""
         memory = (
-            f" Its buffers lack {self.missing_buffer_bytes >> 20:,} MiB: more memory for dom0, or a larger "
+            f" Its buffers are {self.missing_buffer_bytes >> 20:,} MiB too small: more memory for dom0, or a larger "
             "--buffer-memory, would help."
         )
         return (

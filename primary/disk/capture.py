@@ -272,7 +272,7 @@ class DiskCapture:
         return not self._unsynced
 
     def end_sync(self) -> None:
-        """Store that output leaves without an ack, so that the secondary may lack confirmed writes."""
+        """Store that output leaves without an ack, so that confirmed writes may be missing on the secondary."""
         self._tracking.set_in_sync(in_sync=False)
 
     def narrow_change_logs(self) -> None:

@@ -644,7 +644,7 @@ class PrimaryMachine:
         if final or event.pages or event.writes:
             self._in_flight.add(InFlightPart(event.arena, epoch, part, final, event.closed, self._now))
             nbytes = (event.pages - event.empty) * PAGE_SIZE + event.writes
-            self.flow.window.queued(nbytes, self._now, is_whole=2 * event.uncached >= event.pages)
+            self.flow.window.queued(nbytes, self._now, is_uncached=2 * event.uncached >= event.pages)
         else:
             # Nothing to send, but the arena owns the dirty bits of pages that the secondary already has. No earlier
             # epoch can clear them, because the first checkpoint ends the use of the secondary's digests

@@ -83,7 +83,7 @@ class Sizing:
     def step(self, granted: int) -> Sizes:
         """Move `sizes` toward what fits into `granted`, and return them. Their total grows only within that."""
         granted, (arena, cache) = max(granted, self.least.total), self.sizes
-        # The cache may take half, because a page that it lacks is sent whole.
+        # The cache may take half, because an uncached page is sent whole.
         arena_goal = min(self.wanted.arena, (granted - min(self.wanted.cache, granted // 2)) // CHECKPOINT_BUFFERS)
         cache_goal = min(self.wanted.cache, granted - CHECKPOINT_BUFFERS * arena_goal)
         arena, cache = max(min(arena, arena_goal), arena - STEP), max(min(cache, cache_goal), cache - STEP)

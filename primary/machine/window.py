@@ -34,7 +34,7 @@ RISKED_BYTES: Final = 128 << 20  # what 1 Gb/s carry in about that time; enough 
 
 class Part(NamedTuple):
     nbytes: int
-    is_whole: bool  # the delta cache lacked most of its pages
+    is_uncached: bool  # most of its pages were not in the delta cache
 
 
 class Window:
@@ -85,10 +85,10 @@ class Window:
         if nbytes >= MIN_WINDOW_BYTES:
             self._pause_ns_per_byte = (self._pause_ns_per_byte + ns / nbytes) / 2
 
-    def queued(self, nbytes: int, now: int, *, is_whole: bool = True) -> None:
+    def queued(self, nbytes: int, now: int, *, is_uncached: bool = True) -> None:
         if not self.parts:
             self._started, self.blocked_ns = now, 0
-        self.parts.append(Part(nbytes, is_whole))
+        self.parts.append(Part(nbytes, is_uncached))
 
     def reconnected(self, now: int) -> None:
         """Keep an outage out of the measured rate."""
@@ -96,7 +96,7 @@ class Window:
 
     def completed(self, delivered: int, now: int) -> None:
         """Record the ack of the oldest part, whose last frame has arrived at the time `delivered`."""
-        (nbytes, is_whole), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
+        (nbytes, is_uncached), elapsed_ns, self._started = self.parts.popleft(), now - self._started, now
         blocked_ns, self.blocked_ns = self.blocked_ns, 0
         if nbytes >= MIN_SAMPLE_BYTES:
             # During a capture, the link may have been busy or idle. Any rate between these two cases is possible.
@@ -105,7 +105,7 @@ class Window:
             # A mean of times, not of rates: a slow part shrinks the window at once, and a fast one at most doubles it.
             self.ns_per_byte = (self.ns_per_byte + sample) / 2 if self._is_measured else sample
             self._is_measured = True
-            if is_whole:
+            if is_uncached:
                 self._whole_ns_per_byte = (self._whole_ns_per_byte + sample) / 2
             self.bottleneck = (
                 Bottleneck.SECONDARY

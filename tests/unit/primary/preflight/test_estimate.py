@@ -56,7 +56,7 @@ def test_sample_results_warn_of_a_slow_link_or_suspend(
     assert [each.code for each in sample_results(Sample(guest, LINK), compression) if each.verdict != "ok"] == warnings
 
 
-def test_cost_results_of_a_silent_throttled_guest_are_not_ok() -> None:
+def test_cost_results_of_a_unresponsive_throttled_guest_are_not_ok() -> None:
     cost = Cost(latency_ns=None, bytes_per_s=100 * MIB, slowdown=0.75, throttled=True)
     assert [each.code for each in cost_results(cost)] == ["ok", "no-estimate", "ok", "guest-throttled"]
 
