@@ -328,6 +328,7 @@ def test_guest_fails_over_exactly_while_its_buffers_are_resized(
         wait_for_arena(lambda pages: pages > 1024)
         monkeypatch.setattr(buffer_driver, "available_memory", lambda: 0)
         wait_for_arena(lambda pages: pages < 1024)
+        until(lambda: engine.service._buffers.shortage, "the shortage for the status")
     count = int(client.incr("key").value)
     assert not secondary.alarm(guest)
     guest.kill()

@@ -406,8 +406,14 @@ def test_overhead_is_shown_with_a_fixed_interval_and_never_rounded_to_zero(fake:
 def test_throttled_guest_is_healthy_and_shown_with_the_cause(
     fake: FakeDaemons, run: Run, cause: ThrottleCause, at_limit: bool
 ) -> None:
+    missing = 300 << 20 if cause is ThrottleCause.MEMORY else 0
     throttle = ThrottleStatus(
-        share=0.6, cause=cause, bottleneck=Bottleneck.LINK, bytes_per_s=1 << 20, at_limit=at_limit
+        share=0.6,
+        cause=cause,
+        bottleneck=Bottleneck.LINK,
+        bytes_per_s=1 << 20,
+        at_limit=at_limit,
+        missing_buffer_bytes=missing,
     )
     fake.primary(throttle=throttle, latency_limit=LatencyLimit.PAUSE)
     assert "(throttle 60%)" in run()[1]
@@ -417,6 +423,7 @@ def test_throttled_guest_is_healthy_and_shown_with_the_cause(
         assert "HEALTHY" in text
         assert "the 1.0MiB/s that the link sustains" in unwrapped(text)
         assert ("at risk" in unwrapped(text)) == at_limit
+        assert ("300 MiB too small: more memory for dom0" in unwrapped(text)) == bool(missing)
         assert "half of its time" not in unwrapped(text)
 
 
