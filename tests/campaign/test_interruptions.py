@@ -50,6 +50,8 @@ def restart(command: str, number: int) -> Callable[[MaintainedCluster], None]:
             for pid in pids:
                 send_signal(pid, number)
             until(lambda: not pids & {pid for pid, _ in host.pids()}, "the exit", SETTLE_LIMIT)  # noqa: B023 - at once
+            if command == "agent" and (agent := host.running("agent")):
+                agent.wait()  # it is a zombie before it has an exit code
             until(host.start_agent().is_ready, "the agent", SETTLE_LIMIT)
             assert cluster.settle() == []
 
