@@ -18,7 +18,7 @@ from checkpointd.hypervisor.base import EXTENT_PAGES, PAGE_SIZE, ReplicaMemory
 from checkpointd.util.fs import is_tmpfs, make_private_directory, open_fd, punch_hole, try_lock
 
 SUFFIX: Final = ".pages"
-SHARE: Final = 2  # the files take at most half of the free space, which the daemons and other programs need too
+SHARE: Final = 2  # the files take at most half of the space, whose rest the daemons and other programs need
 STAT_BLOCK: Final = 512  # bytes; the unit of st_blocks in stat(2)
 
 
@@ -109,9 +109,10 @@ class OrphanedFile:
 
 
 def _has_space(path: Path, size: int) -> bool:
-    promised = sum(each.stat().st_size for each in path.parent.glob(f"*{SUFFIX}"))
+    files = [each.stat() for each in path.parent.glob(f"*{SUFFIX}")]
     found = os.statvfs(path.parent)
-    return SHARE * (promised + size) <= found.f_bavail * found.f_frsize
+    usable = found.f_bavail * found.f_frsize + sum(each.st_blocks for each in files) * STAT_BLOCK
+    return SHARE * (sum(each.st_size for each in files) + size) <= usable
 
 
 def _is_same(path: Path, fd: int) -> bool:

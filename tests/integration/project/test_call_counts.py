@@ -22,9 +22,10 @@ from tests.support.measurement.call_counts import OS_CALL, Calls, counting_calls
 from tests.support.rigs.pair import MS, pair_in
 from tests.support.rigs.small_epochs import DISK, checkpoints_only_for_output, small_epochs
 
-# Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread.
-EPOCH = {"engine": 675, "secondary": 400}
-EPOCH_WITH_DISK = {"engine": 745, "secondary": 635, "replica": 115}  # the last one writes the journal
+# Calls by thread. `engine` is the primary's epoch loop, and `secondary` is the server thread. A spurious wake-up of
+# the bulk socket adds 48 to the engine's.
+EPOCH = {"engine": 720, "secondary": 400}
+EPOCH_WITH_DISK = {"engine": 805, "secondary": 635, "replica": 115}  # the last one writes the journal
 EPOCH_OS_CALLS = {"engine": 2, "secondary": 0}  # each costs far more than a Python call, and may block
 EPOCH_WITH_DISK_OS_CALLS = {"engine": 2, "secondary": 1, "replica": 8}
 OTHERS = "all other threads"
