@@ -5,7 +5,9 @@ from __future__ import annotations
 import inspect
 import re
 import textwrap
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 
 from prometheus_client import Metric
 
@@ -31,6 +33,9 @@ from tests.support.docs.command_line import arguments_of, commands, full_parser
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 
 WIDTH = 100  # columns of prose
+SHARED_FROM = 3  # commands with the same argument; for fewer, a look-up costs the reader more than the repetition
+
+Argument = tuple[str, str]  # its syntax, such as "--timeout TIME", and its help
 
 HEAD = """\
 # Command reference
@@ -59,13 +64,17 @@ Each `[[fence]]` table describes one [fence device](../guide/pair.md#2-set-up-fe
 daemons: `host` is the peer's IP address, `agent` a fence agent, and `options` its options file or a
 list of them.
 
-Durations require a unit (`500us`, `100ms`, `1m30s`), and so do sizes (`64KiB`, `256MiB`). A daemon
-reads its options only at startup.
+Durations require a unit (`500us`, `100ms`, `1m30s`), and so do sizes (`64KiB`, `256MiB`).
+"""
+
+COMMANDS = """\
+`checkpointd COMMAND --help` explains what a command does. The *shared* arguments are described
+here once. Each command's section names those that it accepts, and describes its other arguments.
 """
 
 METRICS = """\
-Every series has the label `role`. A guest's series also have `domain` (its name) and `uuid`. The
-tables list any further labels. Every daemon also exports the standard `process_*` metrics.
+Every series has the label `role`. A guest's series also have `domain` (its name) and `uuid`.
+Further labels follow the name in braces. Every daemon also exports the standard `process_*` metrics.
 """
 
 STATUS = f"""\
@@ -123,7 +132,7 @@ def page() -> str:
     parts += ["### Primary and secondary\n", option_table(PrimaryOptions, both - daemon)]
     for cls in (PrimaryOptions, SecondaryOptions, AgentOptions):
         parts += [f"### {cls.role.capitalize()}\n", option_table(cls, set(options.rows(cls)) - both)]
-    parts += ["## Other commands\n", *other_commands()]
+    parts += ["## Other commands\n", COMMANDS, *other_commands()]
     codes = {**{str(code): text for code, text in exit_codes().items()}, "128+n": "Terminated by signal n."}
     parts += ["## Exit codes\n", table(("Code", "Meaning"), codes.items())]
     parts += ["## Metrics\n", METRICS, *metrics()]
@@ -161,17 +170,49 @@ def option(name: str, setting: Setting) -> tuple[str, ...]:
 
 
 def other_commands() -> Iterator[str]:
-    """Yield a table for each command that has options, except those of the daemons."""
-    known = {options.argument_of(name) for cls in (PrimaryOptions, SecondaryOptions) for name in options.rows(cls)}
+    """Yield the table of shared arguments, and a section for each command that has any beyond a daemon's options."""
+    arguments = command_arguments()
+    shared = shared_arguments(arguments.values())
+    yield argument_table(shared)
+    primary = {options.argument_of(name): setting.help for name, setting in options.rows(PrimaryOptions).items()}
+    for accepted, same in groupby(arguments, key=arguments.__getitem__):  # such as `disk assign` and `disk unassign`
+        common = [each for each in accepted if each in shared]
+        tuning = [each for each in accepted if flag(each) in primary and each[1].startswith(primary[flag(each)])]
+        yield f"### {', '.join(f'`{name}`' for name in same)}\n"
+        for title, listed in (("Shared arguments", common), ("As for the [primary](#primary)", tuning)):
+            if listed:
+                yield f"{title}: {', '.join(f'`{flag(each)}`' for each in listed)}.\n"
+        if own := [each for each in accepted if each not in common + tuning]:
+            yield argument_table(own)
+
+
+def command_arguments() -> dict[str, tuple[Argument, ...]]:
+    """Return the arguments of each command that has any, without --help and the daemons' own options."""
+    daemon_options = (PrimaryOptions, SecondaryOptions, AgentOptions)
+    known = {options.argument_of(name) for cls in daemon_options for name in options.rows(cls)}
+    found = {}
     for name, command in commands(full_parser()):
-        of_a_daemon = name in ("primary", "secondary", "agent", "check")
-        rows = [
-            (f"`{written}`", text)
-            for written, text in arguments_of(command)
-            if not written.startswith("-h") and not (of_a_daemon and written.split()[0] in known)
-        ]
-        if rows:
-            yield f"### `checkpointd {name}`\n\n{table(('Argument', 'Description'), rows)}"
+        omitted = {"-h,", *(known if name in ("primary", "secondary", "agent", "check") else ())}
+        if accepted := tuple(each for each in arguments_of(command) if flag(each) not in omitted):
+            found[name] = accepted
+    return found
+
+
+def shared_arguments(of_commands: Iterable[tuple[Argument, ...]]) -> list[Argument]:
+    """Return the frequent arguments, with one meaning for each flag: the most frequent one."""
+    shared: dict[str, Argument] = {}
+    for argument, count in Counter(each for accepted in of_commands for each in accepted).most_common():
+        if count >= SHARED_FROM:
+            shared.setdefault(flag(argument), argument)
+    return list(shared.values())
+
+
+def flag(argument: Argument) -> str:
+    return argument[0].split()[0]
+
+
+def argument_table(arguments: Iterable[Argument]) -> str:
+    return table(("Argument", "Description"), ((f"`{syntax}`", text) for syntax, text in arguments))
 
 
 def example() -> str:
@@ -206,16 +247,23 @@ def toml(name: str, setting: Setting) -> str:
 
 
 def metrics() -> Iterator[str]:
+    """Yield a table for each set of roles, with the metrics that exactly those export."""
     secondary = SecondaryMetrics([*SecondaryState])
     secondary.domain(UUID)
     roles: dict[str, Metrics] = {
-        "Primary": PrimaryMetrics("web", UUID, [*PrimaryState]),
-        "Secondary": secondary,
-        "Agent": AgentMetrics(),
+        "primary": PrimaryMetrics("web", UUID, [*PrimaryState]),
+        "secondary": secondary,
+        "agent": AgentMetrics(),
     }
+    exporters = defaultdict(list)
     for role, made in roles.items():
-        families = (family for family in made.registry.collect() if family.name.startswith("checkpointd_"))
-        yield f"### {role} metrics\n\n{table(('Metric', 'Type', 'Labels', 'Description'), map(metric, families))}"
+        for family in made.registry.collect():
+            if family.name.startswith("checkpointd_"):
+                exporters[metric(family)].append(role)
+    for group in sorted(dict.fromkeys(map(tuple, exporters.values())), key=len, reverse=True):
+        title = "every daemon" if len(group) == len(roles) else " and ".join(f"the {role}" for role in group)
+        rows = (row for row, exported_by in exporters.items() if tuple(exported_by) == group)
+        yield f"### Metrics of {title}\n\n{table(('Metric', 'Type', 'Description'), rows)}"
 
 
 def metric(family: Metric) -> tuple[str, ...]:
@@ -224,7 +272,8 @@ def metric(family: Metric) -> tuple[str, ...]:
         family.type, ("", family.type)
     )
     labels = {label for sample in family.samples for label in sample.labels} - {"role", "domain", "uuid", "le"}
-    return f"`{family.name}{end}`", kind, ", ".join(f"`{label}`" for label in sorted(labels)), family.documentation
+    braces = "{" + ",".join(sorted(labels)) + "}" if labels else ""
+    return f"`{family.name}{end}{braces}`", kind, family.documentation
 
 
 def table(heads: tuple[str, ...], rows: Iterable[tuple[str, ...]]) -> str:
