@@ -170,10 +170,10 @@ def option(name: str, setting: Setting) -> tuple[str, ...]:
 
 
 def other_commands() -> Iterator[str]:
-    """Yield the table of shared arguments, and a section for each command that has any beyond a daemon's options."""
+    """Yield the list of shared arguments, and a section for each command that has any beyond a daemon's options."""
     arguments = command_arguments()
     shared = shared_arguments(arguments.values())
-    yield argument_table(shared)
+    yield argument_list(shared)
     primary = {options.argument_of(name): setting.help for name, setting in options.rows(PrimaryOptions).items()}
     for accepted, same in groupby(arguments, key=arguments.__getitem__):  # such as `disk assign` and `disk unassign`
         common = [each for each in accepted if each in shared]
@@ -183,7 +183,7 @@ def other_commands() -> Iterator[str]:
             if listed:
                 yield f"{title}: {', '.join(f'`{flag(each)}`' for each in listed)}.\n"
         if own := [each for each in accepted if each not in common + tuning]:
-            yield argument_table(own)
+            yield argument_list(own)
 
 
 def command_arguments() -> dict[str, tuple[Argument, ...]]:
@@ -211,8 +211,8 @@ def flag(argument: Argument) -> str:
     return argument[0].split()[0]
 
 
-def argument_table(arguments: Iterable[Argument]) -> str:
-    return table(("Argument", "Description"), ((f"`{syntax}`", text) for syntax, text in arguments))
+def argument_list(arguments: Iterable[Argument]) -> str:
+    return "".join(f"- `{syntax}`: {text}\n" for syntax, text in arguments)
 
 
 def example() -> str:
