@@ -33,7 +33,7 @@ from tests.support.docs.command_line import arguments_of, commands, full_parser
 UUID = "2f1e8a34-5b0c-4d0e-9f57-0c6f2b7f4e11"
 
 WIDTH = 100  # columns of prose
-SHARED_FROM = 3  # commands with the same argument; for fewer, a look-up costs the reader more than the repetition
+SHARED_FROM = 3  # commands with the same argument; for fewer, repeating it is easier to read
 
 Argument = tuple[str, str]  # its syntax, such as "--timeout TIME", and its help
 
