@@ -67,8 +67,8 @@ def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
     if in_dom0 or all(item.path.is_relative_to(ROOT / "tests/system") for item in request.session.items):
         yield
         return
-    from checkpointd.ha.fencing import program
     from checkpointd.hypervisor.xen.recovery import supervisor_handle
+    from checkpointd.util import program
     from tests.support.rigs.fork_server import forking  # imported late: not needed in the lab's dom0
 
     with forking():

@@ -129,6 +129,7 @@ def status_of(
     link_problems = tuple(dict.fromkeys(_link_problems(hosts, guests)))
     warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
     warnings += tuple(each.problem for each in shortages if any(guest.uuid in each.guests for guest in guests))
+    warnings += tuple(dict.fromkeys(guest.zone_problem for guest in guests if guest.zone_problem))
     warnings += (*_failed_drills(guests), *_device_model_warnings(guests))
     etcd = cluster.etcd if cluster else None
 

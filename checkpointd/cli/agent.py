@@ -13,8 +13,8 @@ Run this host's part of the cluster: start the secondary and the primaries, fail
 checkpointd.service runs this command. Stopping or restarting it disturbs no guest, but no guest can fail over to this
 host or change its standby meanwhile.
 
-The agent also serves the metrics of all daemons on this host at one address, for Prometheus. On a host of a pair, it
-does nothing else. Run it as the daemons' user or as root.
+The agent also serves the metrics of all daemons on this host at one address, for Prometheus, and runs the event hook.
+On a host of a pair, it does nothing else. Run it as the daemons' user or as root.
 
   checkpointd agent                             for a Prometheus server on this host
   checkpointd agent --metrics 192.0.2.1:10948   for a remote one; there is no authentication
@@ -24,7 +24,7 @@ Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the so
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s [--metrics HOST:PORT] [option ...]"
-    options.add_arguments(parser, AgentOptions, ("metrics",))
+    options.add_arguments(parser, AgentOptions, ("metrics", "event_hook"))
     declare(parser, Kind.SERVICE)
 
 

@@ -44,7 +44,7 @@ slowdown that the primary measures. Either measurement warns if the guest's own 
 (docs/guide/guest-types.md).
 
 In a cluster, run it on any host, and omit --secondary. It then inspects the guest's host, and queries its standby, if
-it has one. It also checks that etcd would keep its quorum after the loss of either host.
+it has one. It also checks that etcd would keep its quorum after the loss of either host, or of any zone.
 
 Each line has a verdict: ok, warning (works, with a caveat), refused (does not work) or unknown (could not be checked).
 The exit code is 0 if nothing is refused: protection would start or is running, and the secondary would fail over if
@@ -78,8 +78,8 @@ def run(args: argparse.Namespace) -> int:
     if membership and facts.domain and not isinstance(facts.domain, CheckpointdError):
         from checkpointd.admin.cluster.quorum_check import check_quorum  # only a member needs the etcd client
 
-        quorum, standby = check_quorum(membership, facts.domain.info.uuid)
-        results.append(quorum)
+        found, standby = check_quorum(membership, facts.domain.info.uuid)
+        results += found
     if args.estimate:
         from checkpointd.primary.preflight.estimate import estimate
 

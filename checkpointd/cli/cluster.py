@@ -52,7 +52,7 @@ expire, so the machines can be updated one at a time.
 
 _JOIN: Final = """\
 Add this host to the cluster: publish its key and address in etcd, store the certificates, and enable and start
-checkpointd.service. Repeat the command to change the URLs, the certificates, the addresses or the ports.
+checkpointd.service. Repeat the command to change the URLs, the certificates, the addresses, the ports or the zones.
 
 A membership belongs to one machine, so a clone or a copied key is refused. After a reinstallation or a change of
 hardware, add --replace. The old member must be off. No volume is changed, and no guest is booted."""
@@ -128,6 +128,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="ADDRESS[,...]",
         help="the address for replication and for other agents; for redundant links, several IP addresses in order of "
         "preference (default: the one that reaches etcd)",
+    )
+    join.add_argument(
+        "--zone", help="the room or rack with which this host can be lost; its standbys are chosen in other zones"
+    )
+    join.add_argument(
+        "--etcd-zone",
+        action="append",
+        dest="etcd_zones",
+        metavar="MEMBER=ZONE",
+        help="the zone of an etcd member that does not run on a host of the cluster; repeat it for each one",
     )
     join.add_argument("--replace", action="store_true", help="take the place of the member with this name")
     others = arguments.other_options(join)
@@ -308,7 +318,17 @@ def _certificates(args: argparse.Namespace) -> int:
 
 def _join(args: argparse.Namespace) -> int:
     args.address = ",".join(args.address) if args.address else None
-    options = ("certificates", "name", "address", "agent_port", "control_port", "bulk_port", "replace")
+    options = (
+        "certificates",
+        "name",
+        "address",
+        "agent_port",
+        "control_port",
+        "bulk_port",
+        "zone",
+        "etcd_zones",
+        "replace",
+    )
     request = hosts.JoinRequest(endpoints=etcd.parse_endpoints(args.etcd), **{n: getattr(args, n) for n in options})
     args.result.changed, message = hosts.join(args.state_dir, request, timeout_factor())
     args.result.line(message)

@@ -63,7 +63,7 @@ NODES: Final = re.compile(
 RECORDS: Final = ("guests/*.json", "embedded/*/guests/*.json")
 
 # Matches options whose values are commands, as flag, key or variable.
-_IS_COMMAND: Final = re.compile(r".*[-_](command|check)", re.IGNORECASE)
+_IS_COMMAND: Final = re.compile(r".*[-_](command|check|hook)", re.IGNORECASE)
 _LABELLED: Final = re.compile(
     r"((?:pass(?:word|wd|phrase)?|secret|token|credentials?)[\"']?(?:\s*[=:]\s*|\s+))(\"[^\"]*\"|'[^']*'|\S+)",
     re.IGNORECASE,

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import argparse
-import shlex
 from collections.abc import Sequence
-from dataclasses import asdict
 
 from checkpointd.cli import arguments
 from checkpointd.cli.declaration import Kind, declare
@@ -54,9 +52,9 @@ def run(args: argparse.Namespace) -> int:
         _show_cluster(args, membership, events)
     else:
         events = of_guest(args.guest, events)
-        result.data = {"schema": SCHEMA, "events": [_encode(event) for _, event in events]}
+        result.data = {"schema": SCHEMA, "events": [history.encode(event) for _, event in events]}
         for _, event in events:
-            result.line(printable(f"{history.utc(event.time)}  {_describe(event)}"))
+            result.line(printable(f"{history.utc(event.time)}  {history.describe(event)}"))
     return 0
 
 
@@ -67,11 +65,11 @@ def _show_cluster(args: argparse.Namespace, membership: Membership, local: Seque
     with ClusterClient(membership) as client:
         remote = client.history([host for host in client.hosts() if host.id != membership.host])
     events = of_guest(args.guest, sorted([*remote.events, *local], key=lambda event: event[1].time))
-    shown = [{"host": host, **_encode(event)} for host, event in events]
+    shown = [{"host": host, **history.encode(event)} for host, event in events]
     result.data = {"schema": SCHEMA, "events": shown, "missing_hosts": remote.missing}
     width = max((len(host) for host, _ in events), default=0)
     for host, event in events if args.all else essential(events):
-        text = _describe(event) if event.command or (args.all and event.role != "agent") else _summarize(event)
+        text = history.describe(event) if event.command or (args.all and event.role != "agent") else _summarize(event)
         result.line(printable(f"{history.utc(event.time)}  {host:{width}}  {text}"))
     if args.guest and not events:
         result.warn(f"No events were found for {args.guest}. `checkpointd status` lists the guests.")
@@ -143,24 +141,3 @@ def _summarize(event: StateChange) -> str:
     else:
         text = "Protected." if event.state == "protected" else event.reason
     return f"{event.guest or event.uuid}: {text}" if event.uuid else text
-
-
-def _encode(event: StateChange) -> dict[str, object]:
-    return {name: value for name, value in asdict(event).items() if name != "recorded"}
-
-
-def _outcome(command: history.Command) -> str:
-    if command.exit_code is None:
-        return "still running, or killed"
-    effect = "changed" if command.changed else "unchanged"
-    return f"exit code {command.exit_code}, {effect}" if command.exit_code else effect
-
-
-def _describe(event: StateChange) -> str:
-    if command := event.command:
-        where = f" on {command.forwarded_to}" if command.forwarded_to else ""
-        ran = f'{command.user} ran "{shlex.join(command.arguments)}"{where}'
-        return " ".join([f"{ran}: {_outcome(command)}.", *event.reason.split()])
-    took = f" after {event.duration_ns / SECOND:.2f} s" if event.duration_ns else ""
-    change = f"{event.before} -> {event.state}{took}"
-    return f"{event.guest or event.uuid}, {event.role}: {change}{': ' * bool(event.reason)}{event.reason}"

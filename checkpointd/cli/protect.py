@@ -35,7 +35,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.usage = "%(prog)s GUEST [--standby HOST] [--mode MODE] [option ...]"
     parser.add_argument("guest", help="the guest's name or UUID, or its domain ID on this host")
     parser.add_argument(
-        "--standby", metavar="HOST", help="the preferred standby (default: the host with the most free memory)"
+        "--standby", metavar="HOST", help="the preferred standby (default: in another zone, with the most free memory)"
     )
     tuning = parser.add_argument_group("tuning")
     for name in PER_GUEST:

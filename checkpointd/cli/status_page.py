@@ -82,7 +82,8 @@ def _host(host: HostSummary) -> str:
     state = {True: "up", False: "down", None: "unknown" if host.id else "not connected"}[host.up]
     if host.problem:
         state = "unfit" if host.reachable else "unreachable"
-    return f"{host.name} {state}" + (f" ({DRAINS[host.drain]})" if host.drain else "")
+    notes = ", ".join(filter(None, (host.zone and f"zone {host.zone}", host.drain and DRAINS[host.drain])))
+    return f"{host.name} {state}" + (f" ({notes})" if notes else "")
 
 
 def _etcd(etcd: EtcdSummary) -> str:

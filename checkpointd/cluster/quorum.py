@@ -46,11 +46,18 @@ def spare_quorum_problem(owner: HostMembers, standby: HostMembers) -> Problem | 
         (owner, standby, "the guest would not fail over"),
         (standby, owner, "the guest's output would be blocked"),
     ):
-        if found := _after_loss(lost, survivor) or _after_loss_of_routes(lost, survivor):
+        if found := obstacle_after_loss(lost, survivor):
             cause, hint = found
             message = f"After the loss of {lost.name}, {survivor.name} would have no quorum in etcd, and {consequence}."
             return Problem(NO_SPARE_QUORUM, f"{message} {cause}", hint)
     return None
+
+
+def obstacle_after_loss(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:
+    """Return why `survivor` could not write to etcd without the local members and the addresses of `lost`, and the
+    remedy; None: it could. Both must list the same members.
+    """
+    return _after_loss(lost, survivor) or _after_loss_of_routes(lost, survivor)
 
 
 def _after_loss_of_routes(lost: HostMembers, survivor: HostMembers) -> tuple[str, str] | None:

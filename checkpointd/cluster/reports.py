@@ -248,7 +248,7 @@ class MemberReport:
     usable: bool = False  # it has done so at one of the URLs through which this host writes
     client_routes: tuple[Route, ...] = ()  # to those URLs, which may belong to a proxy
     peer_routes: tuple[Route, ...] = ()  # to its peer URLs; only from a host that has another member
-    peers: tuple[str, ...] = ()  # the IDs of the members that it is connected to; only from a host that has a member
+    peers: tuple[str, ...] = ()  # the IDs of the members connected to it; only from a host with a member, or with zones
     cut_off: bool = False  # the network fails between it and a member on this host, whatever `peers` shows
 
 

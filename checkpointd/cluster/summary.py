@@ -23,6 +23,7 @@ from checkpointd.cluster.reports import (
     ReplicaReport,
     ReplicaState,
 )
+from checkpointd.cluster.zones import shared_zone_problem, zone_quorum_problem
 from checkpointd.daemon.failure import Failure
 from checkpointd.daemon.protection import Verdict, combined_verdict, worst
 from checkpointd.daemon.states import GuestState, PrimaryState
@@ -61,6 +62,7 @@ class HostSummary:
     name: str  # as given to `cluster join`; in a pair, this host's name or the peer's address
     id: str | None = None  # derived from its key; null in a pair
     address: str | None = None  # at which the other hosts reach it
+    zone: str = ""  # as given to `cluster join`; empty if it has none
     up: bool | None  # whether it is alive by any path; null: unknown, without etcd or for a peer that is disconnected
     reachable: bool | None = None  # whether its agent reports to this host; null in a pair
     problem: Problem | None = None  # why a host that is up sends no report, or could not take part in a failover
@@ -108,6 +110,7 @@ class GuestSummary:
     last_failure: Failure | None = None  # in a cluster: the last failed attempt to protect it, until one succeeds
     split_brain: Problem | None = None  # how a host's copy has diverged; the guest may be protected elsewhere
     edited_file: Problem | None = None  # how a host's xl configuration file differs from what the cluster boots
+    zone_problem: Problem | None = None  # why the loss of a zone may stop it; null also without zones or a standby
     start_refusal: Problem | None = None  # why a guest of a pair that has no daemon here must not boot here
     host: str  # the name of its owner, or `unknown`
     standby: str | None = None  # the name of its standby
@@ -222,12 +225,16 @@ def summarize(
         for uuid, problem in state.frozen_guests.items()
         if uuid not in state.guests
     ]
-    guests = sorted([*(view.summary() for view in views), *unreadable], key=lambda guest: (guest.name, guest.uuid))
+    zone_quorum = zone_quorum_problem(state, reports)
+    guests = sorted(
+        [*(view.summary(zone_quorum) for view in views), *unreadable], key=lambda guest: (guest.name, guest.uuid)
+    )
     hosts = [
         HostSummary(
             name=host.name,
             id=id_,
             address=host.address,
+            zone=host.zone,
             up=True if id_ in alive else False if _has_heartbeats(state, etcd) else None,
             reachable=id_ in reports,
             problem=_host_problem(host.name, reports.get(id_), alive.get(id_)),
@@ -355,7 +362,8 @@ class _GuestView:
         self._roles = self._primary or engine, self._secondary or self._replica
         self._failure = next((it.last_failure for it in (self._primary, self._owner) if it and it.last_failure), None)
 
-    def summary(self) -> GuestSummary:
+    def summary(self, zone_quorum: Problem | None) -> GuestSummary:
+        """`zone_quorum`: the result of zone_quorum_problem()."""
         state, detail = self._verdict()
         if state in (GuestState.UNPROTECTED, GuestState.SYNCING) and (blocked := self._blocked(*self._roles)):
             # The role's hint is for a pair, where the operator starts the daemons, unless it is about a resource.
@@ -381,6 +389,7 @@ class _GuestView:
             last_failure=failure,
             split_brain=next(self._split_brains(), None),
             edited_file=next(self._edited_files(), None),
+            zone_problem=self._zone_problem(zone_quorum),
             host=self._owner_name,
             standby=self._standby_name,
             learner=learner,
@@ -394,6 +403,12 @@ class _GuestView:
             primary=self._primary,
             replica=self._secondary,
         )
+
+    def _zone_problem(self, zone_quorum: Problem | None) -> Problem | None:
+        owner, standby = (self._state.hosts.get(host or "") for host in (self.record.owner, self.record.standby))
+        if owner is None or standby is None:
+            return None
+        return shared_zone_problem(self._state, self._spec.name, owner, standby) or zone_quorum
 
     def _learner(self) -> LearnerSummary | None:
         report = self._owner.learner if self._owner else None

@@ -98,6 +98,13 @@ class AgentOptions(DaemonOptions):
     metrics: ListenAddress = setting(
         address(auto=False), f"127.0.0.1:{AGENT_METRICS_PORT}", "address and port of /metrics"
     )
+    event_hook: tuple[str, ...] | None = setting(
+        command(),
+        "",
+        "command that is run for each event of this host's history, in order, such as a script that sends mail. It "
+        "receives the event as JSON on its standard input, and in CHECKPOINTD_EVENT_TEXT, _ROLE, _STATE, _CODE and "
+        "_GUEST",
+    )
     timeout_factor: int = setting(
         integer(1, 100),
         "1",

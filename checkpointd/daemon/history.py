@@ -14,15 +14,17 @@ import logging
 import os
 import queue
 import select
+import shlex
 import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import NoReturn
 
+from checkpointd.daemon.units import SECOND
 from checkpointd.util import codec
 from checkpointd.util.closing import Closing
 from checkpointd.util.fs import make_private_directory, open_fd
@@ -77,6 +79,30 @@ class StateChange:
 def utc(seconds: float) -> str:
     """Format a time (s since 1970) in UTC, to the second: ``2026-01-31 12:00:00Z``."""
     return time.strftime("%Y-%m-%d %H:%M:%SZ", time.gmtime(seconds))
+
+
+def encode(event: StateChange) -> dict[str, object]:
+    """Return an event as `checkpointd history --json` prints it."""
+    return {name: value for name, value in asdict(event).items() if name != "recorded"}
+
+
+def _outcome(command: Command) -> str:
+    if command.exit_code is None:
+        return "still running, or killed"
+    effect = "changed" if command.changed else "unchanged"
+    return f"exit code {command.exit_code}, {effect}" if command.exit_code else effect
+
+
+def describe(event: StateChange) -> str:
+    """Return an event as one line, without its time. It may contain non-printable characters."""
+    if command := event.command:
+        where = f" on {command.forwarded_to}" if command.forwarded_to else ""
+        ran = f'{command.user} ran "{shlex.join(command.arguments)}"{where}'
+        return " ".join([f"{ran}: {_outcome(command)}.", *event.reason.split()])
+    took = f" after {event.duration_ns / SECOND:.2f} s" if event.duration_ns else ""
+    change = f"{event.before} -> {event.state}{took}"
+    subject = ", ".join(filter(None, (event.guest or event.uuid, event.role)))
+    return f"{subject}: {change}{': ' * bool(event.reason)}{event.reason}"
 
 
 class HistoryWriter(Closing):
@@ -171,10 +197,31 @@ def read_with_commands(state_dir: Path) -> list[StateChange]:
     return sorted([*read(state_dir), *_latest(commands.values())], key=lambda change: change.time)
 
 
-def _events(current: Path) -> Iterator[StateChange]:
-    for path in (_old(current), current):
+def files(state_dir: Path) -> tuple[Path, Path]:
+    """Return the current files of the commands, and of the other events."""
+    return state_dir / _COMMANDS, _current(state_dir)
+
+
+def sizes(current: Path) -> list[int]:
+    """Return the bytes of a file and of its predecessor, which change with each event. Raises OSError."""
+    found = []
+    for path in (current, _old(current)):
+        with suppress(FileNotFoundError):
+            found.append(path.stat().st_size)
+    return found
+
+
+def lines(current: Path) -> list[bytes]:
+    """Return the lines of a file and of its predecessor, in the order of writing. Raises OSError."""
+    found: list[bytes] = []
+    for path in (current, _old(current)):  # in this order, a rotation meanwhile repeats lines instead of hiding them
         with suppress(FileNotFoundError), path.open("rb") as file:
-            yield from filter(None, map(_parse, file.read(2 * FILE_LIMIT).splitlines()))
+            found[:0] = file.read(2 * FILE_LIMIT).splitlines()
+    return list(dict.fromkeys(filter(None, found)))
+
+
+def _events(current: Path) -> Iterator[StateChange]:
+    return filter(None, map(parse, lines(current)))
 
 
 def _latest(events: Iterable[StateChange]) -> list[StateChange]:
@@ -221,7 +268,8 @@ def _append(path: Path, change: StateChange) -> None:
                     path.rename(_old(path))
 
 
-def _parse(line: bytes) -> StateChange | None:
+def parse(line: bytes) -> StateChange | None:
+    """Return the event in a line of the history; None: the line is incomplete or damaged."""
     with suppress(codec.CodecError):
         event = codec.parse(line)
         if isinstance(event, dict) and "time" in event:  # its default would be the time of reading

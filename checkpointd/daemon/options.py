@@ -31,11 +31,12 @@ from checkpointd.util.spelling import suggestion
 
 ENVIRONMENT_PREFIX = "CHECKPOINTD_"
 # Variables with that prefix that are not options: failpoints, invariants, the SIMD implementation, and the environment
-# of fence commands and of a drill's probe. TEST_PREFIXES: variables of the test suite.
+# of fence commands, of a drill's probe and of the event hook. TEST_PREFIXES: variables of the test suite.
 NON_OPTIONS = (
     *("FAULTS", "STRICT", "SIMD"),
     *("FENCE_UUID", "FENCE_NAME", "FENCE_DOMID", "FENCE_HOST", "FENCE_BOOT_ID"),
     *("DRILL_UUID", "DRILL_GUEST", "DRILL_DOMID", "DRILL_ADDRESS"),
+    *("EVENT_ROLE", "EVENT_STATE", "EVENT_CODE", "EVENT_GUEST", "EVENT_TEXT"),
 )
 OVERRIDES = "overrides"  # CHECKPOINTD_OVERRIDES: those with which the agent starts a primary, as a JSON object
 TEST_PREFIXES = ("LAB_", "CAMPAIGN_")

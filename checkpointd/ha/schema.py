@@ -51,6 +51,8 @@ class Host:
     agent_port: int
     control_port: int  # of its secondary
     bulk_port: int
+    zone: str = ""  # the room or rack with which it can be lost; empty: not known
+    etcd_zones: Mapping[str, str] = field(default_factory=dict)  # of the etcd members that run on no host, by name
     drain: Drain | None = None
     fingerprint: Fingerprint | None = None  # of the machine that holds `key`
     replaces: tuple[HostId, ...] = ()  # its earlier IDs, which guests' records may name: `cluster join --replace`
@@ -72,6 +74,10 @@ class Host:
     @property
     def id(self) -> HostId:
         return host_id(self.key)
+
+    def is_apart_from(self, other: Host) -> bool:
+        """Return whether the two hosts are known to be in different zones."""
+        return bool(self.zone and other.zone) and self.zone != other.zone
 
 
 class Desired(StrEnum):
@@ -167,6 +173,10 @@ class ClusterState:
     frozen_guests: Mapping[str, Problem] = field(default_factory=dict)
     heartbeats: tuple[HostId, ...] = ()  # the hosts whose agents have recently reached etcd; meaningless in an old copy
     forced_stops: tuple[str, ...] = ()  # the UUIDs of the guests for which `stop --force` is running; likewise
+
+    @property
+    def has_zones(self) -> bool:
+        return any(host.zone for host in self.hosts.values())
 
     def without(self, removed: Iterable[HostId]) -> ClusterState:
         """Return the state after the removal of these hosts."""

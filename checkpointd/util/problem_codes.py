@@ -40,6 +40,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["standby-slow"], "Standby is slow"]
     | Annotated[Literal["rebuild-incomplete", "rebuild-conflict", "etcd-value-unreadable"], "Guest is frozen"]
     | Annotated[Literal["no-spare-capacity"], "No memory for a new standby"]
+    | Annotated[Literal["shared-zone", "no-zone-quorum"], "Loss of a zone would stop a guest"]
     | Annotated[Literal["certificate-expiring"], "Certificate is expiring"]
     | Annotated[Literal["host-cloned", "heartbeat-held", "foreign-cluster"], "Host is refused"]
     | Annotated[Literal["owner-replaced"], "Host was reinstalled"]

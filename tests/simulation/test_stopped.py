@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import count
 
 import pytest
@@ -240,3 +241,12 @@ def test_planted_bug_loses_a_write(
     plant(monkeypatch)
     with pytest.raises(ViolationError, match=r"^(lost write|two copies):"):
         after(f"{commands}; start-guest; wait 16")
+
+
+@pytest.mark.parametrize(("command", "expected"), [("stop-guest", "ac"), ("cluster-shutdown", "ab")])
+def test_second_copy_moves_to_another_zone_unless_the_cluster_is_shut_down(command: str, expected: str) -> None:
+    world = after(f"{command}; wait 8")
+    for host, zone in zip(world.hosts, "112", strict=True):
+        world.etcd.hosts[host.id] = replace(host.member, zone=zone)
+    world.run(20)
+    assert roles(world) == expected

@@ -18,6 +18,7 @@ from checkpointd.admin.cluster.overwrite import Overwrite, describe
 from checkpointd.admin.cluster.procedure import Procedure
 from checkpointd.cluster.machine import lifecycle
 from checkpointd.cluster.reports import DomainState
+from checkpointd.cluster.zones import shared_zone_problem
 from checkpointd.daemon.states import GuestState
 from checkpointd.daemon.units import SECOND
 from checkpointd.ha import requests
@@ -122,6 +123,8 @@ class Operations(Procedure):
         self._commit(survey, guest.spec, write, standby)
         self._output.changed = True
         self._output.line(f"{info.name} runs on {owner.name}. Standby: {standby.name}.")
+        if problem := shared_zone_problem(survey.state, info.name, owner, standby):
+            self._output.warn(str(problem))
         return info.uuid
 
     def _reconfigure(

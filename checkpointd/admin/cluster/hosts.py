@@ -58,10 +58,10 @@ def default_name() -> str:
     return socket.gethostname().partition(".")[0]
 
 
-def check_name(name: str) -> str:
-    """Return `name` if it can name a host, and its directories. Raises UsageError."""
+def check_name(name: str, kind: str = "host") -> str:
+    """Return `name` if it can name a host and its directories, or a zone. Raises UsageError."""
     if not _NAME.fullmatch(name):
-        raise UsageError(f"{name!r} is not a valid host name. Use up to 63 letters, digits, dots and hyphens.")
+        raise UsageError(f"{name!r} is not a valid {kind} name. Use up to 63 letters, digits, dots and hyphens.")
     return name
 
 
@@ -79,6 +79,8 @@ class JoinRequest:
     agent_port: int | None = None
     control_port: int | None = None
     bulk_port: int | None = None
+    zone: str | None = None  # empty: none
+    etcd_zones: Sequence[str] | None = None  # each is MEMBER=ZONE, or empty; they replace all earlier ones
     replace: bool = False  # take the place of the member with this name
 
 
@@ -157,7 +159,8 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
             return True, _complete_replacement(cluster, host)
     count = len({*state.hosts, host.id})
     verb = "is already a member" if host.id in state.hosts else "joined"
-    return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), with the address {','.join(host.addresses)}."
+    where = f"with the address {','.join(host.addresses)}" + (f", in the zone {host.zone}" if host.zone else "")
+    return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), {where}."
 
 
 def _last_entry(membership: Membership | None) -> Host | None:
@@ -268,12 +271,23 @@ def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
         agent_port=request.agent_port or (old.agent_port if old else AGENT_PORT),
         control_port=request.control_port or (old.control_port if old else CONTROL_PORT),
         bulk_port=request.bulk_port or (old.bulk_port if old else BULK_PORT),
+        zone=(old.zone if old else "") if request.zone is None else request.zone and check_name(request.zone, "zone"),
+        etcd_zones=(old.etcd_zones if old else {}) if request.etcd_zones is None else _parse_zones(request.etcd_zones),
         drain=old.drain if old else None,
         replaces=old.replaces if old else (),
     )
     if len(_ports(host)) < len(("agent", "control", "bulk")):
         raise UsageError("--agent-port, --control-port and --bulk-port must differ.")
     return host
+
+
+def _parse_zones(given: Sequence[str]) -> dict[str, str]:
+    zones: dict[str, str] = {}
+    for text in filter(None, given):
+        member, _, zone = text.rpartition("=")
+        if not member or zones.setdefault(member, check_name(zone, "zone")) != zone:
+            raise UsageError(f"--etcd-zone {text!r} is invalid. Give each member once, as MEMBER=ZONE.")
+    return zones
 
 
 def _parse_addresses(text: str) -> tuple[str, ...]:

@@ -463,7 +463,7 @@ class Agent(Closing):
 
     def _probe_members(self) -> float:
         """Probe etcd's members, in their poller's thread."""
-        self._post(self._on_members, *self._probe.run(self._store.membership))
+        self._post(self._on_members, *self._probe.run(self._store.membership, zones=self._cache.state.has_zones))
         return member_probe.INTERVAL
 
     def _on_members(self, members: Mapping[str, MemberReport], addresses: tuple[str, ...]) -> None:

@@ -1,4 +1,4 @@
-"""Entry point of the agent. Until its host is a member of a cluster, it only serves the metrics."""
+"""Entry point of the agent. Until its host has joined a cluster, it only serves metrics and runs the event hook."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import logs, stop_markers, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
+from checkpointd.daemon.event_hook import EventHook
 from checkpointd.daemon.history import HistoryWriter
 from checkpointd.daemon.lifecycle import StopRequest, serve, stop_on_signal
 from checkpointd.devices.block.tracking.change_log import close_after_host_crash
@@ -73,6 +74,7 @@ class _Process:
             ready=self._not_ready,
             commands={requests.Metrics: host_metrics, requests.Status: self._status},
         )
+        stack.enter_context(EventHook(options.event_hook, options.state_dir, self.metrics.hook_failed)).start()
 
     def _status(self) -> Any:
         return self._agent.status() if self._agent else None
@@ -94,7 +96,7 @@ class _Process:
         JobThread("change-logs").start(partial(close_after_host_crash, self._options.state_dir))
         membership = Membership.load(self._options.state_dir)
         if membership is None:
-            log.info("This host is not a member of a cluster. Only its metrics are served.")
+            log.info("This host is not a member of a cluster. The agent only serves metrics, and runs any event hook.")
         elif problem := membership.clone_problem():
             log.error("%s", problem)
             self._waiting = str(problem)

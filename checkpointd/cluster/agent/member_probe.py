@@ -45,24 +45,27 @@ class MemberProbe(Closing):
         for endpoint in list(self._endpoints.values()):  # run() may still be adding one
             endpoint.close()
 
-    def run(self, membership: Membership) -> tuple[dict[str, MemberReport], tuple[str, ...]]:
-        """Return HostReport.etcd_members and addresses. The former is empty if the probe has failed. Raises nothing."""
+    def run(self, membership: Membership, *, zones: bool = False) -> tuple[dict[str, MemberReport], tuple[str, ...]]:
+        """Return HostReport.etcd_members and addresses. The former is empty if the probe has failed. `zones`: the
+        cluster has zones. Raises nothing.
+        """
         try:
             addresses = topology.own_addresses()
         except OSError as error:
             log.debug("Cannot list this host's addresses: %s", error)
             return {}, ()
-        return self._members(membership, addresses), tuple(sorted(addresses))
+        return self._members(membership, addresses, zones=zones), tuple(sorted(addresses))
 
-    def _members(self, membership: Membership, addresses: set[str]) -> dict[str, MemberReport]:
+    def _members(self, membership: Membership, addresses: set[str], *, zones: bool) -> dict[str, MemberReport]:
         usable = self._read(membership, membership.endpoints)
         voters = _voters(self._endpoints[urls[0]] for urls in usable.values())
         others = (url for id_, voter in voters.items() if id_ not in usable for url in voter.client_urls)
         healthy = self._read(membership, (url for url in others if url not in membership.endpoints)) | usable
         local = {id_: self._is_machine and _runs_here(voters[id_], healthy.get(id_, ()), addresses) for id_ in voters}
-        # The connections matter only for the loss of a host with a member. So the other hosts do not query them, and
-        # the load on etcd does not grow with the cluster.
-        peers = {} if set(local.values()) == {False} else _concurrently(partial(self._peers, healthy), healthy)
+        # Without zones, the connections matter only for the loss of a host with a member. So the other hosts do not
+        # query them, and the load on etcd does not grow with the cluster.
+        needs_peers = zones or set(local.values()) != {False}
+        peers = _concurrently(partial(self._peers, healthy), healthy) if needs_peers else {}
         own_urls = [url for id_ in voters if local[id_] for url in voters[id_].peer_urls]
         remote = {id_: voter.peer_urls for id_, voter in voters.items() if own_urls and not local[id_]}
         cut_off = self._cut_off(membership, own_urls, remote) if remote else set()

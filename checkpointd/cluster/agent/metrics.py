@@ -63,6 +63,7 @@ class AgentMetrics(Metrics):
             "result",
         )
         self._failures = self._counter("cluster_action_failures", "Actions of this agent that have failed.", "action")
+        self._hook_failures = self._counter("event_hook_failures", "Events for which the event hook has failed.")
 
     def labelled(self, labels: Mapping[str, str]) -> dict[str, str]:
         return {"role": "agent", **labels}
@@ -87,6 +88,9 @@ class AgentMetrics(Metrics):
 
     def action_failed(self, action: str) -> None:
         self._failures.labels(action).inc()
+
+    def hook_failed(self) -> None:
+        self._hook_failures.inc()
 
     def collect(self) -> Iterator[Metric]:
         yield _gauges(
@@ -183,6 +187,12 @@ class AgentMetrics(Metrics):
             "Crashes of the guest since it last ran for 10 minutes.",
             ["domain", "uuid"],
             (([guest.name, guest.uuid], guest.recent_crashes) for guest in guests),
+        )
+        yield _gauges(
+            "cluster_guest_zone_problem",
+            "1 if the loss of a zone may stop the guest, with the problem code. Absent otherwise, and without zones.",
+            ["domain", "uuid", "reason"],
+            (([guest.name, guest.uuid, problem.code], 1) for guest in guests if (problem := guest.zone_problem)),
         )
         yield _gauges(
             "cluster_guests",

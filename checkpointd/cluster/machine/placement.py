@@ -22,6 +22,7 @@ from checkpointd.ha.term import Cause, HostId
 PREPARING_MAX: Final = 2
 PAGE_BYTES: Final = 4096
 NO_REPORT: Final = GuestReport()  # of a guest of which a host has no trace
+MUCH_SOONER: Final = 2  # a ratio of bytes to sync; it exceeds the error of the rounded reports
 SIMILAR: Final = 1.125  # a preference applies among the syncs with up to this multiple of the fewest bytes
 LINK_RATE: Final = 100_000_000  # bytes/s that a sync is assumed to reach: 1 Gb/s, shared with other guests' epochs
 
@@ -71,9 +72,10 @@ class Placement:
         """Return the hosts that can be the guest's standby now, best first. `drained`: also those that an operator has
         drained. A guest that is not in the cluster counts as owned by this host.
 
-        The host that has just handed the guest over comes first, as does the one that `protect` has just chosen. The
-        others follow by their bytes to sync. Among similar ones, the order is: the target of a switchover, the learner,
-        the preferred one, those that have volumes, those with a spare quorum, and then by free memory.
+        The host that has just handed the guest over comes first, as does the one that `protect` has just chosen. Those
+        in another zone follow, unless another host would protect the guest much sooner. Then the bytes to sync decide.
+        Among similar ones, the order is: the target of a switchover, the learner, the preferred one, those that have
+        volumes, those with a spare quorum, and then by free memory.
         """
         guest = self._view.cluster.guests.get(uuid)
         if guest and guest.spec.desired is Desired.UNMANAGED:  # it may have moved, and its preferences have ended
@@ -86,18 +88,24 @@ class Placement:
             if not self._has_domain(id_, uuid)
         }
 
+        home = self._view.cluster.hosts.get(owner)
+        apart = {id_ for id_, host in hosts.items() if home and home.is_apart_from(host)}
+
         def general_rank(host: HostId) -> tuple[bool, bool, int, str]:
             no_spare_quorum = bool(spare_quorum_problem(self._members(owner), self._members(host)))
             return not self.report(host, uuid).volumes, no_spare_quorum, -self.free_memory(host), hosts[host].name
 
         ranked = sorted(hosts, key=general_rank)
-        if guest and ranked:
-            spec, source = guest.spec, self.report(owner, uuid).volumes
-            first = spec.preferred_standby if guest.record.cause is Cause.PROTECT else self._handed_over_by(uuid)
-            costs = {host: bytes_to_sync(spec, source, self.report(host, uuid).volumes) for host in hosts}
-            similar = SIMILAR * min(costs.values())
-            named = spec.move_to, spec.learner, spec.first_standby
-            ranked.sort(key=lambda host: (host != first, max(costs[host], similar), [host != each for each in named]))
+        if not (guest and ranked):
+            return [hosts[host] for host in sorted(ranked, key=lambda host: host not in apart)]
+        spec, source = guest.spec, self.report(owner, uuid).volumes
+        first = spec.preferred_standby if guest.record.cause is Cause.PROTECT else self._handed_over_by(uuid)
+        costs = {host: bytes_to_sync(spec, source, self.report(host, uuid).volumes) for host in hosts}
+        best = {host for host in apart if costs[host] < MUCH_SOONER * min(costs.values())} or set(hosts)
+        similar = SIMILAR * min(costs[host] for host in best)
+        named = spec.move_to, spec.learner, spec.first_standby
+        ranked.sort(key=lambda host: (max(costs[host], similar), [host != each for each in named]))
+        ranked.sort(key=lambda host: (host != first, host not in best))
         return [hosts[host] for host in ranked]
 
     def leaving_owner(self, uuid: str) -> Host | None:

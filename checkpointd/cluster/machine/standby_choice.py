@@ -2,7 +2,8 @@
 
     no standby       take the host with the shortest sync, or wait for one that is about to return
     standby syncing  abandon the sync for a host that would finish much sooner
-    protected        if the standby has to go: copy the disks to a learner, wait for the guest's turn, replace it
+    protected        if the standby has to go, or shares the owner's zone: copy the disks to a learner, wait for the
+                     guest's turn, and replace it
 
 Safety depends on none of this. Times are nanoseconds.
 """
@@ -15,7 +16,14 @@ from typing import Final, TypeAlias
 
 from checkpointd.cluster.machine import actions as a
 from checkpointd.cluster.machine import move_queue, problems
-from checkpointd.cluster.machine.placement import NO_REPORT, Placement, bytes_to_sync, memory_bytes, sync_time
+from checkpointd.cluster.machine.placement import (
+    MUCH_SOONER,
+    NO_REPORT,
+    Placement,
+    bytes_to_sync,
+    memory_bytes,
+    sync_time,
+)
 from checkpointd.cluster.machine.replacement import Replacement, standby_fault
 from checkpointd.cluster.machine.timers import BACKOFF_FIRST, Backoff, HoldDown
 from checkpointd.cluster.reports import EngineState, LearnerState, VolumeReport
@@ -26,7 +34,6 @@ from checkpointd.ha.schema import Drain, GuestSpec, Host
 from checkpointd.ha.term import Cause, HostId, TermRecord
 from checkpointd.util.problem import Problem
 
-MUCH_SOONER: Final = 2  # a ratio of bytes to sync; it exceeds the error of the rounded reports
 REBOOT_LIMIT: Final = 10 * MINUTE  # for a host that has announced its reboot; a server's firmware takes minutes
 RETURN_LIMIT: Final = 10 * SECOND  # for any other host: a daemon restarts, or a link comes up
 RETURN_SHARE: Final = 10  # that wait adds at most 1/10 to the sync which it may avoid
@@ -37,6 +44,8 @@ LEARNER_HOLD: Final = 5 * MINUTE  # a copy of hours continues while its cause or
 # The first and the longest time between two planned replacements whose new standby has failed during its sync, and
 # between two changes from a working learner to a better one.
 MOVE_HOLD_DOWN: Final = MINUTE, 60 * MINUTE
+# The same between two changes to another zone. Each costs a sync of memory, and so does each new failure of that host.
+ZONE_HOLD_DOWN: Final = 10 * MINUTE, 24 * 60 * MINUTE
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +66,7 @@ class ChoiceMemory:
     replacement: Replacement = field(default_factory=Replacement)
     failed_moves: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
     learner_changes: HoldDown = field(default_factory=lambda: HoldDown(*MOVE_HOLD_DOWN))
+    zone_changes: HoldDown = field(default_factory=lambda: HoldDown(*ZONE_HOLD_DOWN))
     chosen: HostId | None = None  # the next standby or learner, until it has that role
     prepared: bool = False  # `chosen` has accepted
     successor: HostId | None = None  # a working standby was removed for it, and it does not protect the guest yet
@@ -71,6 +81,7 @@ class ChoiceMemory:
     term: int = 0
     term_began: int = 0
     abandoned: bool = False
+    changes_zone: bool = False  # the standby is being removed for one in another zone
     rebooting: set[HostId] = field(default_factory=set)  # the hosts that have announced a reboot
 
     def observe(self, view: a.View, uuid: str, record: TermRecord, now: int) -> None:
@@ -79,6 +90,9 @@ class ChoiceMemory:
             if self.abandoned:
                 self.abandoned_syncs = self.abandoned_syncs + 1 if self.wasted else 1
                 self.wasted += now - self.term_began
+            if self.changes_zone:
+                self.changes_zone = False
+                self.zone_changes.start(now)
             self.term, self.term_began, self.abandoned, self.rebooting = record.term, now, False, set()
         self.rebooting.update(id_ for id_, host in view.cluster.hosts.items() if host.is_shutting_down)
         if self.last_peer in self.rebooting or record.standby in self.rebooting:
@@ -150,6 +164,8 @@ class StandbyChoice:
         if self.record.standby is None:
             return self._choose()
         standby = self._hosts[self.record.standby]
+        if standby.drain and self._is_apart(standby):  # an announced absence is no sign of a fault
+            self.memory.zone_changes = HoldDown(*ZONE_HOLD_DOWN)
         if standby.is_shutting_down or (standby.drain and len(self._hosts) == 2 and not self._owner.drain):
             return self._remove(standby)
         if not self._is_protected:
@@ -157,10 +173,16 @@ class StandbyChoice:
             return self._abandon(standby, fault)
         if self._owner.is_shutting_down and not _is_unfit(fault):
             return None  # there is no time for another sync
-        if fault or standby.drain or self.spec.move_to not in (None, standby.id):
-            return self._replace(standby, fault)
-        self.memory.chosen = None
+        if _is_unfit(fault):
+            return self._replace(standby, fault, self.successors(urgent=True))
+        if standby.drain or self.spec.move_to not in (None, standby.id):
+            return self._replace(standby, fault, self.successors())
+        if fault:  # a slow standby in another zone is better than a fast one in this zone
+            return self._replace(standby, fault, self._not_closer_than(standby, self.successors()))
         self._needs_learner = bool(self.spec.learner) and self._was_unfit_recently()
+        if self._owner.zone and not self._is_apart(standby):
+            return self._change_zone(standby)
+        self.memory.chosen = None
         return None
 
     def release(self) -> a.Action | None:
@@ -267,10 +289,17 @@ class StandbyChoice:
             return action
         return SetStandby(None)
 
-    def _replace(self, standby: Host, fault: Problem | None) -> Decision:
-        """Make before break: the standby stays until its successor needs only the memory."""
-        memory, hosts = self.memory, self.successors()
-        is_urgent = _is_unfit(fault)
+    def _change_zone(self, standby: Host) -> Decision:
+        """Replace a standby that may share the owner's zone, if a host in another one accepts the guest."""
+        hold_down = self.memory.zone_changes
+        decision = self._replace(standby, None, [] if self.is_before(hold_down.until) else self.other_zones())
+        if isinstance(decision, SetStandby):
+            self.memory.changes_zone = True
+        return decision
+
+    def _replace(self, standby: Host, fault: Problem | None, hosts: list[Host]) -> Decision:
+        """Make before break: the standby stays until one of `hosts` needs only the memory."""
+        memory, is_urgent = self.memory, _is_unfit(fault)
         if not (is_urgent or self.spec.move_to) and self.is_before(memory.failed_moves.until):
             hosts = []
         if fault and hosts:
@@ -303,12 +332,21 @@ class StandbyChoice:
 
     # ------------------------------------------------------------ the learner
 
-    def successors(self) -> list[Host]:
-        """Return the hosts that can replace the standby now, best first. Without one, any second copy comes first."""
+    def successors(self, *, urgent: bool = False) -> list[Host]:
+        """Return the hosts that can replace the standby now, best first. Without one, any second copy comes first.
+        Unless it is `urgent`, the standby protects the guest meanwhile, so another zone is worth a longer copy.
+        """
         if self.record.standby is None:
             return self._usable()
         target = self.spec.move_to if self.spec.move_to != self.record.standby else None
-        return [host for host in self._usable() if not host.drain and target in (None, host.id)]
+        hosts = [host for host in self._usable() if not host.drain and target in (None, host.id)]
+        return hosts if urgent else sorted(hosts, key=lambda host: (self._failed_until(host), not self._is_apart(host)))
+
+    def other_zones(self) -> list[Host]:
+        """Return the successors in another zone, unless the standby is in one, or the guest is about to move."""
+        if self._is_apart(self._hosts[self.record.standby or ""]) or self.spec.move_to or self._owner.drain:
+            return []
+        return list(filter(self._is_apart, self.successors()))
 
     def copy_disks(self, hosts: list[Host]) -> a.Action | None:
         """Make the first of `hosts` that accepts the learner. A present one is kept, unless that host would finish
@@ -411,6 +449,13 @@ class StandbyChoice:
         volumes = self.placement.report(host.id, self.uuid).volumes if is_ready else self.memory.volumes.get(host.id)
         return bytes_to_sync(self.spec, self._local.volumes, volumes or {})
 
+    def _is_apart(self, host: Host) -> bool:
+        return self._owner.is_apart_from(host)
+
+    def _not_closer_than(self, other: Host, hosts: list[Host]) -> list[Host]:
+        """Return `hosts`; if `other` is in another zone than the owner, only those that are too."""
+        return list(filter(self._is_apart, hosts)) if self._is_apart(other) else hosts
+
     def _is_much_sooner(self, host: Host, other_bytes: int) -> bool:
         return MUCH_SOONER * self._cost(host) <= other_bytes
 
@@ -430,12 +475,12 @@ class StandbyChoice:
         return self.memory.prepared and any(host.id == self.memory.chosen for host in hosts)
 
     def _prepare(self, hosts: list[Host]) -> a.Action | None:
-        """Ask the first host. If that is busy and not preferred, ask a later one whose sync is no longer."""
+        """Ask the first host. If that is busy and not preferred, ask a later one whose sync and zone are no worse."""
         # An action that awaits a new read of etcd is repeated, although its reservation has changed the order.
         if pending := next((host for host in hosts if host.id == self.memory.chosen), None):
             return a.PrepareStandby(self.uuid, self.spec, pending)
         self.memory.chosen, self.memory.prepared = None, False
-        for host in hosts:
+        for host in hosts and self._not_closer_than(hosts[0], hosts):
             if self._cost(host) <= self._cost(hosts[0]) and self.placement.has_capacity(host.id, self.uuid):
                 self.memory.chosen = host.id
                 self.placement.reserve(host.id, self.spec)

@@ -68,9 +68,12 @@ class StoppedGuest:
         self.problem = own.problem
         if record.standby and (standby is None or self._is_obsolete(standby, own)):
             return self._with_standby(None, "")
-        if own.state is CopyState.AHEAD or (standby and not self._must_replace(standby)):
+        if own.state is CopyState.AHEAD:
             return None
-        successors = self._choice.successors()
+        if standby is None or self._must_replace(standby):
+            successors = self._choice.successors()
+        elif self._spec.starts_with_cluster or not (successors := self._choice.other_zones()):
+            return None
         # A copy on a drained host is better than none.
         for host in successors if standby else [*successors, *self._hosts.values()]:
             if host != self._host and self._has_disks(host.id, own.generation):

@@ -20,8 +20,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from checkpointd.ha.fencing.base import CHECK_TIMEOUT, FenceResult, FenceTarget, HostFence
-from checkpointd.ha.fencing.program import run_program
 from checkpointd.util.problem import Problem
+from checkpointd.util.program import run_program
 
 OUTPUT_SHOWN: Final = 1024  # characters at the end of a command's output that are reported
 # Limits concurrent checks across all guests. Most query the same host, whose BMC accepts few IPMI sessions.

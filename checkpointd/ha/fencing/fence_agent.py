@@ -19,8 +19,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from checkpointd.ha.fencing.program import Outcome, run_program
 from checkpointd.util.problem import Problem, ProblemCode
+from checkpointd.util.program import Outcome, run_program
 
 STATUS_ON: Final = 0
 STATUS_OFF: Final = 2

@@ -17,10 +17,10 @@ from pathlib import Path
 from typing import BinaryIO
 
 from checkpointd.ha.fencing.fence_agent import Deadline
-from checkpointd.ha.fencing.program import POLL_INTERVAL
 from checkpointd.util import codec
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.problem import Problem
+from checkpointd.util.program import POLL_INTERVAL
 
 
 @codec.serializable

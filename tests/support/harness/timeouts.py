@@ -39,6 +39,7 @@ LENGTHENED = {
     "cluster.store": ("COMMAND_PATIENCE",),
     "daemon.control": ("REQUEST_TIMEOUT",),
     "daemon.dispatch": ("TIMEOUT",),
+    "daemon.event_hook": ("CLOSE_TIMEOUT", "RUN_TIMEOUT"),
     "daemon.fitness_monitor": ("CLOSE_TIMEOUT",),
     "daemon.history": ("CLOSE_TIMEOUT",),
     "daemon.http": ("REQUEST_TIMEOUT",),
@@ -47,7 +48,6 @@ LENGTHENED = {
     "devices.block.capture.nbd_server": ("READY_TIMEOUT", "RECONNECT_TIMEOUT", "RESTART_GRACE", "RING_FULL_TIMEOUT"),
     "devices.net.buffer": ("FLUSH_TIMEOUT",),
     "ha.consent": ("LEASE_TIMEOUT",),
-    "ha.fencing.program": ("KILL_TIMEOUT",),
     "ha.requests": ("METRICS_TIMEOUT", "RENEW_TIMEOUT", "WAKE_TIMEOUT"),
     "ha.start_gate": ("CONNECT_TIMEOUT", "REBOOT_TIMEOUT", "REPLY_TIMEOUT"),
     "hypervisor.embedded.domain": ("ALIVE_TIMEOUT", "MAP_TIMEOUT"),
@@ -80,6 +80,7 @@ LENGTHENED = {
     "secondary.learners": ("CLOSE_TIMEOUT",),
     "secondary.guest.monitor": ("CLOSE_TIMEOUT",),
     "secondary.commands": ("COMMAND_TIMEOUT", "DROP_TIMEOUT", "EVICT_TIMEOUT"),
+    "util.program": ("KILL_TIMEOUT",),
 }
 ALL = tuple(f"{module}.{constant}" for module, constants in LENGTHENED.items() for constant in constants)
 

@@ -60,7 +60,7 @@ class Agent(Process):
             world.etcd.leases[host.id] = world.now + LEASE_TTL * SECOND
         if host.can_read_etcd():
             self._receive(world.etcd.read(), world.now)
-            self.members = world.etcd.members.probe(host.name)
+            self.members = world.etcd.members.probe(host.name, zones=self.state.has_zones)
 
     def summary(self) -> ClusterSummary:
         """Return what the metrics show."""

@@ -33,7 +33,7 @@ class Members:
         """Return the members that would complete a request of this host."""
         return [each for each in self.quorum() if self._is_open("client", host, each[0])]
 
-    def probe(self, host: str) -> dict[str, MemberReport]:
+    def probe(self, host: str, *, zones: bool = False) -> dict[str, MemberReport]:
         """Return what cluster/agent/member_probe.py finds on a host that reaches etcd."""
         serving, has_member = self.serving(host), any(each[0] == host for each in self.names)
         return {
@@ -42,7 +42,7 @@ class Members:
                 local=name[0] == host,
                 healthy=name in serving,
                 usable=name in serving,
-                peers=tuple(self._group(name)) if has_member and name in serving else (),
+                peers=tuple(self._group(name)) if (has_member or zones) and name in serving else (),
             )
             for name in self.names
         }

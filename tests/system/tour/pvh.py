@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 
+from tests.support.docs.examples import code_block
 from tests.support.lab.guests import ADDRESS
 from tests.support.tour import debian
 from tests.support.tour.plan import step
@@ -14,6 +15,7 @@ from tests.system.tour.installation import (
     FILE,
     MEMBERS,
     PVH,
+    URLS,
     UUID,
     VOLUME,
     boot_new_host,
@@ -125,6 +127,27 @@ def poweroff_hosts(site: Site) -> None:
     a.power_on()
     a.run("journalctl --boot -1 --unit checkpointd --lines 40", "a runs no guest")
     site.served_by(a, booted=True)
+
+
+@step(after=protect)
+def zones(site: Site) -> None:
+    """`status` and `check` warn of each gap in the zones. The guide's event hook mails the loss of a zone."""
+    a, b = site.a, site.b
+    b.write("/usr/local/bin/mail", '#!/bin/sh\nlogger "mail at priority $(nice): $2"\n')
+    b.write("/usr/local/sbin/checkpointd-mail", code_block("guide/scripting.md", "mail -s").lstrip())
+    b.write("/etc/checkpointd.toml", code_block("guide/scripting.md", "event-hook ="))
+    b.run("chmod +x /usr/local/bin/mail /usr/local/sbin/checkpointd-mail")
+    for host, options, problem in (
+        (a, "--zone east", "because +b +has +none"),
+        (b, "--zone west", "--etcd-zone +c=ZONE"),
+        (a, "--etcd-zone c=north", ""),
+    ):
+        host.checkpointd(f"cluster join --etcd {URLS} {options}", "in the zone")
+        site.protected_on(a)
+        a.checkpointd("status --wait protected | tr '\\n' ' '", f"DEGRADED.*{problem}" if problem else "HEALTHY")
+    a.checkpointd("check web", "ok +zones")
+    with b.logs("mail at priority 10: .*promoting -> active"):
+        fail_over(site, a, b)
 
 
 @step(after=protect)

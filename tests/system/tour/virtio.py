@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import re
 import tempfile
-import textwrap
 from pathlib import Path
 
-from tests.support import ROOT
+from tests.support.docs.examples import code_block
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.requirements import compile_static
 from tests.support.tour.plan import step
@@ -23,9 +22,7 @@ CLOCK_ERROR = 0.2  # s; a reading may wait for a checkpoint and for the processo
 
 
 def from_guide(text: str) -> str:
-    """Return the guide's only code block that contains `text`."""
-    (block,) = (each for each in (ROOT / "docs/guide/guest-types.md").read_text().split("```")[1::2] if text in each)
-    return textwrap.dedent(block).lstrip()
+    return code_block("guide/guest-types.md", text)
 
 
 def without(config: str, *settings: str) -> str:

@@ -9,14 +9,23 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.admin.cluster.client import Survey
-from checkpointd.admin.cluster.quorum_check import quorum_result
+from checkpointd.admin.cluster.quorum_check import quorum_result, zone_results
 from checkpointd.admin.status import LocalFacts, status_of
 from checkpointd.cli.status_page import page
 from checkpointd.cluster.local.resource_manager import _Daemons
 from checkpointd.cluster.machine import problems
 from checkpointd.cluster.machine.actions import View
 from checkpointd.cluster.machine.placement import Placement
-from checkpointd.cluster.reports import DomainState, GuestReport, HostReport, ReplicaReport, ReplicaState, StoredRecord
+from checkpointd.cluster.reports import (
+    DomainState,
+    GuestReport,
+    HostReport,
+    MemberReport,
+    ReplicaReport,
+    ReplicaState,
+    Route,
+    StoredRecord,
+)
 from checkpointd.cluster.summary import ClusterSummary, EtcdSummary, summarize
 from checkpointd.daemon.states import PrimaryState, SecondaryState
 from checkpointd.daemon.status import PrimaryStatus, ReplicaStatus
@@ -255,3 +264,52 @@ def test_placement_of_an_unprotected_guest_ignores_its_former_owner(host: Host) 
     state = replace(STATE, guests={UUID: replace(guest, spec=replace(guest.spec, desired=Desired.UNMANAGED))})
     view = View(host=host.id, cluster=state, quorum=True, local=reports[host.id], peers=reports)
     assert {each.id for each in Placement(view).candidates(UUID)} == {A.id, B.id, C.id} - {host.id}
+
+
+def survey_with_zones(zones: str, members: str, router: str = "router", **declared: str) -> Survey:
+    """`zones`: of a, b and c; "-": none. `members`: the machines of etcd's members. `router`: the next hop to each."""
+    hosts = [replace(host, zone=zone.strip("-")) for host, zone in zip((A, B, C), zones, strict=True)]
+    hosts[2] = replace(hosts[2], etcd_zones=declared)
+    state, reports = replace(STATE, hosts={host.id: host for host in hosts}), reports_of()
+    for host in hosts:
+        member = MemberReport(
+            name="", healthy=True, usable=True, peers=tuple(members), client_routes=(Route("", router),)
+        )
+        found = {name: replace(member, name=name, local=name == host.name) for name in members}
+        reports[host.id] = replace(reports[host.id], etcd_members=found, addresses=host.addresses)
+    return Survey(state, reports, summarize(state, reports, QUORUM))
+
+
+@pytest.mark.parametrize(
+    ("survey", "code", "text"),
+    [
+        (survey_with_zones("123", "abc"), "ok", "a up (zone 1), b up (zone 2)"),
+        (survey_with_zones("121", "abw", w="3"), "ok", "HEALTHY"),
+        (survey_with_zones("123", "abcwx"), "no-zone-quorum", "zone is not known: w, x."),
+        (survey_with_zones("121", "abw"), "no-zone-quorum", "`--etcd-zone w=ZONE`"),
+        (survey_with_zones("121", "abc"), "no-zone-quorum", "Members in that zone: a, c."),
+        (survey_with_zones("123", "abc", c="1"), "no-zone-quorum", "Members in that zone: a, c."),
+        (survey_with_zones("122", "w", w="3"), "no-zone-quorum", "the zone 3"),
+        (survey_with_zones("121", "wxy", "c", w="1", x="2", y="3"), "no-zone-quorum", "only through the zone 1"),
+        (survey_with_zones("112", "acw", w="3"), "shared-zone", "are in the zone 1, on a and b."),
+        (survey_with_zones("1-2", "acw", w="3"), "shared-zone", "because b has none."),
+    ],
+)
+def test_status_and_check_warn_unless_the_guest_survives_the_loss_of_any_zone(
+    survey: Survey, code: str, text: str
+) -> None:
+    status = status_of(LocalFacts("c", 0), survey.summary)
+    assert [each.code for each in zone_results(survey, A.id, UUID)] == [code]
+    assert ([each.code for each in status.warnings] or ["ok"], status.health == "healthy") == ([code], code == "ok")
+    assert status.protected
+    assert text in text_of(survey.summary)
+
+
+def test_cluster_without_zones_has_no_warning_about_them() -> None:
+    survey = survey_with_zones("---", "abw")
+    assert (zone_results(survey, A.id, UUID), survey.summary.guests[0].zone_problem) == ([], None)
+
+
+@pytest.mark.parametrize(("zones", "first"), [("112", "c"), ("121", "b"), ("1-2", "c")])
+def test_new_guest_gets_a_standby_in_another_zone(zones: str, first: str) -> None:
+    assert survey_with_zones(zones, "abc").candidates(A.id, "new")[0].name == first

@@ -19,10 +19,10 @@ import pytest
 
 from checkpointd.daemon.options import command
 from checkpointd.daemon.units import BadValueError
-from checkpointd.ha.fencing import program
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.command import CommandFence
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
+from checkpointd.util import program
 from checkpointd.util.problem import Problem
 from checkpointd.util.proc import ProcessWatch, identify
 from tests.support.harness.processes import state_of, until
@@ -117,7 +117,7 @@ def test_fence_timeout_kills_process_group(tmp_path: Path) -> None:
     until(lambda: state_of(child) in ("", "Z"), "end of what the command had started")
 
 
-@pytest.mark.expiring("ha.fencing.program.KILL_TIMEOUT", after=SHORT)
+@pytest.mark.expiring("util.program.KILL_TIMEOUT", after=SHORT)
 def test_fence_unkillable_command_returns_and_reports_pid(monkeypatch: pytest.MonkeyPatch) -> None:
     """A command survives SIGKILL while it waits for a disk or a server that does not answer."""
     command = shell("sleep 600")

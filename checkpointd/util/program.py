@@ -1,6 +1,6 @@
-"""Runs a fence command or a fence agent so that it outlives neither its timeout nor this process.
+"""Runs an operator's program so that it outlives neither its timeout nor this process.
 
-A program that survived could power off a host that has turned out to be alive.
+A fence command that survived could power off a host that has turned out to be alive.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from checkpointd.util import syscalls
 
 OUTPUT_KEPT: Final = 256 << 10  # bytes at the end of the output; the metadata of a fence agent has about 10 KiB
 READ_SIZE: Final = 64 << 10  # bytes; the capacity of a pipe
-POLL_INTERVAL: Final = 0.05  # s between two checks whether the program was cancelled
+# s between two checks whether the program was cancelled, and two reads, so that a flood of output costs no CPU time
+POLL_INTERVAL: Final = 0.05
 KILL_TIMEOUT: Final = 1.0  # s to wait for a killed program; only a hung disk or server delays its exit
 
 # A shell script that starts a watchdog in the background, and then executes the program with the file $1 as its input.
@@ -81,7 +82,7 @@ def run_program(
 
 def _start(command: Sequence[str], environment: Mapping[str, str], stdin: bytes) -> subprocess.Popen[bytes]:
     # The input may contain a password, so it is passed in a file without a name.
-    with open(syscalls.memfd_create("fence-input"), "wb", buffering=0) as file:
+    with open(syscalls.memfd_create("program-input"), "wb", buffering=0) as file:
         file.write(stdin)
         return subprocess.Popen(
             ["/bin/sh", "-c", WATCHDOG, "sh", f"/proc/self/fd/{file.fileno()}", *command],
@@ -107,15 +108,11 @@ def _wait(process: subprocess.Popen[bytes], timeout: float, cancelled: Callable[
         tail = b""
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
-        poll.register(output, select.POLLIN)
         while (left := deadline - time.monotonic()) > 0 and not cancelled():
-            ready = dict(poll.poll(min(left, POLL_INTERVAL) * 1000))
-            data = _read(output)
-            tail = (tail + data)[-OUTPUT_KEPT:]
-            if pidfd.fileno() in ready:
+            has_exited = poll.poll(min(left, POLL_INTERVAL) * 1000)
+            tail = (tail + _read(output))[-OUTPUT_KEPT:]
+            if has_exited:
                 return tail, process.wait()
-            if output in ready and not data:
-                poll.unregister(output)  # its other end is closed
         return tail, None
 
 
