@@ -7,10 +7,10 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
-from pathlib import Path
 
 from checkpointd.util.errors import CheckpointdError
-from tests.bench import plots, runner
+from tests.bench import runner
+from tests.support.docs import report
 
 CLUSTER_NAMES = ("cluster_outages", "role_reversal", "agents", "floods")
 NAMES = (
@@ -30,17 +30,14 @@ def main(arguments: Sequence[str]) -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     runner.add_arguments(parser)
-    parser.add_argument("--plots", type=Path, metavar="DIR", help="plot size-dependent results as DIR/SCENARIO.png")
     args = parser.parse_args(arguments)
+    known = [name for name in NAMES if not args.record or name in report.sections(report.PERFORMANCE)]
     try:
-        runner.require_known(args.scenarios, NAMES)
-        chosen = {name: SCENARIOS[name].run for name in args.scenarios or NAMES}
-        results = runner.run(chosen, args, partial(print, flush=True))
+        runner.require_known(args.scenarios, known)
+        runner.run({name: SCENARIOS[name].run for name in args.scenarios or known}, args, partial(print, flush=True))
     except CheckpointdError as error:
         sys.stderr.write(f"deploy/bench: {error}\n")
         return error.exit_code
-    if args.plots:
-        plots.draw(args.plots, results)
     return 0
 
 

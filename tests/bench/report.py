@@ -4,28 +4,33 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
-from checkpointd.util.errors import UsageError
 from tests.bench.results import Measurement, Spread
+from tests.support.docs.tables import quantity, table
 from tests.support.measurement.host_info import HostInfo
 
 SCHEMA = 1
+NOTABLE_STEAL = 0.02  # of the CPU time; less is within the spread of the results
 
 
-def spread(of: Spread, digits: int = 3) -> str:
-    """Format median and quartiles."""
-    return f"{of.median:.{digits}g} ({of.low:.{digits}g} to {of.high:.{digits}g})"
+def spread(of: Spread, unit: str = "") -> str:
+    """Format the median, with the quartiles if they differ."""
+    return quantity(of.median, unit, (of.low, of.high))
+
+
+def ratio(of: Spread) -> str:
+    """Format the median of a ratio, with enough digits to show a difference of 1 %."""
+    return f"{of.median:,.{2 if of.median < 10 else 0}f}"
 
 
 def line(measurement: Measurement) -> str:
     """Format a measurement for a terminal."""
-    text = f"  {measurement.what}: {spread(measurement.ours)} {measurement.unit}"
+    text = f"  {measurement.what}: {spread(measurement.ours, measurement.unit)}"
     if measurement.other:
-        text += f" | {measurement.against}: {spread(measurement.other)}"
+        text += f" | {measurement.against}: {spread(measurement.other, measurement.unit)}"
     if measurement.ratio:
-        text += f" | ratio {spread(measurement.ratio)}"
+        text += f" | ratio {ratio(measurement.ratio)}"
     if measurement.goal:
         text += f" | goal {measurement.goal}: {'met' if measurement.met else 'MISSED'}"
     if measurement.notes:
@@ -52,38 +57,40 @@ def as_json(
     }
 
 
-def as_markdown(measurements: Sequence[Measurement], host: HostInfo, stolen: float) -> str:
-    """Format the results of one scenario as a table."""
-    return "\n".join(
-        [
-            f"{host}. Medians, with quartiles. {stolen_text(stolen)}",
-            "",
-            "| | checkpointd | baseline | | ratio | goal | |",
-            "|---|---:|---|---:|---:|---:|---|",
-            *(_row(measurement) for measurement in measurements),
-            "",
-        ]
-    )
+def as_markdown(measurements: Sequence[Measurement], stolen: float) -> str:
+    """Format the results of one scenario as a table, without their goals.
 
-
-def put_section(path: Path, name: str, text: str) -> None:
-    """Replace the text between the two comments of scenario `name` in a Markdown file.
-
-    Raises UsageError if the file has no such comments.
+    If each is named "CASE: QUANTITY", and all cases have the same quantities, each case is a column.
     """
-    begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
-    before, found, rest = path.read_text(encoding="utf-8").partition(begin)
-    _, ends, after = rest.partition(end)
-    if not (found and ends):
-        raise UsageError(f"{path} has no lines `{begin.strip()}` and `{end}`, so it is unchanged. Add them.")
-    path.write_text(before + begin + text + end + after, encoding="utf-8")
-
-
-def _row(measurement: Measurement) -> str:
-    met = {None: "", True: "met", False: "**missed**"}[measurement.met]
-    other = f"{spread(measurement.other)} {measurement.unit}" if measurement.other else ""
-    ratio = spread(measurement.ratio) if measurement.ratio else ""
-    return (
-        f"| {measurement.what} | {spread(measurement.ours)} {measurement.unit} | {measurement.against} | {other} "
-        f"| {ratio} | {measurement.goal or ''} | {met} |"
+    cases: dict[str, dict[str, Measurement]] = {}
+    for each in measurements:
+        case, _, name = each.what.rpartition(": ")
+        cases.setdefault(case, {})[name] = each
+    regular = len({tuple(found) for found in cases.values()}) == 1 and sum(map(len, cases.values())) == len(
+        measurements
     )
+    text = _by_case(cases) if regular and len(cases) > 1 else _by_row(measurements)
+    return text + f"\n{stolen_text(stolen)}\n" * (stolen >= NOTABLE_STEAL)
+
+
+def _by_row(measurements: Sequence[Measurement]) -> str:
+    rows = [
+        [
+            each.what,
+            spread(each.ours, each.unit),
+            f"{each.against}: {spread(each.other, each.unit)}" if each.other else "",
+            ratio(each.ratio) if each.ratio else "",
+        ]
+        for each in measurements
+    ]
+    return table(["measurement", "checkpointd", "baseline", "ratio"], rows)
+
+
+def _by_case(cases: Mapping[str, Mapping[str, Measurement]]) -> str:
+    rows = []
+    for name in next(iter(cases.values())):
+        row = [found[name] for found in cases.values()]
+        rows.append([name, *(spread(each.ours, each.unit) for each in row)])
+        if row[0].ratio:
+            rows.append([f'ratio to "{row[0].against}"', *(ratio(each.ratio) if each.ratio else "" for each in row)])
+    return table(["measurement", *cases], rows)

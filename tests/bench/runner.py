@@ -6,11 +6,11 @@ import argparse
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping
 from enum import Enum, auto
-from pathlib import Path
 
 from checkpointd.util.errors import UsageError
 from tests.bench import report
 from tests.bench.results import Measurement
+from tests.support.docs import report as reports
 from tests.support.measurement.host_info import HostInfo, StealTime, host_info
 
 
@@ -22,10 +22,11 @@ class Size(Enum):
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that run() reads, and `scenarios`."""
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO")
-    parser.add_argument("--smallest", action="store_true", help="run for seconds only; the results are not meaningful")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument(
-        "--report", type=Path, metavar="FILE", help="replace each scenario's table in this Markdown file"
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--smallest", action="store_true", help="run for seconds only; the results are not meaningful")
+    only.add_argument(
+        "--record", action="store_true", help="update docs/reports/performance.md; accepts only its scenarios"
     )
 
 
@@ -39,9 +40,10 @@ def run(
     scenarios: Mapping[str, Callable[[Size, HostInfo], Iterable[Measurement]]],
     args: argparse.Namespace,
     output: Callable[[str], object],
-) -> dict[str, list[Measurement]]:
-    """Run these scenarios in order, pass each line of the results to `output` as soon as it is known, and return the
-    measurements by scenario. Raises BenchError, and UsageError if `args.report` has no section for a scenario.
+) -> None:
+    """Run these scenarios in order, and pass each line of the results to `output` as soon as it is known.
+
+    With `args.record`, each replaces its table in the performance report. Raises BenchError.
     """
     host, size = host_info(), Size.SMALL if args.smallest else Size.FULL
     progress: Callable[[str], object] = (lambda _: None) if args.json else output
@@ -56,8 +58,8 @@ def run(
             progress(report.line(measurement))
         stolen[name] = steal_time.share
         progress(f"  {report.stolen_text(stolen[name])}")
-        if args.report:
-            report.put_section(args.report, name, report.as_markdown(results[name], host, stolen[name]))
+        if args.record:
+            origin = reports.Origin.here(host.commit, table=reports.sections(reports.PERFORMANCE)[name])
+            reports.record(reports.PERFORMANCE, name, [origin], report.as_markdown(results[name], stolen[name]))
     if args.json:
         output(json.dumps(report.as_json(results, host, stolen)))
-    return results

@@ -8,8 +8,8 @@ from dataclasses import asdict
 
 import pytest
 
-from tests.campaign.runs import OPTIONS_VARIABLE, Options, heading
-from tests.support.docs.report import commit, write_section
+from tests.campaign.runs import OPTIONS_VARIABLE, Options, record
+from tests.support.measurement.host_info import commit
 
 HELP = {
     "minutes": "each test starts no further round after this time",
@@ -19,8 +19,9 @@ HELP = {
     "at_once": "parallel rounds of the kills, the partial failures and the random operators",
     "only": "repeat the kills, switchovers or partial failures whose names contain this text; writes no report",
 }
-# The files with a fixed list of tests, and no time limit. Each has a section with its name.
+# The files with a fixed list of tests, and no time limit. Each has a row of the report with its name.
 SCENARIOS = ("cluster_life_cycle", "cluster_rebuild", "dashboard_browser", "unfit_owner")
+COMMIT = pytest.StashKey[str]()  # at the start of the session
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -32,6 +33,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     options = {name: config.getoption(name, default) for name, default in asdict(Options()).items()}
     os.environ.setdefault(OPTIONS_VARIABLE, json.dumps(options))
+    config.stash[COMMIT] = commit()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
@@ -45,6 +47,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
             ]
             for outcome in ("passed", "failed", "error", "skipped")
         }
-        if verdict := ", ".join(f"{len(found)} {outcome}" for outcome, found in reports.items() if found):
-            seconds = sum(each.duration for found in reports.values() for each in found)
-            write_section(name, heading(commit(), verdict, seconds))
+        if every := [each for found in reports.values() for each in found]:
+            others = [
+                f"**{len(found)} {outcome}**" for outcome, found in reports.items() if outcome != "passed" and found
+            ]
+            seconds, tests = sum(each.duration for each in every), len({each.nodeid for each in every})
+            record(name, config.stash[COMMIT], seconds, result=", ".join(others) or "passed", rounds=str(tests))

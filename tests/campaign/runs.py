@@ -9,7 +9,7 @@ import sys
 import time
 import traceback
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Self, TypeVar
@@ -17,10 +17,13 @@ from typing import Self, TypeVar
 import pytest
 
 from tests.support import ROOT
-from tests.support.docs.report import commit, processor, write_section
+from tests.support.docs import report
+from tests.support.docs.tables import number
+from tests.support.measurement.host_info import commit
 
 OPTIONS_VARIABLE = "CAMPAIGN_OPTIONS"  # Options as JSON; unlike pytest's arguments, it reaches a test in a box
 CLEAN_ENVIRONMENT = {"PYTHONPATH": str(ROOT), "PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}  # with the product's timeouts
+LONG_LINE, LARGEST = 20, 10  # the report reduces a line with more counts than the first number to the second
 _Round = TypeVar("_Round")
 
 
@@ -34,16 +37,24 @@ class Options:
     only: str = ""
 
 
-def heading(version: str, verdict: str, seconds: float) -> str:
-    """Return the first line of a section. `version`: the commit at the start of the run."""
-    return (
-        f"Commit {version}, {time.strftime('%Y-%m-%d', time.gmtime())}: **{verdict}**, in {seconds:.0f} s. "
-        f"{processor()}, {os.cpu_count()} cores, load average {os.getloadavg()[0]:.0f}.\n"
-    )
+def record(
+    name: str, version: str, seconds: float, *, result: str, rounds: str, seeds: str = "", text: str = ""
+) -> None:
+    """Replace a campaign's row of the report, and its section if there is `text`. `version`: commit() at its start."""
+    usage = {"seeds": seeds, "minutes": number(seconds / 60), "load": f"{os.getloadavg()[0]:.0f}"}
+    origin = report.Origin.here(version, campaign=name, result=result, rounds=rounds, **usage)
+    report.record(report.CAMPAIGNS, name, [origin], text)
 
 
-def table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
-    return "\n" + "".join(f"| {' | '.join(map(str, row))} |\n" for row in (heads, ["---"] * len(heads), *rows))
+def count_lines(lines: Mapping[str, Counter[str]], *, shorten: bool) -> str:
+    """Return a Markdown list with the counts of each line. `shorten`: omit the smaller counts of a long line."""
+    text = ""
+    for line, counts in lines.items():
+        shown = counts.most_common(LARGEST) if shorten and len(counts) > LONG_LINE else list(counts.items())
+        words = [f"{name} {count:,}" for name, count in shown]
+        words += [f"and {len(counts) - len(shown)} rarer kinds"] * (len(shown) < len(counts))
+        text += f"- {line}: {'; '.join(words) or 'none'}.\n"
+    return text
 
 
 class Run:
@@ -55,7 +66,7 @@ class Run:
         self.details = ""  # Markdown after the counts
         self.violations: list[str] = []
         self._section, self._commit, self._began = section, commit(), time.monotonic()
-        self._seeds = f"seed {self.options.seed}"
+        self._seeds = str(self.options.seed)
 
     @property
     def remaining(self) -> float:
@@ -73,7 +84,7 @@ class Run:
         """Return the seeds that run in parallel. Their counts add up."""
         seeds = range(self.options.seed, self.options.seed + self.options.seeds)
         if len(seeds) > 1:
-            self._seeds = f"seeds {seeds[0]} to {seeds[-1]}"
+            self._seeds = f"{seeds[0]} to {seeds[-1]}"
         return seeds
 
     def require_count(self, reached: int) -> None:
@@ -107,12 +118,24 @@ class Run:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        verdict = "failed" if error or self.violations else "passed"
-        text = heading(self._commit, f"{self._seeds} {verdict}", time.monotonic() - self._began) + "\n"
-        for line, counts in self.counts.items():
-            text += f"- {line}: {'; '.join(f'{name} {count:,}' for name, count in counts.items()) or 'none'}.\n"
-        sys.stdout.write(text + self.details)
+        sys.stdout.write(count_lines(self.counts, shorten=False) + self.details)
         if not self.options.only and not isinstance(error, pytest.skip.Exception | KeyboardInterrupt):
-            write_section(self._section, (text + self.details).replace("\n\n\n", "\n\n"))
+            self._report(failed=bool(error or self.violations))
         if self.violations:
             pytest.fail("\n\n".join(self.violations), pytrace=False)
+
+    def _report(self, *, failed: bool) -> None:
+        lines = dict(self.counts)
+        rounds = lines.pop("Rounds", Counter())
+        result = "**failed**" + f" in {rounds['failed']:,}" * bool(rounds["failed"]) if failed else "passed"
+        reached = f"{rounds['passed'] + rounds['failed']:,}" + f" of {rounds.total():,}" * bool(rounds["not run"])
+        parts = filter(None, [count_lines(lines, shorten=True), self.details])
+        record(
+            self._section,
+            self._commit,
+            time.monotonic() - self._began,
+            result=result,
+            rounds=reached if rounds else "",
+            seeds=self._seeds,
+            text="\n".join(parts) or "The run ended before it had counted anything.\n",
+        )

@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from deploy.demos.kv import KvClient, UdpTransport
-from tests.campaign.runs import Run, table
+from tests.campaign.runs import Run
+from tests.support.docs.tables import quantity, span, table
 from tests.support.harness.processes import command_line, send_signal, until
 from tests.support.rigs.maintenance import MaintainedCluster
 from tests.support.rigs.namespace_cluster import FIRST_PORT, SETTLE_LIMIT, Host, in_box
@@ -88,8 +89,8 @@ def reset_waits(cluster: MaintainedCluster) -> None:
         guest.client.longest_wait = 0.0
 
 
-def measure(cluster: MaintainedCluster, name: str) -> list[str]:
-    """Run an interruption, and return its row of the report."""
+def measure(cluster: MaintainedCluster, name: str) -> tuple[float, list[str]]:
+    """Run an interruption, and return the MiB that were sent, and its row of the report."""
     began, before = time.time(), link_bytes(cluster)
     reset_waits(cluster)
     INTERRUPTIONS[name](cluster)
@@ -97,9 +98,9 @@ def measure(cluster: MaintainedCluster, name: str) -> list[str]:
         guest.wait_served()
     assert cluster.settle() == []
     sent = (link_bytes(cluster) - before) / 2**20
-    seconds = " ".join(f"{sum(cluster.unprotected_periods(guest, began)):.0f}" for guest in cluster.guests)
+    seconds = [sum(cluster.unprotected_periods(guest, began)) for guest in cluster.guests]
     wait = max(guest.client.longest_wait for guest in cluster.guests)
-    return [name, f"{time.time() - began:.0f}", f"{sent:.1f}", seconds, f"{wait:.1f}"]
+    return sent, [name, quantity(sent, "MiB"), span(seconds, "s"), quantity(wait, "s")]
 
 
 def lose_host(cluster: MaintainedCluster) -> str:
@@ -110,11 +111,11 @@ def lose_host(cluster: MaintainedCluster) -> str:
     lost.power_off()
     for guest in cluster.guests:
         guest.wait_served()
-    waits = [
-        " ".join(f"{each.client.longest_wait:.1f}" for each in cluster.guests if (owners[each.name] == lost.name) is on)
+    moved, others = (
+        span([each.client.longest_wait for each in cluster.guests if (owners[each.name] == lost.name) is on], "s")
         for on in (True, False)
-    ]
-    return f"\nAfter the loss of a host, the clients of its guests waited for {waits[0]} s. The others: {waits[1]} s.\n"
+    )
+    return f"\nAfter the loss of a host, the clients of its guests waited for {moved}, and the others for {others}.\n"
 
 
 @pytest.mark.campaign
@@ -126,14 +127,17 @@ def test_interruptions_resend_only_changed_pages_and_boot_no_guest(short_tmp_pat
             fill_memory(owner, number)
         assert cluster.settle() == []
         first = link_bytes(cluster) / 2**20
-        run.counts["MiB"].update({"memory of all guests": GUESTS * MEMORY_MIB, "sent until then": round(first)})
+        run.counts["MiB"].update(
+            {"memory of all guests": GUESTS * MEMORY_MIB, "sent before the first interruption": round(first)}
+        )
 
-        heads = ["interruption", "duration", "MiB sent", "each guest's time unprotected", "longest wait of a client"]
+        heads = ["interruption", "sent", "a guest's time unprotected", "longest wait of a client"]
         rows = []
         for name in run.rounds(each for each in INTERRUPTIONS if run.options.only in each):
-            rows.append(measure(cluster, name))
+            sent, row = measure(cluster, name)
+            rows.append(row)
             run.details = table(heads, rows)
-            run.record(name, [f"{rows[-1][2]} MiB were sent"] if float(rows[-1][2]) > GUESTS * MEMORY_MIB / 4 else [])
+            run.record(name, [f"{sent:.1f} MiB were sent"] if sent > GUESTS * MEMORY_MIB / 4 else [])
         run.details += lose_host(cluster)
         run.violations += cluster.violations()
         run.violations += (f"{each.name} has booted" for each in cluster.guests if cluster.boots(each) > 1)

@@ -6,7 +6,6 @@ It uses the real clock, and needs an idle machine.
 from __future__ import annotations
 
 import json
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -19,6 +18,7 @@ import pytest
 
 from tests.campaign.runs import CLEAN_ENVIRONMENT, Run
 from tests.support.chaos.partial_failures import DIRECTED, FAULTS, OWNER, STANDBY, Part
+from tests.support.docs.tables import quantity, table
 from tests.support.harness.prerequisites import skip_if
 from tests.support.rigs.machines import WITH_PARENT, unsupported_reason
 
@@ -58,18 +58,16 @@ def stall_table(results: Sequence[dict[str, Any]]) -> str:
             has_second = FAULTS[name].part is Part.LINK and result["plan"]["links"] > 1
             stalls[name + has_second * ", with a second link"][host].append(result["stall"])
 
-    def cell(values: list[float]) -> str:
-        return f"{statistics.median(values):.1f} / {max(values):.1f} ({len(values)})" if values else ""
-
-    return (
-        "\nThe client's longest wait after a single fault, in seconds: median / maximum (rounds).\n\n"
-        "| fault | on the owner | on the standby |\n|---|---:|---:|\n"
-    ) + "".join(f"| {name} | {cell(row[OWNER])} | {cell(row[STANDBY])} |\n" for name, row in sorted(stalls.items()))
+    rows = [
+        [name, *(quantity(max(row[host]), "s") if row[host] else "" for host in (OWNER, STANDBY))]
+        for name, row in sorted(stalls.items())
+    ]
+    return table(["the client's longest wait after a single fault", "on the owner", "on the standby"], rows)
 
 
 def test_directed_rounds_have_no_violation() -> None:
     with Run("directed-partial-failures") as run:
-        run_rounds(run, list(DIRECTED))
+        run.details = stall_table(run_rounds(run, list(DIRECTED)))
 
 
 def test_random_rounds_have_no_violation() -> None:

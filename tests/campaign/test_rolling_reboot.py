@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaign.runs import Run, table
+from tests.campaign.runs import Run
+from tests.support.docs.tables import quantity, span, table
 from tests.support.rigs.maintenance import MaintainedCluster
 from tests.support.rigs.namespace_cluster import in_box
 
@@ -53,9 +54,15 @@ def measure(cluster: MaintainedCluster, procedure: str) -> list[str]:
     PROCEDURES[procedure](cluster)
     cluster.assert_undisturbed()
     periods = [cluster.unprotected_periods(guest, began) for guest in cluster.guests]
-    cells = (f"{sum(each):.0f} ({max(each, default=0):.0f})" for each in periods)
+    totals, longest = [sum(each) for each in periods], max(max(each, default=0) for each in periods)
     wait = max(guest.client.longest_wait for guest in cluster.guests)
-    return [procedure, f"{time.time() - began:.0f}", *cells, f"{wait:.1f}"]
+    return [
+        procedure,
+        quantity(time.time() - began, "s"),
+        span(totals, "s"),
+        quantity(longest, "s"),
+        quantity(wait, "s"),
+    ]
 
 
 @pytest.mark.campaign
@@ -69,9 +76,10 @@ def test_rolling_reboot_serves_every_client_and_loses_no_memory(short_tmp_path: 
         cluster.assert_undisturbed()
         cluster.limit_syncs(SYNC_RATE)
 
-        heads, rows = ["procedure", "duration", *(each.name for each in cluster.guests), "longest wait of a client"], []
+        heads = ["procedure", "duration", "a guest's time unprotected", "longest period", "longest wait of a client"]
+        rows = []
         for procedure in run.rounds(PROCEDURES):
             rows.append(measure(cluster, procedure))
             run.details = table(heads, rows)
-        run.counts["Procedures"].update({"passed": len(rows), "not run": len(PROCEDURES) - len(rows)})
+        run.counts["Rounds"].update({"passed": len(rows), "not run": len(PROCEDURES) - len(rows)})
         run.counts["Checked"]["replies"] = sum(guest.client.answered for guest in cluster.guests)

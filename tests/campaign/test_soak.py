@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import statistics
 import time
-from dataclasses import astuple
 from pathlib import Path
 
 import pytest
 
 from deploy.demos.kv import KvLoad, UdpTransport
 from deploy.demos.rig import Daemon, Rig
-from tests.campaign.runs import Run, table
+from tests.campaign.runs import Run
+from tests.support.docs.tables import quantity, table
 from tests.support.harness import clock
 from tests.support.harness.processes import TIMEOUT
 from tests.support.oracles.resources import ResourceUsage, resource_usage, status_of
@@ -122,6 +122,9 @@ def soak(tmp_path: Path, run: Run | None) -> None:
 def _report(sampler: Sampler) -> str:
     rows = []
     for name, samples in sampler.samples.items():
-        values = zip(astuple(samples[-1]), astuple(sampler.growth(name)), strict=True)
-        rows.append([name, *(f"{last} ({growth:+d})" for last, growth in values)])
-    return table(["process", "RSS, KiB", "anonymous, KiB", "descriptors", "threads"], rows)
+        last, growth = samples[-1], sampler.growth(name)
+        sizes = quantity(last.rss_kib / 1024, "MiB"), f"{growth.rss_kib:+,} KiB"
+        rows.append(
+            [name, *sizes, f"{last.descriptors} ({growth.descriptors:+d})", f"{last.threads} ({growth.threads:+d})"]
+        )
+    return table(["process", "RSS", "growth of RSS", "descriptors (growth)", "threads (growth)"], rows)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import groupby
 from pathlib import Path
 
@@ -49,20 +49,12 @@ def measure(hosts: trials.Hosts, cases: Sequence[Case], output: Path) -> int:
     return failures
 
 
-def record(output: Path, failures: int) -> None:
-    """Replace those tables of the performance report for which `output` has trials."""
-
-    def origin(commits: Iterable[str]) -> str:
-        names = " and ".join(dict.fromkeys(commits))
-        qemu = "patched" if emulator.patched(Place.open()) else "unpatched"
-        return f"Commit {names}. Failed trials: {failures}. Emulated by the {qemu} QEMU on\n{report.machine()}.\n\n"
-
-    if found := results.read(output):
-        report.write_section("real_guest", origin(one.commit for one in found.values()) + results.client_table(found))
-        report.write_section("real_guest_cost", results.cost_table(found))
-        report.write_section("guest_types", origin(one.commit for one in found.values()) + results.type_table(found))
-    if busy := results.read_workloads(output):
-        report.write_section("workloads", origin(one.commit for one in busy.values()) + results.workload_table(busy))
+def record(output: Path, remarks: str) -> None:
+    """Replace those tables of the performance report for which `output` has trials. `remarks` follow each."""
+    for name, (text, origins) in results.tables(output).items():
+        title, several = report.sections(report.PERFORMANCE)[name], len({guest for guest, _ in origins}) > 1
+        rows = [report.Origin.here(commit, table=title + f": {guest}" * several) for guest, commit in origins]
+        report.record(report.PERFORMANCE, name, rows, text + f"\n{remarks}" * bool(remarks))
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -73,7 +65,7 @@ def main(arguments: Sequence[str]) -> int:
     parser.add_argument("--method", action="append", choices=methods, help=only)
     parser.add_argument("--load", action="append", choices=[*plan.CLIENTS, *plan.WORKLOADS], help=only)
     parser.add_argument("--clients", action="append", type=int, metavar="N", help=only)
-    into = "directory for plot.png and results.json, which keeps the earlier trials that are not repeated"
+    into = "directory for results.json, which keeps the earlier trials that are not repeated"
     parser.add_argument("--into", type=Path, default=ROOT / ".state/real-guest", help=into)
     parser.add_argument("--compare", type=Path, metavar="JSON", help="print the differences from an earlier result")
     parser.add_argument("--record", action="store_true", help="update docs/reports/performance.md")
@@ -94,14 +86,13 @@ def main(arguments: Sequence[str]) -> int:
     except LabError as error:
         log(f"deploy/lab bench: {error}")
         return 1
-    found = results.read(args.into / "results.json")
-    results.draw(found, args.into / "plot.png")
-    workloads = results.workload_table(results.read_workloads(args.into / "results.json"))
-    tables = results.client_table(found), results.type_table(found), results.cost_table(found), workloads
-    sys.stdout.write("\n".join([*tables, results.differences(earlier, found)]))
-    log(f"wrote results.json and plot.png in {args.into}; failed trials: {failures}")
+    output = args.into / "results.json"
+    tables = [text for text, _ in results.tables(output).values()]
+    sys.stdout.write("\n".join([*tables, results.differences(earlier, results.read(output))]))
+    log(f"wrote {output}; failed trials: {failures}")
     if args.record:
-        record(args.into / "results.json", failures)
+        remarks = f"Trials that failed in the last run, and were repeated: {failures}.\n" * bool(failures)
+        record(output, remarks + "The emulator was not patched.\n" * (not emulator.patched(Place.open())))
     return 0
 
 

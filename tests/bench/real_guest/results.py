@@ -1,9 +1,9 @@
-"""The results of the trials, their tables and their plot."""
+"""The results of the trials, and their tables."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from itertools import product
 from pathlib import Path
@@ -27,6 +27,7 @@ from tests.bench.real_guest.plan import (
     WORKLOADS,
     Case,
 )
+from tests.support.docs.tables import number, quantity, table
 
 MIN_EPOCHS = 5  # in a trial, for results per epoch; with fewer they depend on where the window begins
 MIN_SHARE = 0.005  # of the processor, for a comparison of two runs; the table shows less as 0%
@@ -109,22 +110,31 @@ def add(path: Path, trial: Trial | WorkloadTrial) -> None:
     path.write_text(json.dumps([rows[case] for case in CASES if case in rows], indent=1))
 
 
-def _number(value: float) -> str:
-    return f"{value:,.{1 if value < 9.95 else 0}f}"
-
-
 def _ms(seconds: float | None) -> str:
-    return "" if seconds is None else f"{seconds * 1000:.1f}"
-
-
-def _markdown(labels: Sequence[str], numbers: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    rule = ["---"] * len(labels) + ["---:"] * len(numbers)
-    return "".join(f"| {' | '.join(row)} |\n" for row in [[*labels, *numbers], rule, *rows])
+    return "" if seconds is None else quantity(seconds * 1000, "ms")
 
 
 def summary(trial: Trial | None) -> str:
     """Return a trial's latency and rate; "" if it has none."""
-    return f"{_number(trial.latency * 1000)} ms, {_number(trial.rate)}/s" if trial and trial.latency else ""
+    return f"{_ms(trial.latency)}, {number(trial.rate)}/s" if trial and trial.latency else ""
+
+
+def _kept(trial: Trial | None, free: Trial | None) -> str:
+    return f"{trial.rate / free.rate:.0%}" if trial and free and free.rate and trial is not free else ""
+
+
+def type_table(trials: dict[Case, Trial]) -> str:
+    """Return the results of the virtio guest beside those of the PVH guest, in Markdown."""
+    rows = []
+    for load, clients in TYPE_LOADS:
+        cells = []
+        for guest in (VIRTIO, PVH):
+            free, trial = (trials.get(Case(guest, method, load, clients)) for method in (UNPROTECTED, DEFAULT))
+            cells += [summary(free), summary(trial), _kept(trial, free)]
+        if any(cells):
+            rows.append([load, clients, *cells])
+    heads = [head for guest in (VIRTIO, PVH) for head in (f"{guest}, unprotected", f"{guest}, protected", "kept")]
+    return table(["load", "clients", *heads], rows)
 
 
 def client_table(trials: dict[Case, Trial]) -> str:
@@ -133,42 +143,27 @@ def client_table(trials: dict[Case, Trial]) -> str:
         [load, str(clients), *(summary(trials.get(Case(PVH, method, load, clients))) for method in METHODS)]
         for load, clients in OUTSIDE
     ]
-    return _markdown(["load"], ["clients", *METHODS], [row for row in rows if any(row[2:])])
-
-
-def type_table(trials: dict[Case, Trial]) -> str:
-    """Return the results of the virtio guest beside those of the PVH guest, in Markdown."""
-    columns = [(guest, method) for method in (UNPROTECTED, DEFAULT) for guest in (PVH, VIRTIO)]
-    rows = [
-        [load, str(clients), *(summary(trials.get(Case(*column, load, clients))) for column in columns)]
-        for load, clients in TYPE_LOADS
-    ]
-    return _markdown(["load"], ["clients", *map(", ".join, columns)], [row for row in rows if any(row[2:])])
+    return table(["load", "clients", *METHODS], [row for row in rows if any(row[2:])])
 
 
 def cost_table(trials: dict[Case, Trial]) -> str:
     """Return the cost of the checkpoints in Markdown. `kept` relates to the unprotected PVH guest."""
-    rows = []
-    for load in COST_LOADS:
-        free = trials.get(Case(PVH, UNPROTECTED, *load))
-        rows += [
-            [
-                *(case.load, case.guest, case.method),
-                f"{trial.suspends / trial.seconds:.1f}",
-                _number(trial.rate) if trial.rate else "",
-                f"{trial.rate / free.rate:.0%}" if free and free.rate else "",
-                *map(_ms, (trial.stall, trial.reported_pause, trial.dom0_per_epoch)),
-                f"{trial.dom0_share:.0%}",
-                f"{trial.guest_share:.0%}",
-            ]
-            for case, trial in trials.items()
-            if (case.load, case.clients) == load and case.guest != VIRTIO  # whose probe cannot detect checkpoints
+    rows = [
+        [
+            f"{load}, {clients} clients" if clients else load,
+            case.method if case.guest == PVH else f"{case.method}, {case.guest}",
+            number(trial.suspends / trial.seconds),
+            _kept(trial, trials.get(Case(PVH, UNPROTECTED, load, clients))),
+            *map(_ms, (trial.stall, trial.reported_pause, trial.dom0_per_epoch)),
+            f"{trial.dom0_share:.0%}",
         ]
-    numbers = (
-        *("epochs/s", "transactions/s", "kept", "stall in the guest, ms", "reported pause, ms"),
-        *("dom0 CPU per epoch, ms", "dom0 CPU", "guest CPU"),
-    )
-    return _markdown(("load", "guest", "method"), numbers, rows)
+        for load, clients in COST_LOADS
+        for case, trial in trials.items()
+        # The probe cannot detect the checkpoints of a virtio guest.
+        if (case.load, case.clients) == (load, clients) and case.guest != VIRTIO and case.method != UNPROTECTED
+    ]
+    heads = ["load", "method", "epochs/s", "kept", "stall", "reported pause", "dom0's time per epoch", "dom0's share"]
+    return table(heads, rows)
 
 
 def workload_table(trials: dict[Case, WorkloadTrial]) -> str:
@@ -185,14 +180,36 @@ def workload_table(trials: dict[Case, WorkloadTrial]) -> str:
         free_rate, rate = free.rate(max(trial.work, 1)), trial.work / trial.replies[-1][0]
         rows.append(
             [
-                *(load, "throughout" if trial.protected else "**interrupted**", str(clients), str(len(waits))),
-                *(_number(wait * 1000) for wait in (median(free_waits), median(waits), max(waits))),
-                f"{_number(rate / scale)} of {_number(free_rate / scale)} {unit}",
-                *(f"{share:.0%}" for share in (rate / free_rate, trial.throttle)),
+                *(load, clients, f"{rate / free_rate:.0%}"),
+                f"{number(rate / scale)} of {number(free_rate / scale)} {unit}",
+                *map(_ms, (median(free_waits), median(waits), max(waits))),
+                f"{trial.throttle:.0%}",
+                "throughout" if trial.protected else "**interrupted**",
             ]
         )
-    times = ("median wait unprotected, ms", "median wait, ms", "longest, ms")
-    return _markdown(("workload", "protected"), ("clients", "replies", *times, "work", "kept", "throttle"), rows)
+    times = ("median wait, unprotected", "median wait", "longest wait")
+    return table(("workload", "clients", "kept", "work", *times, "throttle", "protected"), rows)
+
+
+def tables(path: Path) -> dict[str, tuple[str, list[tuple[str, str]]]]:
+    """Return the tables for which a file of add() has rows, by their section of the report.
+
+    Each comes with the distinct pairs of a guest and a commit among the trials that it shows.
+    """
+    database, busy = read(path), read_workloads(path)
+    found = {}
+    for name, make in (("guest_types", type_table), ("real_guest", client_table), ("real_guest_cost", cost_table)):
+        found[name] = make(database), _origins(make, database)
+    found["workloads"] = workload_table(busy), _origins(workload_table, busy)
+    return {name: (text, origins) for name, (text, origins) in found.items() if text}
+
+
+def _origins(make: Callable[[dict[Case, Any]], str], trials: dict[Case, Any]) -> list[tuple[str, str]]:
+    """A table shows a trial if it would differ without it."""
+    shown = (
+        case for case in trials if make({key: each for key, each in trials.items() if key != case}) != make(trials)
+    )
+    return list(dict.fromkeys((case.guest, trials[case].commit) for case in shown))
 
 
 def differences(earlier: dict[Case, Trial], later: dict[Case, Trial]) -> str:
@@ -209,22 +226,3 @@ def differences(earlier: dict[Case, Trial], later: dict[Case, Trial]) -> str:
             share, case = max(found)
             lines.append(f"{name}: differs by at most {share:.1%} ({', '.join(map(str, case))})\n")
     return "".join(lines)
-
-
-def draw(trials: dict[Case, Trial], path: Path) -> None:
-    """Plot the latency of the PVH guest's outside clients by load and method, as a PNG file."""
-    from matplotlib.figure import Figure
-
-    figure = Figure(figsize=(9, 5), dpi=100, layout="constrained")
-    axes = figure.subplots()
-    for method, marker in zip(METHODS, "osDx", strict=True):
-        found = [trials.get(Case(PVH, method, *load)) for load in OUTSIDE]
-        points = {row: trial.latency * 1000 for row, trial in enumerate(found) if trial and trial.latency}
-        axes.plot(list(points.values()), list(points), marker, label=method, markersize=8, markeredgewidth=2)
-    axes.set_yticks(range(len(OUTSIDE)), [f"{load}, {count} client{'s' * (count > 1)}" for load, count in OUTSIDE])
-    axes.set(xlim=(1, None), xscale="log", xlabel="mean latency of an operation, ms")
-    axes.xaxis.set_major_formatter("{x:,.0f}")
-    axes.invert_yaxis()
-    axes.grid(alpha=0.3)
-    axes.legend(loc="lower left")
-    figure.savefig(path)

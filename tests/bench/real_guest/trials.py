@@ -22,7 +22,6 @@ from tests.bench import clients
 from tests.bench.real_guest import meter, plan, waiting_client
 from tests.bench.real_guest.plan import BUSY, COLO, DEFAULT, FIXED, INSIDE, SUSPEND_ONLY, UNPROTECTED, XL_REMUS, Case
 from tests.bench.real_guest.results import Trial, WorkloadTrial
-from tests.support.docs import report
 from tests.support.lab import bare_suspend, daemons, database, machine, provision
 from tests.support.lab.database import DRIVE, PSQL, UUID
 from tests.support.lab.guests import ADDRESS
@@ -31,6 +30,7 @@ from tests.support.lab.paths import HOSTS, PAIR, SUITES, LabError, Place
 from tests.support.lab.requirements import run
 from tests.support.lab.rig import CONSOLE_FILE, PROTECT_LIMIT, Rig, RunningGuest
 from tests.support.lab.switch import CARD, Wire
+from tests.support.measurement.host_info import commit
 
 HERE = Path(__file__).parent
 # s of virtual time, by method: how long a load runs before it is measured, and how long it is measured. Each second
@@ -86,7 +86,7 @@ def hosts(place: Place, log: Callable[[str], None]) -> Iterator[Hosts]:
             stack.callback(host.pull_plug)  # a drive that is in use cannot be detached
         wire = stack.enter_context(Wire(place))
         wire.run("ip", "route", "add", ADDRESS, "dev", CARD, *CLIENT_TCP)
-        yield Hosts(a, b, wire, directory, report.commit())
+        yield Hosts(a, b, wire, directory, commit())
 
 
 def _make_drive(image: Path, drive: Path) -> None:

@@ -6,11 +6,13 @@ import re
 import sys
 import textwrap
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from checkpointd.daemon import runbook
 from checkpointd.util.problem_codes import CODES_BY_SECTION
 from tests.support import ROOT
+from tests.support.docs import report
 
 
 def from_reference(what: str) -> Callable[[], str]:
@@ -42,6 +44,7 @@ GENERATORS: dict[str, Callable[[], str]] = {
     "docs/reference/commands.md": from_reference("page"),
     "deploy/checkpointd.toml": from_reference("example"),
     "docs/reference/runbook.md": runbook_with_codes,
+    **{f"docs/reports/{name}.md": partial(report.with_index, name) for name in report.REPORTS},
 }
 
 

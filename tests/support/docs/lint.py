@@ -1,4 +1,4 @@
-"""Checks that the files, symbols, tests and anchors that the documents cite exist, and that their prose is wrapped."""
+"""Checks what the documents cite, that their prose is wrapped, and that the reports are readable."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.support import ROOT
+from tests.support.docs.tables import anchor
 
 SOURCE_DIRS = ("checkpointd", "primary", "secondary", "tests", "deploy", "docs")
 # os.walk() does not follow the symbolic links from checkpointd/ to the two roles.
@@ -26,6 +27,14 @@ DIRECTORY_NAMES = {path.name for path in PATHS if path.is_dir()}
 DOCUMENTS = sorted(path for path in PATHS if path.suffix == ".md" and not path.is_symlink())
 COLUMNS = 100
 FRONT_PAGE_WORDS = 900  # as counted by `wc -w`; about four minutes of reading
+LEAD_WORDS = 150  # before the first table of a report; it is then on the first screen
+NOT_IN_A_REPORT = {
+    r"\d+(?:\.\d+)?e[+-]\d+": "exponent notation",
+    r"\((\d[\d.,]*) to \1\)": "a spread without a difference",
+    r"\| (?:goal|target) \||\*\*missed\*\*": "an internal goal",
+    r"Not run on this version": "a section without a result",
+    r"(?m)^<!-- (.+): begin -->\s*<!-- \1: end -->": "an empty section",
+}
 
 
 @cache
@@ -65,7 +74,7 @@ def is_repository_path(cited: str) -> bool:
 def anchors(document: Path) -> set[str]:
     """Return the anchors that GitHub generates for the headings."""
     headings = re.findall(r"^#+ (.*)$", without_code_blocks(read(document)), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    return set(map(anchor, headings))
 
 
 def broken_citations(document: Path) -> Iterator[str]:
@@ -136,8 +145,30 @@ def long_front_page(document: Path) -> Iterator[str]:
         yield f"{words} words, more than {FRONT_PAGE_WORDS}: move details to docs/"
 
 
+def report_findings(text: str) -> Iterator[str]:
+    """Yield what makes the text of a report hard to read, or look unfinished."""
+    text = re.sub(r"^```.*?^```$", "code", text, flags=re.MULTILINE | re.DOTALL)
+    for pattern, what in NOT_IN_A_REPORT.items():
+        yield from (f"{what}: {' '.join(found[0].split())}" for found in re.finditer(pattern, text))
+    for level, title, following in re.findall(r"^(#+) (.*)\n\s*(?=(#+) |\Z)", text, re.MULTILINE):
+        if len(following) <= len(level):
+            yield f"an empty section: {title}"
+    tables = re.findall(r"(?:^\|.*\n)+", text, re.MULTILINE)
+    if not tables or len(text[: text.index(tables[0])].split()) > LEAD_WORDS:
+        yield f"no table within the first {LEAD_WORDS} words"
+    for table in tables:
+        for head, _, *cells in zip(*(line.split("|")[1:-1] for line in table.splitlines()), strict=False):
+            if not "".join(cells).strip():
+                yield f"an empty column: {head.strip()}"
+
+
+def unreadable_report(document: Path) -> Iterator[str]:
+    return report_findings(read(document))
+
+
 CHECKS = [
     *((document, check) for document in DOCUMENTS for check in (broken_citations, broken_links, long_lines)),
+    *((document, unreadable_report) for document in DOCUMENTS if document.parent == ROOT / "docs/reports"),
     (ROOT / "README.md", long_front_page),
     (ROOT / "SECURITY.md", untested_promises),
     (ROOT / "docs/README.md", unlisted_pages),

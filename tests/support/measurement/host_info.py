@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import platform
 import re
@@ -12,6 +13,11 @@ from pathlib import Path
 import checkpointd
 from checkpointd import native
 
+# The product's sources that run on a host, and those that monitor it.
+HOST_SOURCES = ["setup.py", "checkpointd", "primary", "secondary"]
+HOST_SOURCES += [f"deploy/{name}" for name in ("debian", "guest", "systemd", "xen")]
+_MONITORING_SOURCES = ["deploy/grafana", "deploy/prometheus"]
+_ROOT = Path(checkpointd.__file__).parents[1]
 _CACHES = Path("/sys/devices/system/cpu/cpu0/cache")
 _UNKNOWN_CACHE = 64 << 20  # bytes, assumed if sysfs has no cache sizes; few CPUs have a larger one
 _COLD = 8  # write so many times a cache's size to replace all of its content: caches are not strictly LRU
@@ -83,16 +89,24 @@ def _last_level_cache() -> int:
 
 
 def commit() -> str:
-    """Return the checkout's commit, marked if it has local changes; "" outside a checkout."""
-    root = Path(checkpointd.__file__).parents[1]
-
-    def git(*words: str) -> str:
-        return subprocess.run(["git", "-C", root, *words], check=True, capture_output=True, text=True).stdout.strip()
-
-    if not (root / ".git").exists():
-        return ""
+    """Return the checkout's commit, marked if more than its documents have local changes; "" outside a checkout."""
     try:
-        changed = git("status", "--porcelain", "--", ".", ":!docs")
-        return git("rev-parse", "--short=10", "HEAD") + ", with local changes" * bool(changed)
+        changed = _git("status", "--porcelain", "--", ".", ":!docs", ":!*.md")
+        return _git("rev-parse", "--short=8", "HEAD") + ", with local changes" * bool(changed)
     except (OSError, subprocess.CalledProcessError):
         return ""
+
+
+def sources_at(version: str) -> str:
+    """Return a digest of the product's sources at a result of commit(), or that result if git cannot resolve it."""
+    try:
+        listing = _git("ls-tree", version, "--", *HOST_SOURCES, *_MONITORING_SOURCES)
+    except (OSError, subprocess.CalledProcessError):
+        return version
+    return hashlib.sha256(listing.encode()).hexdigest()[:16]
+
+
+def _git(*words: str) -> str:
+    if not (_ROOT / ".git").exists():  # git would use a repository further up
+        raise FileNotFoundError(_ROOT / ".git")
+    return subprocess.run(["git", "-C", _ROOT, *words], check=True, capture_output=True, text=True).stdout.strip()

@@ -12,9 +12,8 @@ from pathlib import Path
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import ROOT, Place, digest
 from tests.support.lab.requirements import run
+from tests.support.measurement.host_info import HOST_SOURCES as SOURCES
 
-SOURCES = ["setup.py", "checkpointd", "primary", "secondary"]
-SOURCES += [f"deploy/{name}" for name in ("debian", "guest", "systemd", "xen")]
 FILE = "checkpointd.deb"
 
 

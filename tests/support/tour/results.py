@@ -8,10 +8,11 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.support import ROOT
+from tests.support.docs.report import Origin, attributed_table
 from tests.support.tour.plan import Step
 
 FILE = ROOT / "docs/reports/tour.json"
-SECTION = "tour"  # of docs/reports/status.md
+SECTION = "tour"  # of docs/reports/lab.md
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -35,12 +36,13 @@ def store(results: Mapping[str, Result], steps: Sequence[Step], file: Path = FIL
 
 
 def table(results: Mapping[str, Result], steps: Sequence[Step]) -> str:
-    rows = ["| step | claim | result | minutes | commit |", "|---|---|---|---:|---|"]
+    """Return the number of steps that have passed, and a row for each step, in Markdown."""
+    rows = []
     for each in steps:
+        cells = {"step": f"`{each.name}`", "claim": each.claim, "result": "**not run**"}
         if result := results.get(each.name):
             words = ["passed", *result.notes] if result.passed else ["**failed**", each.defect]
-            cells = f"{'; '.join(filter(None, words))} | {result.seconds / 60:.0f} | {result.commit}"
-        else:
-            cells = "**not run** | |"
-        rows.append(f"| `{each.name}` | {each.claim} | {cells} |")
-    return "\n".join(rows) + "\n"
+            cells |= {"result": "; ".join(filter(None, words)), "minutes": f"{result.seconds / 60:.0f}"}
+        rows.append(Origin(result.commit, result.package, cells=cells) if result else Origin("", "", cells=cells))
+    passed = sum(results[each.name].passed for each in steps if each.name in results)
+    return f"**{passed} of {len(steps)} steps have passed.**\n\n{attributed_table(rows)}"

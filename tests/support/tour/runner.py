@@ -55,7 +55,7 @@ def record(place: Place, new: dict[str, results.Result]) -> str:
     with place.locked("results"):
         known, steps = results.load() | new, plan.all_steps()
         results.store(known, steps)
-        report.write_section(results.SECTION, table := results.table(known, steps))
+        report.write_section(report.LAB, results.SECTION, table := results.table(known, steps))
     return table
 
 

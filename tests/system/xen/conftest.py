@@ -16,18 +16,21 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from tests.support.docs.report import commit, merge_rows, read_section, write_section
+from tests.support.docs import report as reports
+from tests.support.docs.tables import named
 from tests.support.harness.prerequisites import skip_if
 from tests.support.lab import daemons, database, machine, provision, requirements
 from tests.support.lab.machine import Machine
 from tests.support.lab.paths import HOSTS, PAIR, ROOT, SUITES, LabError, Place
 from tests.support.lab.rig import Rig
 from tests.support.lab.switch import Wire
+from tests.support.measurement.host_info import commit, sources_at
 
 if TYPE_CHECKING:
     from pluggy import Result  # not exported by Debian 12's pluggy, and this file is also loaded in dom0
 
 collect_ignore = ["inside"]  # those run in dom0
+COMMIT = pytest.StashKey[str]()  # of the checkout when a test begins, which its hosts then install
 SEED = 20140619  # default
 FAILURES = ROOT / ".state" / "xen-failures"
 # Diagnostics that are collected from each running host after a failure.
@@ -60,6 +63,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.xen)
     # Tests that lose a host run last, because rebooting it is slow.
     items.sort(key=lambda item: item.get_closest_marker("loses_host") is not None)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.config.getoption("--record", default=False):
+        item.stash[COMMIT] = commit()
 
 
 def log(text: str) -> None:
@@ -145,12 +154,13 @@ def pytest_runtest_makereport(
 def record(item: pytest.Item, report: pytest.TestReport) -> None:
     """Replace the test's row in the lab report."""
     releases = " to ".join(dict.fromkeys(SUITES[suite].xen for suite in suites(item.config).values()))
-    notes = [report.outcome, *(f"{name} {value}" for name, value in report.user_properties)]
+    notes = [report.outcome if report.passed else f"**{report.outcome}**"]
+    notes += (named(name, value) for name, value in report.user_properties)
     if machine.SLOWDOWN != 1:
-        notes.append(f"slowdown {machine.SLOWDOWN:g}")
-    row = {f"| `{item.name}` | {releases} |": f" {'; '.join(notes)} | {report.duration / 60:.0f} | {commit()} |"}
-    head = ["| test | Xen | result | minutes | commit |", "|---|---|---|---:|---|"]
-    write_section("runs", "\n".join([*head, *merge_rows(read_section("runs"), row), ""]))
+        notes.append(f"slowdown: {machine.SLOWDOWN:g}")
+    cells = {"test": f"`{item.name}`", "Xen": releases, "result": "; ".join(notes)}
+    origin = reports.Origin(item.stash[COMMIT], sources_at(item.stash[COMMIT]), cells=cells)
+    reports.record(reports.LAB, f"{item.name} on {releases}", [origin])
 
 
 def collect(item: pytest.Item, hosts: dict[str, Machine]) -> Path:

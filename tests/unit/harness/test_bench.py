@@ -7,19 +7,16 @@ import random
 import threading
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 import pytest
 
-from checkpointd.util.errors import UsageError
-from tests.bench import plots, report
+from tests.bench import report
 from tests.bench.__main__ import CLUSTER_NAMES, NAMES, main
 from tests.bench.baselines import PlainCopies, scattered
 from tests.bench.engine import BenchError
 from tests.bench.lib import ffi
 from tests.bench.null_domain import NullDomain
 from tests.bench.results import Goal, Measurement, Spread, compare, interleave, repeating
-from tests.support.measurement.host_info import host_info
 from tests.support.rigs import device_model
 from tests.support.rigs.network import skip_reason
 
@@ -149,36 +146,29 @@ def test_bench_unknown_scenario_is_a_usage_error(capsys: pytest.CaptureFixture[s
     assert "Unknown scenario: speed. Choose from: pause" in capsys.readouterr().err
 
 
-def test_markdown_report_has_a_row_per_measurement() -> None:
-    measurements = [compare("two", "ms", [1.0], "other", [2.0], Goal(0.1)), Measurement("one", "ms", Spread.of([1.0]))]
-    text = report.as_markdown(measurements, host_info(), 0.034)
-    assert "| two | 1 (1 to 1) ms | other | 2 (2 to 2) ms | 0.5 (0.5 to 0.5) | <= 0.1 | **missed** |" in text
-    assert "| one | 1 (1 to 1) ms |  |  |  |  |  |" in text
-    assert "CPU steal time: 3.4%." in text
+def test_bench_refuses_to_record_a_scenario_without_a_section(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["--record", "pause"]) == 2
+    assert "Unknown scenario: pause. Choose from: send" in capsys.readouterr().err
 
 
-def test_put_section_replaces_only_the_marked_text(tmp_path: Path) -> None:
-    path = tmp_path / "performance.md"
-    path.write_text("a\n<!-- pause: begin -->\nold\n<!-- pause: end -->\nb\n", encoding="utf-8")
-    for _ in range(2):
-        report.put_section(path, "pause", "new\n")
-        assert path.read_text(encoding="utf-8") == ("a\n<!-- pause: begin -->\nnew\n<!-- pause: end -->\nb\n")
-    with pytest.raises(UsageError, match="has no lines `<!-- fixed: begin -->`"):
-        report.put_section(path, "fixed", "new\n")
-
-
-@pytest.mark.slow
-def test_plots_cover_only_size_dependent_results(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib", reason="needs matplotlib: run deploy/setup --all")
-    measurements = [
-        compare("x", "us/page", [1.0, 2.0], "memcpy", [2.0, 2.0], pages=pages, kind="scattered")
-        for pages in (2_000, 200)
+def test_markdown_report_has_a_row_per_measurement_and_no_goal() -> None:
+    slow = Measurement("one", "ms", Spread.of([1430.0]), goal=Goal(1000))
+    measurements = [compare("two", "ms", [1.0, 3.0], "other", [2.0, 2.0], Goal(0.1)), slow]
+    assert report.as_markdown(measurements, 0.034).splitlines()[2:] == [
+        "| two | 2 ms (1.5 to 2.5) | other: 2 ms | 1.00 |",
+        "| one | 1.4 s |  |  |",
+        "",
+        "CPU steal time: 3.4%.",
     ]
-    other = [Measurement("y", "ms", Spread.of([1.0]))]
-    (made,) = plots.draw(tmp_path / "plots", {"pause": measurements, "latency": other})
-    assert made == tmp_path / "plots" / "pause.png"
-    assert made.read_bytes().startswith(b"\x89PNG")
-    assert plots._lines(measurements, "pages") == {
-        "checkpointd scattered": [(200, measurements[1].ours), (2_000, measurements[0].ours)],
-        "memcpy": [(200, measurements[1].other), (2_000, measurements[0].other)],
-    }
+    assert report.as_markdown([slow], 0.0) == "| measurement | checkpointd |\n| --- | ---: |\n| one | 1.4 s |\n"
+
+
+def test_markdown_report_has_a_column_per_case_unless_that_would_lose_a_measurement() -> None:
+    measurements = [compare(f"{case}: wait", "s", [value], "idle", [2.0]) for case, value in (("a", 1.0), ("b", 4.0))]
+    assert report.as_markdown(measurements, 0.0).splitlines() == [
+        "| measurement | a | b |",
+        "| --- | ---: | ---: |",
+        "| wait | 1 s | 4 s |",
+        '| ratio to "idle" | 0.50 | 2.00 |',
+    ]
+    assert report.as_markdown(measurements * 2, 0.0).count(": wait |") == 4

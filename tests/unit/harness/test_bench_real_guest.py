@@ -27,8 +27,7 @@ def by_case(*trials: Trial) -> dict[Case, Trial]:
 
 def test_cost_table_relates_each_method_to_the_unprotected_guest() -> None:
     assert cost_table(by_case(FREE, PROTECTED)).splitlines()[2:] == [
-        "| pgbench inside | PVH | unprotected | 0.0 | 800 | 100% |  |  |  | 10% | 90% |",
-        "| pgbench inside | PVH | 100 ms | 10.0 | 200 | 25% | 30.0 | 15.0 | 40.0 | 40% | 60% |",
+        "| pgbench inside, 4 clients | 100 ms | 10 | 25% | 30 ms | 15 ms | 40 ms | 40% |"
     ]
 
 
@@ -38,13 +37,23 @@ def test_workload_table_compares_the_rates_for_the_same_work() -> None:
     )
     slow = replace(free, case=Case(BUSY, DEFAULT, "xz", 1), replies=[[1, 0.1, 10], [4, 0.3, 8192]], throttle=0.6)
     assert results.workload_table({one.case: one for one in (free, slow)}).splitlines()[2:] == [
-        "| xz | **interrupted** | 1 | 2 | 2.0 | 200 | 300 | 2.0 of 8.0 KiB/s | 25% | 60% |"
+        "| xz | 1 | 25% | 2 of 8 KiB/s | 2 ms | 200 ms | 300 ms | 60% | **interrupted** |"
     ]
 
 
 def test_client_table_has_the_latency_in_the_column_of_its_method() -> None:
     trial = replace(PROTECTED, case=Case(PVH, DEFAULT, HTTPS, 32))
-    assert client_table(by_case(FREE, trial)).splitlines()[2:] == ["| HTTPS | 32 |  | 160 ms, 200/s |  |  |"]
+    assert client_table(by_case(FREE, trial)).splitlines()[::2] == [
+        "| load | clients | default |",
+        "| HTTPS | 32 | 160 ms, 200/s |",
+    ]
+
+
+def test_tables_name_only_the_commits_of_the_trials_that_they_show(tmp_path: Path) -> None:
+    for trial in (FREE, replace(PROTECTED, commit="def")):
+        results.add(tmp_path / "results.json", trial)
+    origins = {name: found for name, (_, found) in results.tables(tmp_path / "results.json").items()}
+    assert origins == {"guest_types": [(PVH, "abc")], "real_guest_cost": [(PVH, "abc"), (PVH, "def")]}
 
 
 @pytest.mark.parametrize("begin", [0.0, 0.1, 1.4, 1.5])

@@ -16,9 +16,15 @@ from tests.support.docs import report
 
 @pytest.fixture(autouse=True)
 def _document(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "report").write_text("<!-- a: begin -->\nold\n<!-- a: end -->\n")
-    monkeypatch.setattr(report, "DOCUMENTS", [tmp_path / "report"])
+    text = "<!-- index: begin -->\n<!-- index: end -->\n## An A\n<!-- a: begin -->\nold\n<!-- a: end -->\n"
+    (tmp_path / "campaigns.md").write_text(text)
+    (tmp_path / "runs.json").write_text("{}")
+    monkeypatch.setattr(report, "DIRECTORY", tmp_path)
     monkeypatch.setenv(OPTIONS_VARIABLE, '{"minutes": 0}')
+
+
+def section(name: str) -> str:
+    return report.read_section(report.CAMPAIGNS, name)
 
 
 def test_run_whose_only_round_raises_fails_and_reports_that() -> None:
@@ -30,21 +36,31 @@ def test_run_whose_only_round_raises_fails_and_reports_that() -> None:
 
     with pytest.raises(pytest.fail.Exception, match="planted"):
         campaign()
-    assert "failed**" in report.read_section("a")
-    assert "Rounds: passed 0; failed 1." in report.read_section("a")
+    assert "| [a](#an-a) | **failed** in 1 | 1 |" in section(report.INDEX)
 
 
 def test_run_that_ends_with_an_error_is_not_reported_as_passed() -> None:
     with pytest.raises(TimeoutError), Run("a"):
         raise TimeoutError
-    assert "failed**" in report.read_section("a")
+    assert "| [a](#an-a) | **failed** |" in section(report.INDEX)
+    assert section("a") == "The run ended before it had counted anything.\n"
+
+
+def test_run_that_omits_rounds_reports_how_many_it_has_reached() -> None:
+    with Run("a") as run:
+        run.record(1, [])
+        run.counts["Rounds"]["not run"] = 1999
+        run.counts["Faults"].update({f"f{count}": count for count in range(30)})
+    assert "| passed | 1 of 2,000 |" in section(report.INDEX)
+    assert section("a").startswith("- Faults: f29 29; ")
+    assert section("a").endswith("; f20 20; and 20 rarer kinds.\n")
 
 
 def test_write_section_excludes_other_writers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     other = os.open(tmp_path, os.O_RDONLY)
     monkeypatch.setattr(Path, "write_text", lambda *_, **__: fcntl.flock(other, fcntl.LOCK_SH | fcntl.LOCK_NB))
     with pytest.raises(BlockingIOError):
-        report.write_section("a", "new\n")
+        report.write_section(report.CAMPAIGNS, "a", "new\n")
     os.close(other)
 
 

@@ -86,16 +86,18 @@ def test_each_feature_of_the_readme_has_a_step() -> None:
     assert [each for each in features if not any(promise in each for promise in PROMISES)] == []
 
 
-def test_status_table_is_generated_from_the_results() -> None:
-    assert report.read_section(results.SECTION) == results.table(results.load(), STEPS), "Run `deploy/lab tour --list`."
+def test_table_of_the_report_is_generated_from_the_results() -> None:
+    table = results.table(results.load(), STEPS)
+    assert report.read_section(report.LAB, results.SECTION) == table, "Run `deploy/lab tour --list`."
 
 
 def test_failed_and_missing_results_are_not_shown_as_passed(tmp_path: Path) -> None:
     failed = results.Result(passed=False, commit="1234abcd", package="", seconds=120, notes=[])
     results.store({"install": failed, "deleted-step": failed}, STEPS, file := tmp_path / "results.json")
     assert results.load(file) == {"install": failed}
-    first, second = results.table(results.load(file), STEPS[:2]).splitlines()[2:]
-    assert first.endswith("| **failed** | 2 | 1234abcd |")
+    summary, _, _, _, first, second, _, origin = results.table(results.load(file), STEPS[:2]).splitlines()
+    assert (summary, origin) == ("**0 of 2 steps have passed.**", "These results are from commit 1234abcd.")
+    assert first.endswith("| **failed** | 2 |")
     assert "**not run**" in second
 
 

@@ -1,0 +1,103 @@
+"""The numbers, tables and origins of the reports, and the check of their form."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.docs.lint import report_findings
+from tests.support.docs.report import Origin, attributed_table
+from tests.support.docs.tables import named, quantity, span, table
+from tests.support.harness.prerequisites import skip_if
+from tests.support.measurement import host_info
+
+READABLE = "# Report\n\n## Results\n\n### One\n| a | b |\n|---|---|\n| 1e0fbbe8 | 2 s (1 to 3) |\n"
+
+
+@pytest.mark.parametrize(
+    ("value", "unit", "spread", "text"),
+    [
+        (1430, "ms", (1430, 1430), "1.4 s"),
+        (2680, "ms", (2660, 2680), "2.7 s"),
+        (999.7, "ms", (900, 1200), "1 s (0.9 to 1.2)"),
+        (228.4, "ms", (212, 271), "228 ms (212 to 271)"),
+        (1.2e7, "/s", (), "12,000,000/s"),
+        (0.0334, "ms", (), "0.033 ms"),
+        (4.59e-6, "%", (), "under 0.001 %"),
+        (-1.25e-7, "ms", (), "under 0.001 ms"),
+    ],
+)
+def test_quantity_has_no_exponent_and_only_a_spread_that_differs(
+    value: float, unit: str, spread: tuple[float, ...], text: str
+) -> None:
+    assert quantity(value, unit, spread) == text
+
+
+def test_span_of_equal_values_is_one_number() -> None:
+    assert [span(values, "s") for values in ([16.2, 9, 11], [3, 3], [])] == ["9 to 16 s", "3 s", ""]
+
+
+def test_named_property_gets_the_unit_at_the_end_of_its_name() -> None:
+    assert [named("sync_256_mib_ms", 1520.0), named("log_kept", "1 of 2")] == [
+        "sync 256 MiB: 1.5 s",
+        "log kept: 1 of 2",
+    ]
+
+
+def test_table_omits_empty_columns_and_is_empty_without_rows() -> None:
+    assert table("abc", [["x", "", 1], ["y", "", ""]]) == "| a | c |\n| --- | ---: |\n| x | 1 |\n| y |  |\n"
+    assert table("abc", []) == ""
+
+
+def test_results_of_equal_sources_name_one_commit_at_which_one_of_them_ran() -> None:
+    origins = [Origin(commit, "same", "Xeon", {"test": "t", "result": "passed"}) for commit in ("a, modified", "b")]
+    assert attributed_table(origins).splitlines()[3:] == [
+        "| t | passed |",
+        "",
+        "These results are from commit b, or from one with the same product sources.",
+        "Machine: Xeon.",
+    ]
+
+
+def test_results_of_different_sources_each_name_their_own_commit() -> None:
+    origins = [Origin(*words, {"test": "t"}) for words in (("a", "1", "Xeon"), ("b", "1", "Xeon"), ("c", "2", "EPYC"))]
+    assert attributed_table(origins).splitlines()[2:] == ["| t | a | Xeon |", "| t | b | Xeon |", "| t | c | EPYC |"]
+
+
+def test_sources_at_a_commit_change_only_with_the_product(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_if("" if shutil.which("git") else "needs git")
+    monkeypatch.setattr(host_info, "_ROOT", tmp_path)
+    for name in [name for name in os.environ if name.startswith("GIT_")]:  # a hook's would select its repository
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", os.devnull)
+    git, digests = ["git", "-C", str(tmp_path), "-c", "user.name=a", "-c", "user.email=a@example.org"], []
+    for number, name in enumerate(["primary/a.py", "docs/a.md", "primary/a.py"]):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(str(number))
+        for words in (["init"], ["add", "."], ["commit", "-m", name]):
+            subprocess.run([*git, *words], check=True, capture_output=True)
+        digests.append(host_info.sources_at(host_info.commit()))
+    (tmp_path / "primary/a.py").write_text("changed")
+    assert digests[0] == digests[1] != digests[2] != host_info.sources_at(host_info.commit())
+
+
+@pytest.mark.parametrize(
+    ("text", "finding"),
+    [
+        (READABLE + "It took 1.43e+03 ms.\n", "exponent notation: 1.43e+03"),
+        (READABLE + "It took 2.5 (2.5 to 2.5) s.\n", "a spread without a difference: (2.5 to 2.5)"),
+        (READABLE + "\n| a | goal |\n|---|---|\n| 1 | 2 |\n", "an internal goal: | goal |"),
+        (READABLE + "\n| a | b |\n|---|---|\n| 1 |  |\n", "an empty column: b"),
+        (READABLE + "## Two\n\n## Three\nText.\n", "an empty section: Two"),
+        (READABLE + "## Last\n", "an empty section: Last"),
+        (READABLE + "<!-- a: begin -->\n<!-- a: end -->\n", "an empty section: <!-- a: begin --> <!-- a: end -->"),
+        (READABLE + "Not run on this version.\n", "a section without a result: Not run on this version"),
+        ("Text. " * 200 + "\n" + READABLE, "no table within the first 150 words"),
+    ],
+)
+def test_lint_reports_only_the_planted_flaw(text: str, finding: str) -> None:
+    assert list(report_findings(text)) == [finding]
