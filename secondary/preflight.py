@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 
 import checkpointd
 from checkpointd.daemon.config import SecondaryOptions
-from checkpointd.devices.net import shared_link
+from checkpointd.devices.net import host_only, shared_link
 from checkpointd.ha import containment, start_rules
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
@@ -16,7 +17,7 @@ from checkpointd.secondary.guest.fencer import FenceMethod, fence_method
 from checkpointd.secondary.guest.host import ReplicaFacts
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.guest.readiness import ReadinessCheck
-from checkpointd.util.check_result import first_refusal, refused
+from checkpointd.util.check_result import first_refusal, refused, warning
 from checkpointd.util.domain_info import DomainInfo, identity_of
 from checkpointd.util.errors import CheckpointdError, RefusedError, SplitBrainError
 from checkpointd.util.problem import Problem
@@ -45,6 +46,9 @@ def answer(
     split_brain = overwrite if overwrite and overwrite.code == start_rules.RefusalCode.SPLIT_BRAIN else None
     if not first_refusal(results) and (problem := (None if split_brain else overwrite) or facts.problem):
         results.append(refused("peer restore", problem.code, problem.message, problem.hint, RefusedError))
+    with suppress(OSError):  # shared_link.check() reports that the interfaces cannot be read
+        if bridge := host_only.check(hypervisor.attachments(info)):
+            results.append(warning("peer bridge", bridge.code, f"On the secondary: {bridge.message}", bridge.hint))
     fence, fence_detail = _check_fence(info, options, hypervisor, address)
     return CheckReply(
         release=checkpointd.__version__,

@@ -130,6 +130,7 @@ def status_of(
     warnings = tuple(_expiring(cluster.certificates, local.now)) if cluster else ()
     warnings += tuple(each.problem for each in shortages if any(guest.uuid in each.guests for guest in guests))
     warnings += (*_failed_drills(guests), *_device_model_warnings(guests))
+    warnings += tuple(problem for guest in guests for problem in _fitness_warnings(guest))
     etcd = cluster.etcd if cluster else None
 
     critical = bool(problems) or any(each.state is GuestState.BLOCKED or each.split_brain for each in guests)
@@ -205,6 +206,18 @@ def _device_model_warnings(guests: Sequence[GuestSummary]) -> Iterator[Problem]:
     for guest in guests:
         if guest.primary and (problem := guest.primary.device_model_warning):
             yield replace(problem, message=f"{guest.name} on {guest.host}: {problem.message}").for_guest(guest.name)
+
+
+def _fitness_warnings(guest: GuestSummary) -> Iterator[Problem]:
+    """Yield each warning about a resource of the guest's owner or standby, once if both hosts report it."""
+    hosts: dict[Problem, list[str]] = {}
+    if role := guest.primary or guest.replica:
+        for host, fitness in zip((guest.host, guest.standby), role.owner_and_standby(), strict=True):
+            for evidence in fitness.by_resource().values():
+                if host and evidence.warning:
+                    hosts.setdefault(evidence.warning, []).append(host)
+    for problem, names in hosts.items():
+        yield replace(problem, message=f"{guest.name} on {' and '.join(names)}: {problem.message}")
 
 
 def _expiring(certificates: Mapping[str, int], now: float) -> Iterator[Problem]:

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Final
 
 from checkpointd.daemon.fitness_monitor import Probe
-from checkpointd.devices.net import topology
+from checkpointd.devices.net import host_only, topology
 from checkpointd.devices.net.address_probe import AddressProbe
 from checkpointd.devices.net.uplink import Attachment, Bridged, UplinkCheck
 from checkpointd.util.closing import Closing
-from checkpointd.util.fitness import OK, UNKNOWN, Evidence
+from checkpointd.util.fitness import OK, UNKNOWN, Condition, Evidence
 from checkpointd.util.fs import make_private_directory
 from checkpointd.util.problem import Problem
 from checkpointd.wire.messages import ClientNetwork
@@ -75,8 +75,9 @@ class ClientNetworkTest(Closing):
     def assess_links(self) -> Evidence:
         """Read the interfaces, and assess the guest's uplinks. This alone needs no close(). Raises OSError."""
         known = set(os.listdir(self._directory) if self._directory.is_dir() else ())
+        interfaces = topology.read_interfaces()
         check = UplinkCheck(
-            topology.read_interfaces(),
+            interfaces,
             route=_default_route(),
             replication=self._replication,
             expected=known.union(self._network.uplinked),
@@ -87,7 +88,7 @@ class ClientNetworkTest(Closing):
             with suppress(OSError):  # a full run directory must not hide the result
                 make_private_directory(self._directory)
                 (self._directory / name).touch()
-        return result
+        return Evidence(Condition.OK, host_only.check(self._attachments, interfaces)) if result.ok else result
 
     def _replication(self) -> Iterator[str]:
         for host in self._network.replication:

@@ -210,6 +210,13 @@ class GuestMetrics(Metrics, Generic[Status]):
             "resource",
             {resource.value: evidence.failed for resource, evidence in fitness.items()},
         )
+        yield _family_of(
+            GaugeMetricFamily,
+            "resource_warning",
+            "1 if that resource works, but `status` warns about it, as about a bridge without an uplink.",
+            "resource",
+            {resource.value: evidence.warning is not None for resource, evidence in fitness.items()},
+        )
         yield from self._collect_status(status)
 
     def _collect_status(self, status: Status | None) -> Iterator[Metric]:

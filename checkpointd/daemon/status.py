@@ -82,7 +82,7 @@ class GuestStatus:
     @property
     def verdict(self) -> Verdict:
         """The state of the guest, as far as this role can determine it."""
-        own, (owner, standby) = self._replication_verdict(), self._owner_and_standby()
+        own, (owner, standby) = self._replication_verdict(), self.owner_and_standby()
         hosts = [*fitness_verdicts("owner", owner), *fitness_verdicts("standby", standby)]
         if own[0] is GuestState.PROTECTED:
             return worst(hosts) if hosts else self._peer_verdict() or own
@@ -101,7 +101,8 @@ class GuestStatus:
         is_replicating = GUEST_STATES[self.state] is GuestState.PROTECTED
         return problem if is_replicating and state is not GuestState.PROTECTED else self.not_ready
 
-    def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
+    def owner_and_standby(self) -> tuple[Fitness, Fitness]:
+        """Return the fitness of the owner and that of the standby."""
         raise NotImplementedError
 
     def _peer_verdict(self) -> Verdict | None:
@@ -368,7 +369,7 @@ class PrimaryStatus(GuestStatus):
     learner: LearnerStatus | None = None  # null unless the disks are being copied to the next standby
     colo: ColoStatus | None = None  # null with `--mode remus`
 
-    def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
+    def owner_and_standby(self) -> tuple[Fitness, Fitness]:
         return self.fitness, self.peer_fitness
 
     def _peer_verdict(self) -> Verdict | None:
@@ -440,7 +441,7 @@ class ReplicaStatus(GuestStatus):
         drill = self.last_drill
         return drill if drill and drill.problem and self.state is SecondaryState.STANDBY else None
 
-    def _owner_and_standby(self) -> tuple[Fitness, Fitness]:
+    def owner_and_standby(self) -> tuple[Fitness, Fitness]:
         return self.peer_fitness, self.fitness
 
     def _peer_verdict(self) -> Verdict | None:

@@ -34,7 +34,7 @@ class Evidence:
     """What is known about one resource."""
 
     condition: Condition = Condition.UNKNOWN  # `ok`, `failed`, or `unknown` without a recent result
-    problem: Problem | None = None  # why it has failed, or why it cannot be tested
+    problem: Problem | None = None  # why it has failed, or why it cannot be tested; with `ok`, a warning
 
     @classmethod
     def of(cls, problem: Problem | None) -> Evidence:
@@ -43,7 +43,9 @@ class Evidence:
 
     @classmethod
     def worst(cls, results: Iterable[Evidence]) -> Evidence:
-        """Return the evidence about a resource that needs all of these parts. One without parts is ok."""
+        """Return the evidence about a resource that needs all of these parts. One without parts is ok. Of several parts
+        in the worst condition, the first is returned.
+        """
         return min(results, key=lambda each: _RANKS[each.condition], default=OK)
 
     @property
@@ -53,6 +55,11 @@ class Evidence:
     @property
     def failed(self) -> bool:
         return self.condition is Condition.FAILED
+
+    @property
+    def warning(self) -> Problem | None:
+        """A risk of a resource that works. It affects no decision."""
+        return self.problem if self.ok else None
 
 
 _RESOURCES: Final = tuple(Resource)  # iterating an enum is slow

@@ -919,13 +919,14 @@ def decode_payload(header: Header, payload: BytesLike) -> Message:
 @serializable
 @dataclass(frozen=True, slots=True)
 class _WireEvidence:
-    failed: bool  # otherwise unknown
+    condition: Condition
     problem: _Problem | None
 
 
-# The resources that are not ok.
+# The resources that are not ok, or have a warning.
 _WireFitness: TypeAlias = Mapping[
-    Resource, Annotated[_WireEvidence, Require(lambda each: each.problem or not each.failed, "is null", "problem")]
+    Resource,
+    Annotated[_WireEvidence, Require(lambda it: it.problem or it.condition is Condition.UNKNOWN, "is null", "problem")],
 ]
 
 
@@ -933,7 +934,7 @@ _WireFitness: TypeAlias = Mapping[
 def _encode_fitness(fitness: Fitness) -> bytes:
     resources = fitness.by_resource().items()
     return codec.dumps(
-        {name: _WireEvidence(it.failed, it.problem) for name, it in resources if not it.ok}, _WireFitness
+        {name: _WireEvidence(it.condition, it.problem) for name, it in resources if it != OK}, _WireFitness
     )
 
 
@@ -943,10 +944,7 @@ def _decode_fitness(text: bytes) -> Fitness:
         listed = codec.decode(_WireFitness, codec.parse(text, max_objects=OBJECTS_MAX, floats=False))
     except CodecError as error:
         raise FrameError(error.within("fitness").path, error.problem) from None
-    found = {
-        name: Evidence(Condition.FAILED if each.failed else Condition.UNKNOWN, each.problem)
-        for name, each in listed.items()
-    }
+    found = {name: Evidence(each.condition, each.problem) for name, each in listed.items()}
     return Fitness(*(found.get(name, OK) for name in Resource))
 
 

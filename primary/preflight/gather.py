@@ -18,7 +18,7 @@ from checkpointd.daemon import control, registry
 from checkpointd.daemon.config import BASE_INTERVAL, PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
 from checkpointd.daemon.status import PrimaryStatus
-from checkpointd.devices.net import shared_link
+from checkpointd.devices.net import host_only, shared_link
 from checkpointd.ha import requests, start_gate
 from checkpointd.ha.fencing.base import FenceTarget
 from checkpointd.ha.fencing.factory import host_fence, no_fence
@@ -101,6 +101,8 @@ def gather_local(options: PrimaryOptions) -> tuple[Facts, Lineage]:
         lineage = _lineage(hypervisor, options.state_dir, domain.info)
     except HypervisorError as error:
         return replace(facts, domain=error), Lineage(())
+    with suppress(OSError):  # shared_link.check() reports that the interfaces cannot be read
+        facts = replace(facts, host_only=host_only.check(hypervisor.attachments(domain.info)))
     colo_problem = hypervisor.check_colo(domain.info) if facts.config.colo else None
     return replace(facts, domain=domain, colo_problem=colo_problem), lineage
 

@@ -81,6 +81,8 @@ def _guest(domain: DomainFacts, facts: Facts) -> Iterator[CheckResult]:
     yield _engine(domain)
     yield from suspend_cost(domain.engine.suspend_advice if domain.engine else None)
     yield from domain.resources
+    if bridge := facts.host_only:
+        yield warning("bridge", bridge.code, bridge.message, bridge.hint)
 
 
 def suspend_cost(advice: Problem | None) -> Iterator[CheckResult]:

@@ -14,7 +14,6 @@ from checkpointd.util.problem import Problem
 
 _SWITCHES: Final = ("bridge", OVS)
 _BONDS: Final = ("bond", "team")
-_LOCAL_PORTS: Final = ("tun", "dummy", OVS)  # as ports of a bridge, these lead to other guests or to the host
 _ROUTE: Final = "default route"  # in `expected`; no interface has a space in its name
 
 
@@ -59,23 +58,19 @@ def _paths(interfaces: Mapping[int, Interface], index: int, above: AbstractSet[i
     above = {*above, index}
     # The kernel shows all ports of Open vSwitch under one datapath, not under their bridges.
     masters = {at for at, each in interfaces.items() if each.kind == OVS} if this.kind == OVS else {index}
-    ports = {at: each for at, each in interfaces.items() if each.master in masters and each.kind not in _LOCAL_PORTS}
-    if this.kind in _SWITCHES and any(not (each.kind or each.is_vif) for each in interfaces.values()):
-        # On a host with a network card, a veth into another namespace leads to a container.
-        ports = {at: each for at, each in ports.items() if each.kind != "veth" or each.peer}
+    ports = {at: each for at, each in interfaces.items() if each.master in masters and each.kind != OVS}
     lower: Iterable[Uplink]
-    if this.kind in _SWITCHES or ports:
+    if this.kind in (*_SWITCHES, *_BONDS) or ports:
         lower = (
             Uplink(
                 path.physical, path.fault or (None if port.active else f"{this.name} does not forward to {port.name}")
             )
             for at, port in ports.items()
+            if not _is_local(interfaces, port)
             for path in _paths(interfaces, at, above)
         )
-    elif this.kind in _BONDS:
-        lower = [Uplink(True, f"{this.name} has no ports")]
     elif this.parent in interfaces:
-        lower = _paths(interfaces, this.parent, above)
+        lower = () if _is_local(interfaces, interfaces[this.parent]) else _paths(interfaces, this.parent, above)
     elif this.peer in interfaces:
         lower = _paths(interfaces, interfaces[this.peer].master, {*above, this.peer})
     else:
@@ -84,6 +79,20 @@ def _paths(interfaces: Mapping[int, Interface], index: int, above: AbstractSet[i
         fault = path.fault or (None if this.carrier or this.kind in _SWITCHES else f"{this.name} has no carrier")
         # Open vSwitch forwards while the bridge's own interface is down.
         yield Uplink(path.physical, fault if this.up or this.kind == OVS else f"{this.name} is down")
+
+
+def _is_local(interfaces: Mapping[int, Interface], lower: Interface) -> bool:
+    """Return whether an interface below a bridge, a bond or a VLAN leads only to a guest, a container or the host."""
+    if lower.kind == "veth" and not lower.peer:
+        # On a host with a network card, a veth into another namespace leads to a container.
+        return any(not (each.kind or each.is_vif) for each in interfaces.values())
+    return lower.kind in ("tun", "dummy")
+
+
+def bridge_name(interfaces: Mapping[int, Interface], name: str) -> str:
+    """Return the bridge that vif-bridge uses for this name: ethN where there is no xenbrN."""
+    kinds, legacy = {each.name: each.kind for each in interfaces.values()}, name.replace("xenbr", "eth", 1)
+    return legacy if name not in kinds and kinds.get(legacy) == "bridge" else name
 
 
 class UplinkCheck:
@@ -141,16 +150,14 @@ class UplinkCheck:
         return self._ambiguous(*faults) if faults and self._interfaces[index].kind == OVS else OK
 
     def _bridge(self, name: str) -> Evidence:
-        legacy = self._interfaces.get(self._indexes.get(name.replace("xenbr", "eth", 1), 0))
-        if name not in self._indexes and legacy and legacy.kind == "bridge":  # as in vif-bridge
-            name = legacy.name
+        name = bridge_name(self._interfaces, name)
         result = self._interface(name)
         if not result.ok or name in self.found:
             return result
         bridge = self._interfaces[self._indexes[name]]
         if not bridge.up and bridge.kind != OVS:
             return _failed(f"{name} is down")
-        # A bridge without an uplink is host-only, unless the host routes for it.
+        # The host may route for a bridge without an uplink.
         return self._default_route() or OK if bridge.routes and bridge.addresses else OK
 
     def _vif(self, name: str, bridge: str) -> Evidence:

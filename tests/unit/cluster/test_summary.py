@@ -46,7 +46,7 @@ from checkpointd.primary.suspend_advice import suspend_advice
 from checkpointd.secondary.guest.monitor import CHECK_PENDING
 from checkpointd.util import codec
 from checkpointd.util.domain_info import DomainInfo, HostIdentity
-from checkpointd.util.fitness import Evidence, Fitness
+from checkpointd.util.fitness import FIT, Condition, Evidence, Fitness
 from checkpointd.util.problem import Problem, ProblemCode
 from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.etcd_members import ELSEWHERE
@@ -414,6 +414,24 @@ def test_suspend_advice_keeps_the_health_and_a_large_device_model_degrades_it(in
     assert (advised.health, warned.health, warned.protected) == (Health.HEALTHY, Health.DEGRADED, True)
     assert "guest-types.md" in " ".join(page(advised))
     assert f"web on alpha: {FULL}" in page(warned)
+
+
+@pytest.mark.parametrize("hosts", ["alpha", "beta", "alpha and beta"])
+@pytest.mark.parametrize("reader", ["cluster", "owner", "standby"])
+def test_host_only_bridge_degrades_the_health_and_keeps_the_guest_protected(reader: str, hosts: str) -> None:
+    problem = Problem("host-only-bridge", "The bridge has no uplink.", "Add one.")
+    warned = replace(FIT, client_network=Evidence(Condition.OK, problem))
+    alpha, beta = (warned if name in hosts else FIT for name in ("alpha", "beta"))
+    owner = primary(domain="web", peer="beta", fitness=alpha, peer_fitness=beta)
+    fields: dict[str, Any] = READY_REPLICA | {"fitness": beta, "peer_fitness": alpha}
+    standby = ReplicaStatus(uuid=UUID, domain="web", peer="alpha", state=SecondaryState.STANDBY, since=0, **fields)
+    status = {
+        "cluster": summary(statuses=(owner, standby)),
+        "owner": status_of(local_daemons(owner), None),
+        "standby": status_of(replace(local_daemons(standby), name="beta"), None),
+    }[reader]
+    assert (status.health, status.protected, status.guests[0].can_move) == (Health.DEGRADED, True, True)
+    assert [line for line in page(status) if "uplink" in line] == [f"web on {hosts}: {problem}"]
 
 
 @pytest.mark.parametrize("state", [None, EngineState.UNRESPONSIVE, EngineState.SYNCING, EngineState.PEER_LOST])

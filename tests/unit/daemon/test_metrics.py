@@ -17,7 +17,8 @@ from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
-from checkpointd.util.fitness import NO_EVIDENCE
+from checkpointd.util.fitness import FIT, NO_EVIDENCE, Condition, Evidence
+from checkpointd.util.problem import Problem
 from tests.support import ROOT
 from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.driver import publish
@@ -100,6 +101,14 @@ def test_every_metrics_method_has_a_caller(side: str, metrics: type) -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in sources)
     methods = {name for name in vars(metrics) if not name.startswith("_")} - {"labelled", "collect"}
     assert {name for name in methods if not re.search(rf"metrics\.{name}\b", text)} == set()
+
+
+@pytest.mark.parametrize("condition", Condition)
+def test_resource_warning_is_set_only_for_a_working_resource(primary: PrimaryMetrics, condition: Condition) -> None:
+    fitness = replace(FIT, client_network=Evidence(condition, Problem("host-only-bridge", "It has no uplink.")))
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=1, fitness=fitness))
+    found = {name for name, value in values(primary.registry).items() if value and "resource_warning" in name}
+    assert found == ({'checkpointd_resource_warning{resource="client-network"}'} if fitness.ok else set())
 
 
 def test_backlog_of_a_precopy_is_counted_once(primary: PrimaryMetrics) -> None:

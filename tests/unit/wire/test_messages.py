@@ -19,7 +19,7 @@ from checkpointd.devices.block.tracking.write_evidence import ContentReport, Rea
 from checkpointd.hypervisor.base import DomainInfo, EndReason, HostIdentity
 from checkpointd.util.check_result import ok, refused
 from checkpointd.util.domain_info import DISKS_MAX, GENERATIONS_MAX, DiskLineage
-from checkpointd.util.fitness import FIT, OK, UNKNOWN, Evidence, Fitness
+from checkpointd.util.fitness import FIT, OK, UNKNOWN, Condition, Evidence, Fitness
 from checkpointd.util.problem import Problem
 from checkpointd.wire.frames import CONTROL_PAYLOAD_MAX, REGIONS_MAX, Channel, FrameError, Header, Kind, pack
 from checkpointd.wire.messages import (
@@ -120,7 +120,8 @@ def pairs(numbers: list[int]) -> tuple[tuple[int, int], ...]:
     return tuple((4 * n, 4 * n + 2) for n in ordered)
 
 
-evidence = st.sampled_from([OK, UNKNOWN, Evidence.of(Problem("storage-stalled", "It hangs.", "Check it."))])
+STALLED = Problem("storage-stalled", "It hangs.", "Check it.")
+evidence = st.sampled_from([OK, UNKNOWN, *(Evidence(condition, STALLED) for condition in Condition)])
 fitnesses = st.builds(Fitness, evidence, evidence, evidence)
 messages = st.one_of(
     st.builds(Heartbeat, u64, u64, i63, u64, st.integers(0, 0xFFFF), u32, fitnesses),

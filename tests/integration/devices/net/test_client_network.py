@@ -62,11 +62,63 @@ def test_bridge_without_working_uplink_has_failed(net: Network, tmp_path: Path, 
     assert cause in str(result.problem)
 
 
-def test_host_only_bridge_is_ok_unless_primary_has_uplink(net: Network, tmp_path: Path) -> None:
+def warns(evidence: Evidence) -> bool:
+    """Return whether the host is fit, and reports a host-only bridge."""
+    return evidence.ok and evidence.problem is not None and evidence.problem.code == "host-only-bridge"
+
+
+def test_host_only_bridge_warns_unless_primary_has_uplink(net: Network, tmp_path: Path) -> None:
     on_primary = uplinked_bridges([VIF])
     net.dom0.ip("link set uplink nomaster down")
-    assert assess(tmp_path, VIF) == OK
+    assert warns(assess(tmp_path, VIF))
     assert assess(tmp_path, VIF, uplinked=on_primary).failed
+
+
+PRIVATE = Bridged("backend")
+TAP = "tuntap add tap0 mode tap"
+VETH = "link add near master backend up type veth peer name far"
+
+
+@pytest.mark.parametrize(
+    ("commands", "is_host_only"),
+    [
+        pytest.param([], True, id="no port"),
+        pytest.param(["link set vif1.0 master backend"], True, id="vif"),
+        pytest.param([TAP, "link set tap0 master backend up"], True, id="tap"),
+        pytest.param([VETH, "link set far up"], True, id="veth to the host"),
+        pytest.param(
+            [VETH, "link add other up type bridge", "link set far master other up"], True, id="veth to bridge"
+        ),
+        pytest.param([VETH, "link set far master br0 up"], False, id="veth to uplink"),
+        pytest.param(["link add vx0 master backend up type vxlan id 7 dstport 4789"], False, id="VXLAN"),
+        pytest.param(["link set backend alias checkpointd:no-uplink"], False, id="accepted"),
+        pytest.param(["link set backend alias database"], True, id="other alias"),
+    ],
+)
+def test_second_nic_warns_if_its_bridge_is_host_only(
+    net: Network, tmp_path: Path, commands: list[str], is_host_only: bool
+) -> None:
+    for command in ("link add backend up type bridge", *commands):
+        net.dom0.ip(command)
+    test = ClientNetworkTest([VIF, PRIVATE], ClientNetwork(), tmp_path)
+    until(lambda: test.assess_links().ok, "the links")
+    result = test.assess_links()
+    assert warns(result) if is_host_only else result == OK
+    assert ("backend" in str(result.problem), "br0" in str(result.problem)) == (is_host_only, False)
+
+
+def test_warning_follows_the_uplink_and_hides_no_failure(net: Network, tmp_path: Path) -> None:
+    net.dom0.ip("link add backend up type bridge")
+    with closing(ClientNetworkTest([PRIVATE, VIF], ClientNetwork(CLIENT, ("br0",)), tmp_path)) as test:
+        until(lambda: warns(test()), "the warning, although the probe address replies")
+        net.client.ip("link set eth0 down")
+        until(lambda: test().failed, "the failure of the other bridge")
+        net.client.ip("link set eth0 up")
+        until(lambda: warns(test()), "the recovery")
+        net.dom0.ip("link add vx0 master backend up type vxlan id 7 dstport 4789")
+        until(lambda: test() == OK, "the end of the warning")
+        net.dom0.ip("link del vx0")
+        until(lambda: "backend has no uplink" in str(test().problem) and test().failed, "the loss of the new uplink")
 
 
 def test_detached_vif_is_unknown(net: Network, tmp_path: Path) -> None:
@@ -81,7 +133,7 @@ def test_bridge_depends_on_default_route_only_if_routed(net: Network, tmp_path: 
     net.dom0.ip("address add 10.9.0.1/24 dev br0")
     net.dom0.ip("route add default dev uplink")
     Path("/proc/sys/net/ipv4/conf/br0/forwarding").write_text(str(forwarding), encoding="ascii")
-    assert assess(tmp_path, VIF) == OK
+    assert warns(assess(tmp_path, VIF)), "neither the subnet nor its routes follow the guest"
     net.dom0.ip("link set uplink down")
     assert assess(tmp_path, VIF).failed == bool(forwarding)
 

@@ -16,6 +16,8 @@ import pytest
 from checkpointd.cli import main as cli
 from checkpointd.daemon.config import PrimaryOptions
 from checkpointd.daemon.options import SecondaryAddress
+from checkpointd.devices.net.topology import Interface
+from checkpointd.devices.net.uplink import Bridged
 from checkpointd.ha import start_gate
 from checkpointd.ha.ownership import Ownership, PeerAddress
 from checkpointd.ha.start_rules import RefusalCode
@@ -275,3 +277,16 @@ def test_incoming_domain_of_xl_is_not_taken_for_the_guest(
     assert not refused(check(pair, secondary.ports))
     monkeypatch.setattr(secondary.service._hypervisor, "domains", lambda: [replace(kept, name="web")])
     assert set(refused(check(pair, secondary.ports))) == {"peer guest"}
+
+
+def test_host_only_bridge_warns_for_each_host(
+    pair: Pair, guest: Guest, secondary: Secondary, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert not [each for each in check(pair, secondary.ports) if each.code == "host-only-bridge"]
+    monkeypatch.setattr(EmbeddedHypervisor, "attachments", lambda *_: (Bridged("backend"),))
+    monkeypatch.setattr(
+        "checkpointd.devices.net.host_only.read_interfaces", lambda: {1: Interface("backend", "bridge")}
+    )
+    results = check(pair, secondary.ports)
+    found = [(each.name, each.verdict) for each in results if each.code == "host-only-bridge"]
+    assert (found, exit_code(results)) == ([("bridge", Verdict.WARNING), ("peer bridge", Verdict.WARNING)], 0)

@@ -9,10 +9,12 @@ from unittest.mock import Mock
 import pytest
 
 from checkpointd.cluster.local import resource_manager
+from checkpointd.devices.net.topology import Interface
+from checkpointd.devices.net.uplink import Bridged
 from checkpointd.ha.schema import GuestSpec, Host
 from checkpointd.hypervisor.base import PAGE_SIZE, Capacity
 from checkpointd.secondary.guest import monitor
-from checkpointd.util.check_result import first_refusal
+from checkpointd.util.check_result import Verdict, first_refusal
 from checkpointd.util.domain_info import CpuPolicy
 from checkpointd.wire import messages as m
 from checkpointd.wire.one_shot_client import connect
@@ -71,6 +73,32 @@ def test_all_callers_give_the_same_verdict(
         capacity.return_value = replace(ENOUGH, **changes)
         until(lambda: lab.secondary.domain()["not_ready"], "the next periodic check")
         assert lab.secondary.domain()["not_ready"]["code"] == code
+
+
+def test_host_only_bridge_is_a_warning_in_check_status_and_heartbeats(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    constants: dict[str, Any] = {"guests": {}, "unverified": [], "starts_at_boot": False, "check_can_announce": None}
+    for method, result in (constants | {"attachments": (Bridged("backend"),)}).items():
+        monkeypatch.setattr(lab.secondary.hypervisor, method, Mock(return_value=result), raising=False)
+    for module in ("topology", "host_only"):
+        interfaces = Mock(return_value={1: Interface("backend", "bridge")})
+        monkeypatch.setattr(f"checkpointd.devices.net.{module}.read_interfaces", interfaces)
+
+    endpoint = Endpoint("127.0.0.1", lab.secondary_keys.own().public, *lab.secondary.ports)
+    with connect(lab.context, endpoint, lab.primary_keys.own(), LONG) as connection:
+        results = connection.request(m.CheckRequest(INFO), m.CheckReply, LONG).readiness
+    found = [(each.name, each.verdict) for each in results if each.code == "host-only-bridge"]
+    assert found == [("peer bridge", Verdict.WARNING)]
+
+    engine = lab.engine().protect()
+
+    def is_ready_with_warning() -> bool:
+        acks = [each for each in list(engine.got) if isinstance(each, m.HeartbeatAck)]
+        return any(each.ready and each.fitness.ok and each.fitness.client_network.warning for each in acks)
+
+    until(is_ready_with_warning, "the warning in a heartbeat")
+    assert lab.secondary.domain()["fitness"]["client_network"]["problem"]["code"] == "host-only-bridge"
 
 
 @pytest.mark.parametrize(("retained", "reply"), [(True, m.HelloAck), (False, m.Refused)])
