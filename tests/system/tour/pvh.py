@@ -239,6 +239,18 @@ def monitoring(site: Site) -> None:
         b.checkpointd("disk quiesce web -- lvcreate --snapshot --size 100M --name web-backup vg/web")
         b.run(f"e2fsck -fp $(losetup -f --show -o {debian.PARTITION} /dev/vg/web-backup) || [ $? = 1 ]", "files")
 
+    # A second NIC on a bridge without an uplink causes a warning, until that is accepted on both hosts.
+    in_parallel(lambda host: host.run("ip link add backend up type bridge"), a, b)
+    a.run("xl network-attach web bridge=backend")
+    until(lambda: "web on a and b: The guest's bridge backend" in b.checkpointd("status || true"), "the warning")
+    site.protected_on(a)
+    b.checkpointd("status", r"(?s)DEGRADED.*bridge backend.*web +protected +a +b")
+    a.checkpointd("check web", r"(?s)bridge\s+backend.*peer bridge")
+    assert metric(a, "resource_warning") == metric(b, "resource_warning") == 1
+    with a.stays_protected():
+        in_parallel(lambda host: host.run("ip link set backend alias checkpointd:no-uplink"), a, b)
+        until(lambda: "HEALTHY" in b.checkpointd("status || true"), "the end of the warning")
+
 
 @step(after=protect)
 def drill(site: Site) -> None:
