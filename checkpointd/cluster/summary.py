@@ -225,10 +225,7 @@ def summarize(
         for uuid, problem in state.frozen_guests.items()
         if uuid not in state.guests
     ]
-    zone_quorum = zone_quorum_problem(state, reports)
-    guests = sorted(
-        [*(view.summary(zone_quorum) for view in views), *unreadable], key=lambda guest: (guest.name, guest.uuid)
-    )
+    guests = sorted([*(view.summary() for view in views), *unreadable], key=lambda guest: (guest.name, guest.uuid))
     hosts = [
         HostSummary(
             name=host.name,
@@ -362,8 +359,7 @@ class _GuestView:
         self._roles = self._primary or engine, self._secondary or self._replica
         self._failure = next((it.last_failure for it in (self._primary, self._owner) if it and it.last_failure), None)
 
-    def summary(self, zone_quorum: Problem | None) -> GuestSummary:
-        """`zone_quorum`: the result of zone_quorum_problem()."""
+    def summary(self) -> GuestSummary:
         state, detail = self._verdict()
         if state in (GuestState.UNPROTECTED, GuestState.SYNCING) and (blocked := self._blocked(*self._roles)):
             # The role's hint is for a pair, where the operator starts the daemons, unless it is about a resource.
@@ -389,7 +385,7 @@ class _GuestView:
             last_failure=failure,
             split_brain=next(self._split_brains(), None),
             edited_file=next(self._edited_files(), None),
-            zone_problem=self._zone_problem(zone_quorum),
+            zone_problem=self._zone_problem(),
             host=self._owner_name,
             standby=self._standby_name,
             learner=learner,
@@ -404,11 +400,12 @@ class _GuestView:
             replica=self._secondary,
         )
 
-    def _zone_problem(self, zone_quorum: Problem | None) -> Problem | None:
+    def _zone_problem(self) -> Problem | None:
         owner, standby = (self._state.hosts.get(host or "") for host in (self.record.owner, self.record.standby))
         if owner is None or standby is None:
             return None
-        return shared_zone_problem(self._state, self._spec.name, owner, standby) or zone_quorum
+        shared = shared_zone_problem(self._state, self._spec.name, owner, standby)
+        return shared or zone_quorum_problem(self._state, self._reports, owner, standby)
 
     def _learner(self) -> LearnerSummary | None:
         report = self._owner.learner if self._owner else None

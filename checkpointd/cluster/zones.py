@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from itertools import product
 
 from checkpointd.cluster.quorum import HostMembers, obstacle_after_loss
 from checkpointd.cluster.reports import HostReport, MemberReport
@@ -31,22 +32,24 @@ def shared_zone_problem(state: ClusterState, guest: str, owner: Host, standby: H
     )
 
 
-def zone_quorum_problem(state: ClusterState, reports: Mapping[HostId, HostReport]) -> Problem | None:
-    """Return why a host may have no quorum in etcd after the loss of another zone. None: each host in `reports` would
-    have one, or there are no zones.
+def zone_quorum_problem(
+    state: ClusterState, reports: Mapping[HostId, HostReport], owner: Host, standby: Host
+) -> Problem | None:
+    """Return why a guest's owner or standby may have no quorum in etcd after the loss of another zone. None: both would
+    have one, or there are no zones. One that is not in `reports` is skipped, because the guest is not protected then.
     """
     if not state.has_zones:
         return None
-    hosts = sorted(state.hosts.values(), key=lambda host: host.name)
-    for zone in sorted({zone for host in hosts for zone in (host.zone, *host.etcd_zones.values()) if zone}):
-        for host in hosts:
-            if host.id in reports and host.zone != zone and (found := _after_loss(zone, host, state, reports)):
-                message = f"After the loss of the zone {zone}, {host.name} may have no quorum in etcd."
-                return Problem("no-zone-quorum", f"{message} Guests would be blocked. {found[0]}", found[1])
+    zones = {zone for host in state.hosts.values() for zone in (host.zone, *host.etcd_zones.values()) if zone}
+    for zone, host in product(sorted(zones), (owner, standby)):
+        if host.id in reports and host.zone != zone and (found := _obstacle(zone, host, state, reports)):
+            cause, hint = found
+            message = f"After the loss of the zone {zone}, {host.name} may lack the quorum in etcd for a failover."
+            return Problem("no-zone-quorum", f"{message} {cause}", hint)
     return None
 
 
-def _after_loss(
+def _obstacle(
     zone: str, host: Host, state: ClusterState, reports: Mapping[HostId, HostReport]
 ) -> tuple[str, str] | None:
     """Return why `host` could not write to etcd without a zone, and the remedy; None: it could."""
@@ -63,9 +66,14 @@ def _after_loss(
                 "A member on a host needs that host to be up, and to have a --zone. For another one, repeat "
                 f"`checkpointd cluster join` with `--etcd-zone {unknown[0]}=ZONE`.",
             )
+        if several := sorted(survivor.members[id_].name for id_ in lost if len(zones[id_]) > 1):
+            declaring = ", ".join(sorted(each.name for each in state.hosts.values() if several[0] in each.etcd_zones))
+            hint = f"Repeat `checkpointd cluster join` on {declaring} with the right --etcd-zone."
+            return f"The hosts give the member {several[0]} different zones.", hint
         names = ", ".join(sorted(survivor.members[id_].name for id_ in lost))
         hint = "Run the members in three zones. See `checkpointd runbook no-zone-quorum`."
         return f"A quorum needs {majority} of {len(zones)}. Members in that zone: {names}.", hint
+    # The rest is the test for the loss of one host, which has all members and addresses of the zone.
     inside = (each for each in state.hosts.values() if each.zone in (zone, "") and each is not host)
     addresses = [address for each in inside for address in (reports.get(each.id) or each).addresses]
     members = {id_: replace(member, local=id_ in lost) for id_, member in survivor.members.items()}

@@ -2,7 +2,7 @@
 
 The daemons only append to the history's files, and the agent follows those in a thread of its own. So no daemon waits
 for the program, the events of all daemons have one order, and those that occur while the agent is down are passed
-later. An event is passed again only if the agent has ended before it could store its position.
+later. Events are passed again only if the agent has ended before it could store its position.
 """
 
 from __future__ import annotations
@@ -11,10 +11,8 @@ import heapq
 import logging
 import os
 import shlex
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -38,14 +36,6 @@ POSITIONS: Final = "event-hook.json"  # in the state directory
 _EXPENDABLE: Final = ("/bin/sh", "-c", 'echo 1000 >/proc/self/oom_score_adj; exec "$@"', "event-hook")
 
 
-@dataclass(frozen=True, slots=True)
-class Position:
-    """The last event of one file that was passed. A line stays valid when its file is rotated, unlike an offset."""
-
-    time: float  # Unix time; if the line is gone, the later events are new
-    line: bytes = b""  # empty: no event is known
-
-
 class EventHook(Closing):
     """Runs `command` for each event, from start() until close(). None: there is no hook. `failed` is called for each
     event for which the program has failed.
@@ -53,8 +43,9 @@ class EventHook(Closing):
 
     def __init__(self, command: Sequence[str] | None, state_dir: Path, failed: Callable[[], None]) -> None:
         self._command, self._state_dir, self._failed = command, state_dir, failed
-        self._start = Position(time.time())
-        self._positions: dict[str, Position] = {}  # by file name; empty until they are loaded
+        # The last line that was passed, by file name. Unlike an offset, it stays valid when the file is rotated. It is
+        # empty if the file had no line. The dictionary is empty until the first poll.
+        self._positions: dict[str, bytes] = {}
         self._sizes: object = None  # of the files, when they were last read
         self._closing = self._is_unreadable = False
         self._poller = Poller("event-hook", self.poll)
@@ -99,27 +90,22 @@ class EventHook(Closing):
         for name, line, event in heapq.merge(*new, key=lambda each: each[2].time):
             if not self._run(event):
                 break
-            self._positions[name] = Position(event.time, line)
+            self._positions[name] = line
         self._sizes = sizes
         self._store()
 
     def _new_events(self, file: Path) -> Iterator[tuple[str, bytes, StateChange]]:
         """Yield the name of `file`, and each line after its position with its event."""
-        lines, last = history.lines(file), self._positions.get(file.name, self._start)
-        if last.line in lines:
-            start = lines.index(last.line) + 1
-        else:
-            if last.line:
-                log.warning(
-                    "The event hook may have missed events, because %s was rotated or replaced. See `checkpointd "
-                    "history`, and check whether the hook is slow.",
-                    file,
-                )
-            start = len(lines)
-            while start and not ((event := history.parse(lines[start - 1])) and event.time <= last.time):
-                start -= 1
-            # From now on only the order of the lines counts, because the clock may step back.
-            self._positions[file.name] = Position(last.time, lines[start - 1]) if start else Position(0)
+        lines = history.lines(file)
+        last = self._positions.setdefault(file.name, lines[-1] if lines else b"")  # a new hook gets no past events
+        start = lines.index(last) + 1 if last in lines else 0
+        if last and not start:
+            self._positions[file.name] = b""
+            log.warning(
+                "The event hook may have missed events, because %s was rotated or replaced. See `checkpointd "
+                "history`, and check whether the hook is slow.",
+                file,
+            )
         return ((file.name, line, event) for line in lines[start:] if (event := history.parse(line)))
 
     def _run(self, event: StateChange) -> bool:
@@ -136,6 +122,7 @@ class EventHook(Closing):
                 lambda: self._closing,
                 environment=variables,
                 stdin=codec.dumps(history.encode(event)) + b"\n",
+                throttled=True,
             )
             if outcome.code is None and self._closing:
                 return False
@@ -153,10 +140,10 @@ class EventHook(Closing):
         )
         return True
 
-    def _load(self) -> dict[str, Position]:
+    def _load(self) -> dict[str, bytes]:
         path = self._state_dir / POSITIONS
         try:
-            return state_file.loads(dict[str, Position], path.read_bytes(), path)
+            return state_file.loads(dict[str, bytes], path.read_bytes(), path)
         except FileNotFoundError:
             return {}
         except (codec.CodecError, StateError) as error:

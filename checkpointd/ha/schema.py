@@ -52,7 +52,8 @@ class Host:
     control_port: int  # of its secondary
     bulk_port: int
     zone: str = ""  # the room or rack with which it can be lost; empty: not known
-    etcd_zones: Mapping[str, str] = field(default_factory=dict)  # of the etcd members that run on no host, by name
+    # The zones of the etcd members that run on no host, by name.
+    etcd_zones: Mapping[str, str] = field(default_factory=dict, hash=False)
     drain: Drain | None = None
     fingerprint: Fingerprint | None = None  # of the machine that holds `key`
     replaces: tuple[HostId, ...] = ()  # its earlier IDs, which guests' records may name: `cluster join --replace`

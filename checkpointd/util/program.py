@@ -19,15 +19,14 @@ from checkpointd.util import syscalls
 
 OUTPUT_KEPT: Final = 256 << 10  # bytes at the end of the output; the metadata of a fence agent has about 10 KiB
 READ_SIZE: Final = 64 << 10  # bytes; the capacity of a pipe
-# s between two checks whether the program was cancelled, and two reads, so that a flood of output costs no CPU time
-POLL_INTERVAL: Final = 0.05
+POLL_INTERVAL: Final = 0.05  # s between two checks whether the program was cancelled
 KILL_TIMEOUT: Final = 1.0  # s to wait for a killed program; only a hung disk or server delays its exit
 
 # A shell script that starts a watchdog in the background, and then executes the program with the file $1 as its input.
 # The watchdog waits for a line on the script's own input. End of file without one means that this daemon has died. The
 # watchdog then kills the program's process group (0).
 WATCHDOG: Final = """
-exec 3<&0 <"$1"
+exec 4<"$1" 3<&0 <&4 4<&-
 shift
 ( { read -r line <&3 || kill -KILL 0; } >/dev/null 2>&1 & )
 exec 3<&-
@@ -60,9 +59,12 @@ def run_program(
     *,
     environment: Mapping[str, str] | None = None,
     stdin: bytes = b"",
+    throttled: bool = False,
 ) -> Outcome:
     """Run `command` for at most `timeout` seconds, or until `cancelled` returns True. `environment` is added to that of
     this process. Unless the exit code is 0, its whole process group is killed. Raises OSError if it cannot be started.
+
+    `throttled`: read its output only once per POLL_INTERVAL, so that a flood of it costs this process no CPU time.
     """
     for earlier in list(_unkillable):
         if earlier.poll() is not None:
@@ -71,7 +73,7 @@ def run_program(
     process = _start(command, environment or {}, stdin)
     code, exited = None, True
     try:
-        output, code = _wait(process, timeout, cancelled)
+        output, code = _wait(process, timeout, cancelled, throttled=throttled)
     finally:
         if code == 0:
             _disarm_watchdog(process)
@@ -95,7 +97,9 @@ def _start(command: Sequence[str], environment: Mapping[str, str], stdin: bytes)
         )
 
 
-def _wait(process: subprocess.Popen[bytes], timeout: float, cancelled: Callable[[], bool]) -> tuple[bytes, int | None]:
+def _wait(
+    process: subprocess.Popen[bytes], timeout: float, cancelled: Callable[[], bool], *, throttled: bool
+) -> tuple[bytes, int | None]:
     """Return the end of the program's output, and its exit code, which is None if it has timed out or was cancelled.
 
     This waits for the process and not for the end of its output, which a background child may keep open.
@@ -108,11 +112,16 @@ def _wait(process: subprocess.Popen[bytes], timeout: float, cancelled: Callable[
         tail = b""
         poll = select.poll()
         poll.register(pidfd, select.POLLIN)
+        if not throttled:
+            poll.register(output, select.POLLIN)
         while (left := deadline - time.monotonic()) > 0 and not cancelled():
-            has_exited = poll.poll(min(left, POLL_INTERVAL) * 1000)
-            tail = (tail + _read(output))[-OUTPUT_KEPT:]
-            if has_exited:
+            ready = dict(poll.poll(min(left, POLL_INTERVAL) * 1000))
+            data = _read(output)
+            tail = (tail + data)[-OUTPUT_KEPT:]
+            if pidfd.fileno() in ready:
                 return tail, process.wait()
+            if output in ready and not data:
+                poll.unregister(output)  # its other end is closed
         return tail, None
 
 

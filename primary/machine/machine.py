@@ -920,6 +920,7 @@ class PrimaryMachine:
         else:
             reason = problems.refused(event.text, running=not self._end_sent, blocked=self.output.buffering)
             if event.code == RefusalCode.SPLIT_BRAIN:
+                reason = replace(reason, code="split-brain")
                 self._exit(ExitStatus(SplitBrainError.exit_code, reason, split_brain=problems.split_brain(event.text)))
             else:
                 self._exit(ExitStatus(RefusedError.exit_code, reason))

@@ -12,7 +12,7 @@ from checkpointd.util.errors import CheckpointdError
 from tests.bench import runner
 from tests.support.docs import report
 
-CLUSTER_NAMES = ("cluster_outages", "role_reversal", "agents", "floods")
+CLUSTER_NAMES = ("cluster_outages", "role_reversal", "agents", "floods", "event_hook")
 NAMES = (
     *("pause", "idle_epoch", "protected_pause", "device_model", "full_sync", "compression", "send", "commit"),
     *("latency", "colo", "slowdown", "many_guests", "failover", "nbd_server", "disk_writes", "network", "services"),

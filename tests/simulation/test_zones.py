@@ -112,6 +112,29 @@ def test_faulty_host_in_another_zone_does_not_cost_the_standby(fault: str) -> No
     assert site.settle() == ["ac"]
 
 
+def test_host_that_fails_as_the_standby_gives_way_to_another_in_its_zone() -> None:
+    site = site_with(["ab"], "1122")
+    site.wait(lambda: bool(site.syncs), 60)
+    first = site.syncs[0].target.name
+    site.set_faults(first, "memory")
+    assert site.settle() == ["a" + "cd".replace(first, "")]
+
+
+def test_drain_completes_within_the_zone_if_the_other_zone_fails() -> None:
+    site = site_with(["ab"], "1112")
+    site.set_faults("d", "memory")
+    site.drain("b")
+    site.wait(site.hosts["b"].is_empty, 3 * FULL_COPY)
+
+
+def test_switchovers_within_the_zone_do_not_delay_the_correction() -> None:
+    site = site_with(["ac"], "112")
+    for target in "bababa":
+        site.move(site.guests[0], target)
+        site.wait(lambda target=target: site.guests[0].hosts[0] == target, 2 * FULL_COPY)  # type: ignore[misc]
+        site.wait(lambda: site.guests[0].hosts[1:] == "c" and site.is_protected(), 4 * BRIEF)
+
+
 def test_host_that_keeps_crashing_is_tried_rarely() -> None:
     site = site_with(["ab"], "112")
     site.settle()
@@ -138,7 +161,7 @@ def run_rounds(count: int) -> Counter[str]:
     return sum(map(zone_loss.check_round, range(count)), Counter[str]())
 
 
-@pytest.mark.parametrize("count", [4, pytest.param(60, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [6, pytest.param(60, marks=pytest.mark.slow)])
 def test_loss_of_a_zone_stops_no_guest_that_was_reported_safe(count: int) -> None:
     assert run_rounds(count).keys() == {"safe", "not safe"}
 
@@ -152,7 +175,7 @@ def take_no_zone_for_another_one(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_the_members_zones(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(zones, "_after_loss", lambda *_: None)
+    monkeypatch.setattr(zones, "_obstacle", lambda *_: None)
 
 
 def take_an_undeclared_member_for_a_safe_one(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -80,7 +80,7 @@ class JoinRequest:
     control_port: int | None = None
     bulk_port: int | None = None
     zone: str | None = None  # empty: none
-    etcd_zones: Sequence[str] | None = None  # each is MEMBER=ZONE, or empty; they replace all earlier ones
+    etcd_zones: Sequence[str] | None = None  # each is MEMBER=ZONE, or MEMBER= to remove one
     replace: bool = False  # take the place of the member with this name
 
 
@@ -159,8 +159,11 @@ def join(state_dir: Path, request: JoinRequest, timeout_factor: float = 1) -> tu
             return True, _complete_replacement(cluster, host)
     count = len({*state.hosts, host.id})
     verb = "is already a member" if host.id in state.hosts else "joined"
-    where = f"with the address {','.join(host.addresses)}" + (f", in the zone {host.zone}" if host.zone else "")
-    return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), {where}."
+    return changed, f"{name} {verb} ({count} host{'s' * (count > 1)}), {_location(host)}."
+
+
+def _location(host: Host) -> str:
+    return f"with the address {','.join(host.addresses)}" + (f", in the zone {host.zone}" if host.zone else "")
 
 
 def _last_entry(membership: Membership | None) -> Host | None:
@@ -246,7 +249,7 @@ def _complete_replacement(cluster: ClusterStore, host: Host) -> str:
     owned = (
         each for each in guests if each.record.owner in host.replaces and each.spec.desired is not Desired.UNMANAGED
     )
-    done = f"This machine is now {host.name}, with the address {','.join(host.addresses)}. No volume was changed."
+    done = f"This machine is now {host.name}, {_location(host)}. No volume was changed."
     return "\n".join([done, *(str(owner_replaced(host.name, each.spec.name)) for each in owned)])
 
 
@@ -271,8 +274,8 @@ def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
         agent_port=request.agent_port or (old.agent_port if old else AGENT_PORT),
         control_port=request.control_port or (old.control_port if old else CONTROL_PORT),
         bulk_port=request.bulk_port or (old.bulk_port if old else BULK_PORT),
-        zone=(old.zone if old else "") if request.zone is None else request.zone and check_name(request.zone, "zone"),
-        etcd_zones=(old.etcd_zones if old else {}) if request.etcd_zones is None else _parse_zones(request.etcd_zones),
+        zone=(old.zone if old else "") if request.zone is None else _parse_zone(request.zone),
+        etcd_zones=_with_etcd_zones(old.etcd_zones if old else {}, request.etcd_zones or ()),
         drain=old.drain if old else None,
         replaces=old.replaces if old else (),
     )
@@ -281,13 +284,19 @@ def _entry(request: JoinRequest, name: str, key: str, old: Host | None) -> Host:
     return host
 
 
-def _parse_zones(given: Sequence[str]) -> dict[str, str]:
-    zones: dict[str, str] = {}
-    for text in filter(None, given):
+def _parse_zone(text: str) -> str:
+    """Return a zone in lower case, so that two spellings do not count as two zones. Empty: none."""
+    return text and check_name(text, "zone").lower()
+
+
+def _with_etcd_zones(zones: Mapping[str, str], given: Sequence[str]) -> dict[str, str]:
+    zones = dict(zones)
+    for text in given:
         member, _, zone = text.rpartition("=")
-        if not member or zones.setdefault(member, check_name(zone, "zone")) != zone:
-            raise UsageError(f"--etcd-zone {text!r} is invalid. Give each member once, as MEMBER=ZONE.")
-    return zones
+        if not member:
+            raise UsageError(f"--etcd-zone {text!r} is not MEMBER=ZONE. Nothing was changed.")
+        zones[member] = _parse_zone(zone)
+    return {member: zone for member, zone in zones.items() if zone}
 
 
 def _parse_addresses(text: str) -> tuple[str, ...]:

@@ -59,7 +59,7 @@ def zone_results(survey: Survey, owner: HostId, uuid: str) -> list[CheckResult]:
         ]
     problems = (
         shared_zone_problem(state, "the guest", state.hosts[owner], standby),
-        zone_quorum_problem(state, survey.reports),
+        zone_quorum_problem(state, survey.reports, state.hosts[owner], standby),
     )
     passed = ok(_ZONES, f"{standby.name} is in another zone, and etcd keeps its quorum after the loss of any zone.")
     return [warning(_ZONES, each.code, each.message, each.hint) for each in problems if each] or [passed]

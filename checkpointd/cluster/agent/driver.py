@@ -378,6 +378,7 @@ class Agent(Closing):
                 self._events.problem(self._cache.state, uuid, problem)
             crashes = self._reconciler.recent_crashes(uuid)
             self._events.crashes(self._cache.state, uuid, crashes)
+            self._events.split_brain(self._cache.state, uuid, guest.split_brain)
             failure = self._reconciler.last_failure(uuid)
             if crashes or failure or problem is not guest.problem:
                 guests[uuid] = replace(guest, problem=problem, recent_crashes=crashes, last_failure=failure)

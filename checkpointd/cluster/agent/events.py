@@ -142,6 +142,7 @@ class EventLog:
         self._learners: dict[str, LearnerReport] = {}  # as of the last recorded event
         self._unprotected: dict[str, int | None] = {}  # since when, although replicated; None: that was recorded
         self._awaiting: set[str] = set()  # the guests whose wait for a host was recorded in their present term
+        self._diverged: set[str] = set()  # the guests whose split brain was recorded
         self._down: set[HostId] = set()  # the hosts whose loss was recorded
         self._quorum = True
 
@@ -220,6 +221,14 @@ class EventLog:
             log.warning("%s: %s", name, reason)
             self._record(StateChange("agent", name, uuid, "running", "crashed", reason, code="guest-crashed"))
         self._crashes[uuid] = recent
+
+    def split_brain(self, state: ClusterState, uuid: str, problem: Problem | None) -> None:
+        """Record that this host's copy of a guest has diverged."""
+        if problem is None:
+            self._diverged.discard(uuid)
+        elif uuid not in self._diverged:
+            self._diverged.add(uuid)
+            self._guest_event(state, uuid, "consistent", "split-brain", problem.message, "split-brain")
 
     def term_began(self, state: ClusterState, uuid: str, before: TermRecord | None, record: TermRecord) -> None:
         """Record a term that this host has adopted as the owner, so that each term is in one host's history."""

@@ -130,7 +130,7 @@ class ChoiceMemory:
         if host == self.chosen:
             self.chosen = None
         if host == self.successor:
-            self.successor = None
+            self.successor, self.replacement.replaced[host] = None, now  # the next attempt prefers another host
             self.failed_moves.start(now)
 
 
@@ -164,7 +164,7 @@ class StandbyChoice:
         if self.record.standby is None:
             return self._choose()
         standby = self._hosts[self.record.standby]
-        if standby.drain and self._is_apart(standby):  # an announced absence is no sign of a fault
+        if self.spec.move_to or (standby.drain and self._is_apart(standby)):  # planned work is no sign of a fault
             self.memory.zone_changes = HoldDown(*ZONE_HOLD_DOWN)
         if standby.is_shutting_down or (standby.drain and len(self._hosts) == 2 and not self._owner.drain):
             return self._remove(standby)
@@ -340,7 +340,7 @@ class StandbyChoice:
             return self._usable()
         target = self.spec.move_to if self.spec.move_to != self.record.standby else None
         hosts = [host for host in self._usable() if not host.drain and target in (None, host.id)]
-        return hosts if urgent else sorted(hosts, key=lambda host: (self._failed_until(host), not self._is_apart(host)))
+        return hosts if urgent else sorted(hosts, key=lambda host: (self._failures(host), not self._is_apart(host)))
 
     def other_zones(self) -> list[Host]:
         """Return the successors in another zone, unless the standby is in one, or the guest is about to move."""
@@ -415,7 +415,7 @@ class StandbyChoice:
         """Return the hosts that can be asked now, best first, without the standby. Those that were unfit or have failed
         repeatedly come last.
         """
-        memory, failures = self.memory, self.memory.failures
+        failures = self.memory.failures
         ready = [
             host
             for host in self.placement.candidates(self.uuid, drained=True)
@@ -423,10 +423,11 @@ class StandbyChoice:
         ]
         undrained = [host for host in ready if not host.drain and not self._has_failed_recently(host)]
         hosts = (host for host in ready if not host.drain or self._may_stay(host, undrained))
-        return sorted(
-            (host for host in hosts if host.id != self.record.standby),
-            key=lambda host: (self._failed_until(host), memory.replacement.replaced.get(host.id, 0)),
-        )
+        return sorted((host for host in hosts if host.id != self.record.standby), key=self._failures)
+
+    def _failures(self, host: Host) -> tuple[int, int]:
+        """Return a sort key that puts a host last if it has failed repeatedly, or was replaced for a fault."""
+        return self._failed_until(host), self.memory.replacement.replaced.get(host.id, 0)
 
     def _may_stay(self, drained: Host, others: list[Host]) -> bool:
         """Return whether a drained host is to be the standby until a learner replaces it. One that the guest has left
@@ -480,14 +481,16 @@ class StandbyChoice:
         if pending := next((host for host in hosts if host.id == self.memory.chosen), None):
             return a.PrepareStandby(self.uuid, self.spec, pending)
         self.memory.chosen, self.memory.prepared = None, False
-        for host in hosts and self._not_closer_than(hosts[0], hosts):
+        if not hosts:
+            return None
+        for host in self._not_closer_than(hosts[0], hosts):
             if self._cost(host) <= self._cost(hosts[0]) and self.placement.has_capacity(host.id, self.uuid):
                 self.memory.chosen = host.id
                 self.placement.reserve(host.id, self.spec)
                 return a.PrepareStandby(self.uuid, self.spec, host)
             if host.id == self.spec.preferred_standby:
                 break
-        if hosts and self.record.standby is None:
+        if self.record.standby is None:
             self.problem = problems.SYNC_QUEUED
         return None
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from checkpointd.cluster import store as etcd_store
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon.drill import DrillOutcome, DrillResult
-from checkpointd.daemon.event_hook import Position
 from checkpointd.devices.block.journal_superblock import DiskState, EpochId, Superblock, UndoEnd, UndoState
 from checkpointd.devices.block.tracking import change_log
 from checkpointd.devices.block.tracking.baseline import SyncPoints
@@ -93,7 +92,7 @@ DOCUMENTS: dict[str, tuple[type[object], object]] = {
     "changes": (change_log._RecordFile, change_log._RecordFile(_CHANGES, FILE_ID)),
     "sessions": (baselines._SessionsFile, _SESSIONS),
     "stamps": (dict[str, Stamp], {"volume": _STAMP}),
-    "event-hook": (dict[str, Position], {"history.jsonl": Position(1.5, b"line")}),
+    "event-hook": (dict[str, bytes], {"history.jsonl": b"line"}),
     "drill": (DrillResult, DrillResult(outcome=DrillOutcome.FAILED, time=1.5, duration_ns=9, problem=_PROBLEM)),
 }
 

@@ -83,3 +83,11 @@ def test_wait_for_a_reboot_is_recorded_once() -> None:
 def test_loss_of_the_second_copy_is_not_shown_as_a_stop(cause: Cause, text: str) -> None:
     before = TermRecord(4, "a", "b", cause)
     assert text in describe_term(STATE, before, before.next("a", None, Cause.STOP))
+
+
+def test_split_brain_is_recorded_once_until_it_is_resolved() -> None:
+    events: list[StateChange] = []
+    log, problem = EventLog(events.append), Problem("split-brain", "The copies differ.")
+    for found in (None, problem, problem, None, problem):
+        log.split_brain(ClusterState(), "uuid", found)
+    assert [(each.code, each.reason) for each in events] == [("split-brain", "The copies differ.")] * 2

@@ -288,7 +288,7 @@ def survey_with_zones(zones: str, members: str, router: str = "router", **declar
         (survey_with_zones("123", "abcwx"), "no-zone-quorum", "zone is not known: w, x."),
         (survey_with_zones("121", "abw"), "no-zone-quorum", "`--etcd-zone w=ZONE`"),
         (survey_with_zones("121", "abc"), "no-zone-quorum", "Members in that zone: a, c."),
-        (survey_with_zones("123", "abc", c="1"), "no-zone-quorum", "Members in that zone: a, c."),
+        (survey_with_zones("123", "abc", c="1"), "no-zone-quorum", "give the member c different zones."),
         (survey_with_zones("122", "w", w="3"), "no-zone-quorum", "the zone 3"),
         (survey_with_zones("121", "wxy", "c", w="1", x="2", y="3"), "no-zone-quorum", "only through the zone 1"),
         (survey_with_zones("112", "acw", w="3"), "shared-zone", "are in the zone 1, on a and b."),
@@ -303,6 +303,12 @@ def test_status_and_check_warn_unless_the_guest_survives_the_loss_of_any_zone(
     assert ([each.code for each in status.warnings] or ["ok"], status.health == "healthy") == ([code], code == "ok")
     assert status.protected
     assert text in text_of(survey.summary)
+
+
+def test_host_without_a_role_needs_no_evidence_about_etcd() -> None:
+    survey = survey_with_zones("121", "abw", w="3")
+    reports = {**survey.reports, C.id: HostReport()}
+    assert summarize(survey.state, reports, QUORUM).guests[0].zone_problem is None
 
 
 def test_cluster_without_zones_has_no_warning_about_them() -> None:

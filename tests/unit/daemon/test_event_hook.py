@@ -15,7 +15,7 @@ from checkpointd.daemon.event_hook import EventHook
 from checkpointd.daemon.history import Command, StateChange
 from tests.support.harness.processes import until
 
-LATER = 2.0**32  # a Unix time after the start of each hook
+LATER = 2.0**32  # a Unix time
 RECORD = 'cat >>"$0/received"'
 
 
@@ -44,13 +44,16 @@ class Host:
 
 @pytest.fixture
 def host(tmp_path: Path) -> Host:
-    return Host(tmp_path)
+    """A host on which a hook has run before."""
+    host = Host(tmp_path)
+    host.hook().poll()
+    return host
 
 
-def test_hook_receives_each_new_event_once_and_in_order(host: Host) -> None:
-    host.add("old", time=0)
+def test_new_hook_receives_each_later_event_once_and_in_order(tmp_path: Path) -> None:
+    host = Host(tmp_path)
     hook = host.hook()
-    for states in (("a", "b"), (), ("c",)):
+    for states in (("old",), ("a", "b"), (), ("c",)):
         host.add(*states)
         hook.poll()
     assert host.received() == ["a", "b", "c"]
@@ -100,31 +103,29 @@ def test_program_has_a_low_priority_and_is_killed_first_without_memory(host: Hos
 
 
 def test_events_while_the_agent_is_down_are_passed_by_the_next_one(host: Host) -> None:
+    host.add("a")
     host.hook().poll()
-    host.add("a", time=0)  # not after the next hook's start
-    host.hook().poll()
-    host.add("b", time=0)
+    host.add("b")
     host.hook().poll()
     assert host.received() == ["a", "b"]
 
 
 def test_hook_that_was_removed_receives_no_events_of_the_time_without_it(host: Host) -> None:
-    host.hook().poll()
     EventHook(None, host.directory, lambda: None).start()
-    host.add("a", time=0)
+    host.add("a")
     host.hook().poll()
     assert host.received() == []
 
 
 def test_step_of_the_clock_loses_and_repeats_nothing(host: Host) -> None:
-    host.add("old", time=1000)
     hook = host.hook()
+    host.add("a")
     hook.poll()
-    host.add("a", time=0)
+    host.add("z", time=0)
     host.add("b")
     host.add("c", time=10)
     hook.poll()
-    assert host.received() == ["a", "b", "c"]
+    assert host.received() == ["a", "z", "b", "c"]
 
 
 def test_rotation_loses_and_repeats_nothing(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,8 +163,10 @@ def test_incomplete_line_is_passed_when_it_is_complete(host: Host) -> None:
 @pytest.mark.parametrize("content", [b"", b"{", b'{"state_version":99}', b'{"state_version":1,"history.jsonl":3}'])
 def test_unusable_position_does_not_stop_the_hook(host: Host, content: bytes) -> None:
     (host.directory / event_hook.POSITIONS).write_bytes(content)
+    hook = host.hook()
+    hook.poll()
     host.add("a")
-    host.hook().poll()
+    hook.poll()
     assert host.received() == ["a"]
 
 

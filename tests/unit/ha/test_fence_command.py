@@ -70,6 +70,11 @@ def test_fence_environment_identifies_target() -> None:
     )
 
 
+def test_program_gets_its_input_also_if_that_is_descriptor_3() -> None:
+    script = "from checkpointd.util.program import run_program as run; print(run(['cat'], 60, bool, stdin=b'x').output)"
+    assert subprocess.check_output([sys.executable, "-c", script]) == b"x\n"
+
+
 def test_fence_command_runs_without_shell() -> None:
     words = command().parse("/bin/echo 'two words' $HOME ; false")
     result = CommandFence(words, TARGET).fence(LIMIT)

@@ -136,8 +136,8 @@ def check_results(name: str, printed: str) -> None:
     assert measurements
     for measurement in measurements:
         assert measurement["ours"]["n"] > 0
-        # `latency` subtracts a measured baseline, so its results can be negative on a busy machine.
-        if measurement["ratio"] and name != "latency":
+        # These subtract a measured baseline, so their results can be negative on a busy machine.
+        if measurement["ratio"] and name not in ("latency", "durable_ack"):
             assert measurement["ratio"]["median"] > 0
 
 

@@ -98,10 +98,10 @@ def test_join_again_keeps_entry_and_needs_no_options(site: Site) -> None:
 
 def test_join_again_keeps_the_zones_unless_they_are_given(site: Site) -> None:
     for options, zones in (
-        ("--zone east --etcd-zone w=north --etcd-zone x=west", ("east", {"w": "north", "x": "west"})),
+        ("--zone East --etcd-zone w=North --etcd-zone x=west", ("east", {"w": "north", "x": "west"})),
         ("", ("east", {"w": "north", "x": "west"})),
-        ("--etcd-zone w=south", ("east", {"w": "south"})),
-        ("--zone= --etcd-zone=", ("", {})),
+        ("--etcd-zone w=south", ("east", {"w": "south", "x": "west"})),
+        ("--zone= --etcd-zone w=", ("", {"x": "west"})),
     ):
         assert site.run("beta", "join", "--etcd", site.server.endpoints, *options.split())[0] == 0
         assert (site.hosts()["beta"].zone, site.hosts()["beta"].etcd_zones) == zones
@@ -114,7 +114,6 @@ def test_join_again_keeps_the_zones_unless_they_are_given(site: Site) -> None:
         (["--name", "../x"], "not a valid host name"),
         (["--zone", "room 1"], "not a valid zone name"),
         (["--etcd-zone", "east"], "MEMBER=ZONE"),
-        (["--etcd-zone", "w=east", "--etcd-zone", "w=west"], "each member once"),
         (["--address", "0.0.0.0"], "--address"),
         (["--address", "192.0.2.1"], "loopback"),
         (["--agent-port", "7", "--bulk-port", "7"], "must differ"),

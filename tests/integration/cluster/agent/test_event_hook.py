@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpointd.daemon import history
+from checkpointd.daemon import event_hook, history
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.support.docs.examples import code_block
 from tests.support.harness.processes import until
@@ -40,9 +40,10 @@ def test_failover_completes_while_the_hook_hangs_and_the_guides_script_then_mail
         def events() -> list[history.StateChange | None]:
             return list(map(history.parse, text_of(beta.state_dir / "received").encode().splitlines()))
 
+        until((beta.state_dir / event_hook.POSITIONS).exists, "the start of the hook")
         alpha.create_guest("web", "--memory", "4MiB")
         alpha.run("protect", "web")
-        until(lambda: beta.status("secondary")["domains"][0]["state"] == "standby" and events(), "the hook's start")
+        until(lambda: beta.status("secondary")["domains"][0]["state"] == "standby" and events(), "the first event")
         alpha.power_off()
         time_out_owner(beta)
         until(lambda: beta.hypervisor.domains(), "the failover")
@@ -57,5 +58,6 @@ def test_agent_outside_a_cluster_runs_the_hook(short_tmp_path: Path) -> None:
     with ClusterHost(short_tmp_path / "a", "alpha") as host:
         received = short_tmp_path / "received"
         host.start("agent", "agent", "--no-metrics", f"--event-hook=sh -c 'cat >>{received}'").ready()
+        until((host.state_dir / event_hook.POSITIONS).exists, "the start of the hook")
         host.run("keys", "renew", "--force")
         until(lambda: '"exited"' in text_of(received), "the event of the command")
