@@ -44,7 +44,7 @@ def zone_quorum_problem(
     for zone, host in product(sorted(zones), (owner, standby)):
         if host.id in reports and host.zone != zone and (found := _obstacle(zone, host, state, reports)):
             cause, hint = found
-            message = f"After the loss of the zone {zone}, {host.name} may lack the quorum in etcd for a failover."
+            message = f"After the loss of the zone {zone}, {host.name} may have no quorum in etcd for a failover."
             return Problem("no-zone-quorum", f"{message} {cause}", hint)
     return None
 

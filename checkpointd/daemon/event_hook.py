@@ -1,6 +1,6 @@
 """Passes each event of this host's history to the operator's program, in order (docs/guide/scripting.md).
 
-The daemons only append to the history's files, and the agent follows those in a thread of its own. So no daemon waits
+The daemons only append to the history's files, and the agent follows those in a dedicated thread. So no daemon waits
 for the program, the events of all daemons have one order, and those that occur while the agent is down are passed
 later. Events are passed again only if the agent has ended before it could store its position.
 """

@@ -1,8 +1,8 @@
 """Applies a guest's on_poweroff, on_reboot and on_crash actions in place of xl.
 
-`xl create` leaves a monitor process that destroys or restarts the domain when it shuts down. That process exits when it
-sees the domain suspended, which happens at the first checkpoint (or with `xl save -c`). Without this module, a
-protected guest would stay down after a reboot.
+`xl create` leaves a monitor process that destroys or restarts the domain when it shuts down. Before Xen 4.20, that
+process exits when the domain is suspended, which happens at the first checkpoint (or with `xl save -c`). Without this
+module, a protected guest would stay down after a reboot.
 
 `rename-restart` is treated as `preserve`, because the old domain would keep the guest's UUID and volumes.
 """
