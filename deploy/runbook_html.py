@@ -25,7 +25,7 @@ PAGE = """\
 body {{ max-width: 50em; margin: 0 auto; padding: 1em; font: 16px/1.45 system-ui, sans-serif }}
 h3 {{ margin-top: 3em }}
 td {{ padding: 2px 12px 2px 0; vertical-align: top }}
-:target {{ background: #fc04 }}
+:target, h3:has(:target) {{ background: #fc04 }}
 </style>
 </head>
 <body>
@@ -39,6 +39,18 @@ def anchor(heading: str) -> str:
     return re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
 
 
+def _with_symptom_anchors(html: str) -> str:
+    """Add an anchor for each state, problem code and alert, at the heading of the first section that lists it."""
+    taken = set(re.findall(r' id="(.*?)"', html))
+
+    def anchored(section: re.Match[str]) -> str:
+        names = [name for name in dict.fromkeys(re.findall("<code>(.*?)</code>", section[2])) if name not in taken]
+        taken.update(names)
+        return section[1] + "".join(f'<a id="{name}"></a>' for name in names) + section[2]
+
+    return re.sub(r"(<h3 [^>]*>)([^\n]*\n<p>Symptoms: .*?</p>)", anchored, html, flags=re.DOTALL)
+
+
 def page() -> str:
     markdown = MarkdownIt().enable("table")
     tokens = markdown.parse(RUNBOOK.read_text(encoding="utf-8"))
@@ -46,6 +58,7 @@ def page() -> str:
         if token.type == "heading_open":
             token.attrSet("id", anchor(content.content))
     html = markdown.renderer.render(tokens, markdown.options, {})
+    html = _with_symptom_anchors(html)
     # Other documents are not served there, so links to them become text.
     return PAGE.format(re.sub(r'<a href="[^#][^"]*">(.*?)</a>', r"\1", html))
 

@@ -38,7 +38,7 @@ from checkpointd.util.problem import Problem, ProblemCode
 
 SCHEMA: Final = 6  # of `status --json`; increases when a field is removed or changes its meaning
 ENDED_LISTED_FOR: Final = 3600  # s that a guest is still listed after its protection was ended
-EXPIRY_WARNING: Final = 30 * 86400  # s before a certificate expires, as for CheckpointdCertificateExpiring
+EXPIRY_WARNING: Final = 30 * 86400  # s before a certificate expires; time for a renewal in working hours
 # The reasons with which a secondary reports that protection was ended by request, and not by a fault.
 _ENDED_BY_REQUEST: Final[tuple[ProblemCode, ...]] = ("guest-ended", "protection-stopped", "evicted")
 _CRASHED: Final = Problem("guest-crashed", "The guest has crashed.", "Boot it here, and start its primary.")

@@ -19,7 +19,7 @@ does nothing else. Run it as the daemons' user or as root.
   checkpointd agent                             for a Prometheus server on this host
   checkpointd agent --metrics 192.0.2.1:10948   for a remote one; there is no authentication
 
-Dashboards and alert rules are in deploy/grafana and deploy/prometheus of the source tree."""
+The dashboard, the alerts and their routing are in deploy/grafana and deploy/prometheus of the source tree."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:

@@ -16,7 +16,7 @@ Print the runbook section for a problem: whether the guest is running, what happ
 
   checkpointd runbook disconnected                a state from `checkpointd status`
   checkpointd runbook fence-failed                a problem code from `checkpointd status --json`
-  checkpointd runbook CheckpointdOutputDelayed    an alert
+  checkpointd runbook CheckpointdGuestBlocked     an alert
   checkpointd runbook 14                          the exit code of a primary or secondary
   checkpointd runbook "split brain"               any text: prints each section that contains it"""
 

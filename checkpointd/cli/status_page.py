@@ -248,7 +248,7 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
         elif primary.latency_limit is LatencyLimit.PAUSE:
             yield (
                 "Pauses exceed half of the interval. Checkpoints are postponed, so that the guest keeps half of its "
-                "time. See `checkpointd runbook CheckpointdLongPauses`."
+                "time. See `checkpointd runbook pauses are long`."
             )
         yield from map(str, filter(None, (primary.options.problem, primary.options.restart_problem)))
         if primary.suspend_advice:

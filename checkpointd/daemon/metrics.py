@@ -31,6 +31,7 @@ from checkpointd.daemon.status import (
     ReplicaDiskStatus,
     ReplicaStatus,
     ScrubStatus,
+    SyncStatus,
     ThrottleCause,
     ThrottleStatus,
 )
@@ -364,9 +365,17 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         links = {link.address: link.up for link in status.links} if status else {}
         text = "1 if both ports of the secondary reply at this address; absent if it has only one."
         yield _family_of(GaugeMetricFamily, "link_up", text, "address", links)
+        yield from self._collect_sync(status.sync if status else None)
         yield from self._collect_scheduling(status)
         yield from self._collect_throttle(status.throttle if status else None)
         yield from self._collect_colo(status.colo if status else None)
+
+    def _collect_sync(self, sync: SyncStatus | None) -> Iterator[Metric]:
+        text = "Disks and memory that a sync has yet to compare or copy."
+        yield _gauge_of("sync_remaining_bytes", text, sync.remaining_bytes if sync else 0)
+        stalled_ns = sync and (0 if sync.is_queued else sync.stalled_ns)
+        text = "Time since the sync last came closer to its end; 0 while it is queued; absent without a sync."
+        yield _gauge_of("sync_stalled_seconds", text, NEVER if stalled_ns is None else stalled_ns / NS)
 
     def _collect_scheduling(self, status: PrimaryStatus | None) -> Iterator[Metric]:
         limits = {str(each): status is not None and each is status.latency_limit for each in LatencyLimit}

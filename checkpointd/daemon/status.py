@@ -167,6 +167,7 @@ class SyncStatus:
     remaining_bytes: int  # of disks and memory, still to be compared or copied
     bytes_per_s: int | None = None  # how fast that has decreased in the last 10 to 20 s
     eta_ns: int | None = None  # the remaining time at that speed
+    stalled_ns: int | None = None  # time since `remaining_bytes` fell to a new minimum; null before the first part
     rate_limit: int | None = None  # its share of `--sync-rate` in bytes per second; null if unlimited or queued
     ahead_on_owner: int = 0  # the syncs from this host for which it waits
     ahead_on_standby: int = 0  # the syncs to its secondary for which it waits

@@ -13,18 +13,13 @@ from typing import Annotated, Final, Literal, TypeAlias, get_args
 ProblemCode: TypeAlias = (
     Annotated[Literal[
         "standby-lost", "promotion-failed", "guest-paused", "stale-state", "no-permit", "not-a-member",
-    ], "Cluster guest is blocked"]
+    ], "Guest is blocked"]
     | Annotated[Literal["owner-unreachable", "owner-partitioned"], "Owner is unreachable"]
-    | Annotated[Literal["shutdown-failed"], "Guest does not shut down"]
+    | Annotated[Literal["shutdown-failed", "start-failed"], "Guest does not start or stop"]
     | Annotated[Literal["single-copy"], "Stopped guest has a single copy"]
-    | Annotated[Literal["start-failed"], "Guest has not started"]
     | Annotated[Literal["config-not-applied", "change-failed"], "Changed definition is not in effect"]
     | Annotated[Literal["guest-crashed"], "Guest has crashed"]
     | Annotated[Literal["no-daemon", "no-evidence", "owner-not-ready"], "State is unknown"]
-    | Annotated[Literal[
-        "awaiting-standby", "no-standby", "sync-queued", "engine-failed", "full-sync", "daemon-unresponsive",
-        "possible-replica", "foreign-secondary", "secondary-failed", "awaiting-host", "retrying",
-    ], "Cluster guest is unprotected"]
     | Annotated[Literal[
         "awaiting-failover", "failing-over", "switching-over", "resuming", "booting", "guest-stopped", "guest-stopping",
     ], "Cluster guest is switching or stopped"]
@@ -33,27 +28,29 @@ ProblemCode: TypeAlias = (
     ], "Standby is waiting for the agent"]
     | Annotated[Literal["agent-unreachable"], "Host is down"]
     | Annotated[Literal["action-overdue"], "Agent does not complete an action"]
-    | Annotated[Literal["no-quorum"], "etcd has no quorum"]
+    | Annotated[Literal[
+        "no-quorum", "etcd-unreachable", "etcd-certificate", "etcd-refused", "cluster-error",
+    ], "etcd has no quorum"]
     | Annotated[Literal["no-spare-quorum"], "etcd has no spare quorum"]
-    | Annotated[Literal["etcd-unreachable", "etcd-certificate", "etcd-refused", "cluster-error"], "etcd cannot be used"]
     | Annotated[Literal["etcd-no-space"], "etcd is full"]
-    | Annotated[Literal["standby-slow"], "Standby is slow"]
-    | Annotated[Literal["rebuild-incomplete", "rebuild-conflict", "etcd-value-unreadable"], "Guest is frozen"]
+    | Annotated[Literal["standby-slow", "standby-behind"], "Standby is slow"]
     | Annotated[Literal["no-spare-capacity"], "No memory for a new standby"]
     | Annotated[Literal["certificate-expiring"], "Certificate is expiring"]
     | Annotated[Literal["host-cloned", "heartbeat-held", "foreign-cluster"], "Host is refused"]
     | Annotated[Literal["owner-replaced"], "Host was reinstalled"]
     | Annotated[Literal["host-removed"], "Host was removed"]
-    | Annotated[Literal["cluster-frozen", "etcd-restored", "peer-ahead", "forced"], "Cluster is frozen"]
+    | Annotated[Literal[
+        "cluster-frozen", "etcd-restored", "peer-ahead", "forced", "rebuild-incomplete", "rebuild-conflict",
+        "etcd-value-unreadable",
+    ], "Cluster is frozen"]
     | Annotated[Literal[
         "switchover-failed", "target-unavailable", "not-running", "not-taken-over", "drain-blocked", "not-protected",
         "peer-not-ready", "handover-not-stored", "handover-declined", "relinquished",
     ], "Switchover has failed"]
-    | Annotated[Literal["learner-sync", "move-queued"], "Move takes long"]
+    | Annotated[Literal["learner-sync", "move-queued", "learner-failed", "learner-behind"], "Move takes long"]
     | Annotated[Literal[
         "handed-over", "handover-unresolved", "handover-undecided", "handover-overridden", "switched-over",
     ], "Guest is handed over"]
-    | Annotated[Literal["learner-failed", "learner-behind"], "Next standby does not catch up"]
     | Annotated[Literal[
         "yielding", "yielded", "yield-delayed", "yield-impossible", "replica-kept",
     ], "Guest stays on an unfit host"]
@@ -61,12 +58,8 @@ ProblemCode: TypeAlias = (
         "port-not-forwarding", "interfaces-unknown", "announce-failed",
     ], "Failover was slow"]
     | Annotated[Literal[
-        "peer-unreachable", "ack-timeout", "output-blocked", "fence-failed",
+        "peer-unreachable", "ack-timeout", "output-blocked", "fence-failed", "invalidation-unconfirmed",
     ], "Secondary is unreachable"]
-    | Annotated[Literal[
-        "peer-shutting-down", "output-delay-exceeded",
-    ], "Replica is being invalidated"]
-    | Annotated[Literal["output-blocked", "invalidation-unconfirmed"], "Output is blocked"]
     | Annotated[Literal["guest-suspended", "guest-left-suspended"], "Guest is paused"]
     | Annotated[Literal[
         "engine-lost", "engine-unreachable", "fence-withheld", "probing", "engine-restart-timeout", "engine-died",
@@ -82,10 +75,13 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["failover-interrupted"], "Failover was interrupted"]
     | Annotated[Literal["failover-epoch-lost"], "Failover lost the epoch"]
     | Annotated[Literal[
-        "fenced", "resuming-failover", "promoted", "failed-over", "host-lost", "active",
+        "fenced", "resuming-failover", "promoted", "failed-over", "host-lost", "active", "promoted-guest-gone",
     ], "Guest has failed over"]
-    | Annotated[Literal["promoted-guest-gone"], "Promoted guest has ended"]
-    | Annotated[Literal["peer-stopped", "peer-fenced", "not-protected"], "Guest is unprotected"]
+    | Annotated[Literal[
+        "peer-stopped", "peer-fenced", "not-protected", "awaiting-standby", "no-standby", "sync-queued",
+        "engine-failed", "full-sync", "daemon-unresponsive", "possible-replica", "foreign-secondary",
+        "secondary-failed", "awaiting-host", "retrying",
+    ], "Guest is unprotected"]
     | Annotated[Literal[
         "waiting-for-peer", "peer-unreachable", "connection-lost", "peer-unresponsive", "key-denied",
         "handshake-failed", "handshake-aborted", "handshake-timeout", "bulk-port-unreachable", "protocol-error",
@@ -95,12 +91,12 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "refused", "term-not-stored", "no-journal-space", "insufficient-memory", "hypervisor-mismatch",
         "standby-is-owner", "guest-on-peer", "duplicate-uuid", "busy", "term", "memory", "hypervisor", "state",
-        "managed", "disks",
+        "managed", "disks", "context-rejected", "peer-version-older", "peer-machine-differs", "cpu-features-missing",
     ], "Secondary refuses the guest"]
     | Annotated[Literal["no-primary"], "Secondary is waiting"]
     | Annotated[Literal[
-        "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow",
-        "replica-dropped", "out-of-space", "no-consistent-replica",
+        "full-sync", "sync-deferred", "sync-interrupted", "write-log-overflow", "replica-dropped", "out-of-space",
+        "no-consistent-replica", "peer-shutting-down", "output-delay-exceeded",
     ], "Sync in progress"]
     | Annotated[Literal[
         "protection-stopped", "guest-ended", "sync-abandoned", "stalled",
@@ -115,9 +111,6 @@ ProblemCode: TypeAlias = (
         "insufficient-memory", "guest-host-failed", "record-unreadable",
         "standby-not-ready",
     ], "Secondary is not ready"]
-    | Annotated[Literal[
-        "context-rejected", "peer-version-older", "peer-machine-differs", "cpu-features-missing",
-    ], "Secondary cannot load the guest's state"]
     | Annotated[Literal[
         "checkpoint-overdue", "primary-stuck", "capture-failed", "send-failed", "commit-failed",
         "suspend-not-acknowledged",
@@ -152,10 +145,8 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal["replica-unreadable"], "Disk is unreadable"]
     | Annotated[Literal[
         "storage-stalled", "peer-storage-stalled", "peer-storage-unusable", "volume-check-timeout", "quiesce-timeout",
-        "storage", "storage-slow",
-    ], "Storage has stalled"]
-    | Annotated[Literal["standby-behind"], "Standby's volumes are behind"]
-    | Annotated[Literal["volume-io-error", "volume-full", "volume-read-only"], "Storage returns errors"]
+        "storage", "storage-slow", "volume-io-error", "volume-full", "volume-read-only",
+    ], "Storage has stalled or failed"]
     | Annotated[Literal["state-directory-full", "state-directory-failed"], "State directory has failed"]
     | Annotated[Literal[
         "uplink-down", "uplink-ambiguous", "vif-detached", "probe-address-unreachable",

@@ -135,6 +135,7 @@ class FullSync:
             remaining_bytes=left,
             bytes_per_s=speed or None,
             eta_ns=left * SECOND // speed if speed else None,
+            stalled_ns=None if self._least_left is None else max(0, now - self._gained_ns),
             rate_limit=self._rate or None,
         )
 

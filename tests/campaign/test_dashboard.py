@@ -1,42 +1,33 @@
-"""The dashboard and the alerts before and after a failover, with a real Prometheus that scrapes both hosts."""
+"""The dashboard's queries and the pages, with real daemons, and Debian's Prometheus and Alertmanager."""
 
 from __future__ import annotations
 
 import json
 import time
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
 
+from deploy.demos.cluster_rig import ClusterRig, wait_ready
 from deploy.demos.kv import KvLoad, UdpTransport
+from deploy.demos.rig import Rig
 from tests.campaign.runs import Run
 from tests.support.harness.clock import IN_REAL_TIME
 from tests.support.harness.processes import until
+from tests.support.rigs.alertmanager import WARNING, Alertmanager, title
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.prometheus import DEPLOY, Prometheus, ScrapedPair
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
 SCRAPE = 5  # s
-AFTER_MIN, AFTER_MAX = 95, 660  # s after the failover: each alert is due, and none has expired
-GUESTS = ("shop", "mail")
-CLIENTS = 2  # per guest
+GUESTS = ("db", "mail", "web")
 THINK = 0.02  # s between a reply and the client's next request
-# The alerts that a failover must raise, with their deadlines in s. No other alert may fire.
-EXPECTED_ALERTS = {"CheckpointdFailover": 30, "CheckpointdUnprotected": 90, "CheckpointdAgentDown": 30}
-# Panels that are empty on a healthy system, and after the loss of the primaries.
-THROTTLE_PANELS = {"Throttle", "Bottleneck of throttled guests"}
-EMPTY_WHEN_HEALTHY = {"Alerts", "Failover duration", *THROTTLE_PANELS}
-EMPTY_AFTER_FAILOVER = {
-    "Buffered output",
-    "Output buffer usage",
-    "Checkpoint interval",
-    "Checkpoint overhead",
-    "Client latency",
-    "Latency is limited by",
-    "Replica age",
-    *THROTTLE_PANELS,
-}
+QUIET = 140  # s in which a condition would send a page: two scrapes, an evaluation, `for` and group_interval
+PATIENCE = 600  # s for a step; a limited sync takes minutes
+EMPTY_WHEN_HEALTHY = {"Alerts", "Failover duration", "Last drill"}
 
 
 def empty_panels(prometheus: Prometheus) -> set[str]:
@@ -49,38 +40,21 @@ def empty_panels(prometheus: Prometheus) -> set[str]:
         assert "$" not in expression
         return prometheus.query(expression)
 
-    panels = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]  # the row has those of COLO
+    panels = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]  # a row has those of COLO
     return {panel["title"] for panel in panels if not all(data(target["expr"]) for target in panel["targets"])}
 
 
 @pytest.mark.slow
-def test_dashboard_during_failover_has_data_and_raises_only_expected_alerts(
+def test_dashboard_of_pair_has_data_and_follows_reboot_and_failover(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     use_skipping_clocks(tmp_path, monkeypatch)
-    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # skipped time would raise CheckpointdSlowFailover
-    watch_failover(tmp_path, 0, 0)
-
-
-@pytest.mark.campaign
-def test_alerts_of_a_failover_fire_in_time_and_no_other_fires(tmp_path: Path) -> None:
-    with Run("dashboard") as run:
-        before = round(30 * run.options.minutes)
-        after = min(max(before, AFTER_MIN), AFTER_MAX)
-        first = watch_failover(tmp_path, before, after)
-        run.counts["Seconds observed"].update({"before the failover": before, "after it": after})
-        run.counts["Seconds until each alert"].update({f"`{name}`": round(at) for name, at in first.items()})
-
-
-def watch_failover(tmp_path: Path, before: int, after: int) -> dict[str, float]:
-    """Check the alerts for so many s before and after a failover. Return the s from it until each alert has fired."""
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)
     with ExitStack() as stack:
-        hosts = stack.enter_context(ScrapedPair(tmp_path, GUESTS, scrape=SCRAPE))
+        hosts = stack.enter_context(ScrapedPair(tmp_path, GUESTS[:2], scrape=SCRAPE))
         prometheus = hosts.prometheus
-        for seed, address in enumerate([*hosts.addresses.values()] * CLIENTS):
-            transport = UdpTransport(address)
-            stack.callback(transport.close)
-            load = KvLoad(transport, seed=seed, pause=THINK)
+        for seed, address in enumerate(hosts.addresses.values()):
+            load = KvLoad(stack.enter_context(closing(UdpTransport(address))), seed=seed, pause=THINK)
             stack.callback(load.stop)
             load.start()
 
@@ -89,34 +63,12 @@ def watch_failover(tmp_path: Path, before: int, after: int) -> dict[str, float]:
         assert "</html>" in prometheus.get("consoles/checkpointd.html")
         until(lambda: empty_panels(prometheus) <= EMPTY_WHEN_HEALTHY, "data in every panel")
         _reboot(hosts, GUESTS[0])
-        time.sleep(before)  # no alert may fire during this time
-        if not before:  # on a busy machine, the reboot may take long enough for an alert
-            until(lambda: not prometheus.query('ALERTS{severity="critical"}'), "no alert")
-        assert prometheus.firing() == {}
+        until(lambda: len(prometheus.query("checkpointd:guest_state == 7")) == 2, "protected guests")
 
         hosts.a.power_off()
-        lost = time.monotonic()
-        first: dict[str, float] = {}
         until(lambda: "CheckpointdFailover" in prometheus.firing(), "the failover alert")
-        while True:
-            elapsed = time.monotonic() - lost
-            firing = prometheus.firing()
-            assert firing.keys() <= EXPECTED_ALERTS.keys(), f"unexpected alert after {elapsed:.0f} s: {firing}"
-            due = {name for name, at in EXPECTED_ALERTS.items() if elapsed > at}
-            assert not after or firing.keys() >= due, f"{elapsed:.0f} s"
-            for name in firing:
-                first.setdefault(name, elapsed)
-            if elapsed > after:
-                break
-            time.sleep(SCRAPE)
-
-        failover = prometheus.firing()["CheckpointdFailover"]
-        assert "has failed over to b" in failover["annotations"]["summary"]
-        assert failover["labels"]["domain"] in GUESTS
+        assert "has failed over to b" in prometheus.firing()["CheckpointdFailover"]["annotations"]["summary"]
         until(lambda: len(prometheus.query('checkpointd:guest_summary{host="b"} == 5')) == 2, "unprotected guests")
-        if after:
-            assert empty_panels(prometheus) >= EMPTY_AFTER_FAILOVER
-        return first
 
 
 def _reboot(hosts: ScrapedPair, guest: str) -> None:
@@ -132,3 +84,136 @@ def _reboot(hosts: ScrapedPair, guest: str) -> None:
         transport.send(b"operator 1 reboot")  # sent once: a retransmission would reboot the guest again
     until(lambda: protected().get(series, 0) > before[series], "protection after the reboot")
     assert protected().keys() == before.keys()
+
+
+class Observer:
+    """The monitoring of one round. `counts` is its line of the report."""
+
+    def __init__(self, prometheus: Prometheus, alertmanager: Alertmanager, counts: dict[str, int]) -> None:
+        self.prometheus, self.alertmanager, self.counts = prometheus, alertmanager, counts
+
+    def wait_for(self, query: str) -> None:
+        """Wait until the query has a result for each guest."""
+        deadline = time.monotonic() + PATIENCE
+        while len(self.prometheus.query(query)) != len(GUESTS):
+            assert time.monotonic() < deadline, (query, self.prometheus.query("checkpointd:guest_summary"))
+            time.sleep(1)
+
+    def wait_protected(self, host: str, standby: str) -> None:
+        self.wait_for(f'checkpointd:guest_summary{{host="{host}",standby="{standby}"}} == 7')
+
+    def require_pages(self, *pages: set[str]) -> None:
+        """Wait for any page that is on its way. Then compare all pages of this round."""
+        time.sleep(QUIET)
+        assert [page.titles for page in self.alertmanager.pages] == list(pages)
+        self.counts["pages"] = len(pages)
+        assert not self.prometheus.query("ALERTS{alertname='CheckpointdStatusWarning'}")
+        assert "rule manager" not in self.prometheus.log.read_text().replace("rule manager...", ""), "a rule has failed"
+
+    @contextmanager
+    def losing(self, host: Rig) -> Iterator[None]:
+        """Power the host off. It must send one page, up to the end of the block, and a warning of the failovers."""
+        host.power_off()
+        lost = time.monotonic()
+        yield
+        self.require_pages({f"HostDown {host.name}"})
+        self.counts["seconds until the page"] = round(self.alertmanager.pages[0].time - lost)
+        warned = {name for each in self.alertmanager.notifications if each.receiver == WARNING for name in each.titles}
+        assert warned >= {f"Failover {guest}" for guest in GUESTS}
+
+
+@contextmanager
+def cluster(directory: Path, names: Sequence[str], counts: dict[str, int]) -> Iterator[tuple[ClusterRig, Observer]]:
+    """Run GUESTS on alpha, with the standby beta. A sync to any third host takes over two minutes."""
+    with ClusterRig(directory, names, members=1) as rig, Alertmanager(directory / "alertmanager") as alertmanager:
+        alpha, _, *others = rig.hosts.values()
+        for host in others:
+            host.power_off()
+            host.environment["CHECKPOINTD_SYNC_RATE"] = "1MiB"
+            host.power_on()
+        wait_ready(*rig.hosts.values())
+        for name in GUESTS:
+            alpha.create_guest(name, "--memory", "8MiB", "--disk", "48MiB", "--disk-data", "48MiB")
+            alpha.run("protect", name, "--standby", "beta")
+        targets = {name: host.metrics for name, host in rig.hosts.items()}
+        with Prometheus(directory / "prometheus", targets, SCRAPE, alertmanager.address) as prometheus:
+            observer = Observer(prometheus, alertmanager, counts)
+            observer.wait_protected("alpha", "beta")
+            yield rig, observer
+
+
+def three_hosts(directory: Path, counts: dict[str, int]) -> None:
+    """Three hosts: switchovers, then the loss of a host, a slow sync and its return"""
+    with cluster(directory, ("alpha", "beta", "gamma"), counts) as (rig, observer):
+        alpha, beta, _ = rig.hosts.values()
+        for name in GUESTS:
+            alpha.run("switchover", name)
+        observer.wait_protected("beta", "alpha")
+        observer.require_pages()
+        with observer.losing(beta):
+            observer.wait_protected("alpha", "gamma")
+            beta.power_on()
+        pending = observer.prometheus.query('last_over_time(ALERTS{alertstate="firing"}[1h])')
+        assert any(title(each["metric"]).startswith("ProtectionPending") for each in pending)
+
+
+def two_hosts(directory: Path, counts: dict[str, int]) -> None:
+    """Two hosts: a drain and a reboot, then the loss of a host, its return and the resync"""
+    with cluster(directory, ("alpha", "beta"), counts) as (rig, observer):
+        alpha, beta = rig.hosts.values()
+        beta.run("drain", "alpha")
+        alpha.power_off()
+        observer.require_pages()
+        alpha.power_on()
+        beta.run("undrain", "alpha")
+        observer.wait_protected("beta", "alpha")
+        with observer.losing(beta):
+            time.sleep(QUIET)
+            beta.power_on()
+            observer.wait_protected("alpha", "beta")
+
+
+@contextmanager
+def pair(directory: Path, counts: dict[str, int]) -> Iterator[tuple[ScrapedPair, Observer]]:
+    with (
+        Alertmanager(directory / "alertmanager") as alertmanager,
+        ScrapedPair(directory, GUESTS, scrape=SCRAPE, alertmanager=alertmanager.address) as hosts,
+    ):
+        observer = Observer(hosts.prometheus, alertmanager, counts)
+        observer.wait_protected("a", "b")
+        yield hosts, observer
+
+
+def pair_failover(directory: Path, counts: dict[str, int]) -> None:
+    """A pair: the loss of a host"""
+    with pair(directory, counts) as (hosts, observer), observer.losing(hosts.a):
+        observer.wait_for('checkpointd:guest_summary{host="b"} == 5')
+
+
+def pair_switchover(directory: Path, counts: dict[str, int]) -> None:
+    """A pair: switchovers"""
+    with pair(directory, counts) as (hosts, observer):
+        for name in GUESTS:
+            hosts.a.run("switchover", name)
+        observer.wait_for('checkpointd:guest_summary{host="b"} == 5')
+        observer.require_pages()
+
+
+ROUNDS: Sequence[Callable[[Path, dict[str, int]], None]] = (three_hosts, two_hosts, pair_failover, pair_switchover)
+
+
+@pytest.mark.campaign
+def test_lost_host_with_three_guests_sends_one_page_and_planned_work_sends_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # the other rounds must not cause a failover
+    with Run("dashboard") as run, ThreadPoolExecutor(len(ROUNDS)) as pool:  # the rounds mostly wait
+
+        def play(number: int) -> None:
+            name = str(ROUNDS[number].__doc__)
+            if run.options.only in name:
+                (directory := tmp_path / str(number)).mkdir()
+                with run.round(name):
+                    ROUNDS[number](directory, run.counts[name])
+
+        list(pool.map(play, range(len(ROUNDS))))

@@ -10,6 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from checkpointd.cluster.agent.metrics import AgentMetrics, metrics_of_host
+from checkpointd.cluster.agent.status_warnings import StatusWarnings, read_warnings
 from checkpointd.cluster.membership import Membership
 from checkpointd.daemon import logs, stop_markers, systemd
 from checkpointd.daemon.agent_wake import WakeListener, wake_agent
@@ -61,6 +62,7 @@ class _Process:
         self.metrics = AgentMetrics()
         self.metrics.blocked_guests = lambda: [(guest.name, guest.uuid) for guest in blocked_outputs(options.run_dir)]
         self.metrics.stopped_guests = lambda: stop_markers.recent(options.run_dir, time.time())
+        self.metrics.warnings = StatusWarnings(partial(read_warnings, options.run_dir, options.state_dir)).codes
         host_metrics = partial(metrics_of_host, options.run_dir, self.metrics)
         serve(
             stack,

@@ -49,6 +49,7 @@ class AgentMetrics(Metrics):
         self._up: dict[tuple[str, str], bool] = {}
         self.blocked_guests: Callable[[], list[tuple[str, str]]] = list  # name and UUID; called at each scrape
         self.stopped_guests: Callable[[], list[str]] = list  # UUIDs; called at each scrape
+        self.warnings: Callable[[], Sequence[str]] = list  # problem codes; called at each scrape
         self.host, self.cluster = socket.gethostname(), ""  # in a cluster: the member's name, and etcd's cluster ID
         self._summary: Callable[[], ClusterSummary | None] = lambda: None
         self._members: Callable[[], Mapping[str, bool]] = dict
@@ -106,6 +107,12 @@ class AgentMetrics(Metrics):
             "1 for an hour after an operator has stopped the guest or its primary.",
             ["uuid"],
             (([uuid], 1) for uuid in self.stopped_guests()),
+        )
+        yield _gauges(
+            "status_warning",
+            "1 for the problem code of each warning of `checkpointd status` on this host; up to two minutes old.",
+            ["code"],
+            (([code], 1) for code in self.warnings()),
         )
         yield _gauges(
             "host_info",

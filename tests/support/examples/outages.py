@@ -31,7 +31,8 @@ class Outage:
     def case(self) -> dict[str, Any]:
         """Return the test for promtool."""
         scrapes = [_scrape(phase) for phase in self.phases for _ in range(PHASE // SCRAPE)]
-        scrapes += scrapes[-1:] * (LASTING // SCRAPE)
+        end = self.within + LASTING
+        scrapes += scrapes[-1:] * (end // SCRAPE)
         rows = {}
         if self.guest:
             state, host, standby = self.guest
@@ -57,7 +58,7 @@ class Outage:
                     "exp_samples": [{"labels": labels, "value": value} for labels, value in samples.items()],
                 }
                 for expression, samples in expected.items()
-                for after in (self.within, LASTING)
+                for after in (self.within, end)
             ],
         }
 
@@ -98,13 +99,11 @@ def daemon(role: str, role_state: str, state: str = "") -> Series:
 
 
 def down(hosts: str) -> list[tuple[str, str]]:
-    return [(alert, host) for alert in ("AgentDown", "HostDown") for host in hosts]
+    return [("HostDown", host) for host in hosts]
 
 
 PRIMARY, STANDBY = daemon("primary", "protected", "protected"), daemon("secondary", "standby", "protected")
-ACTIVE = daemon("secondary", "active", "unprotected") | {
-    f'unprotected_timestamp_seconds{{{GUEST},role="secondary"}}': -99
-}
+ACTIVE = daemon("secondary", "active", "unprotected")
 INVALIDATED = daemon("secondary", "invalidated")
 PAIR = pair(PRIMARY, STANDBY)
 LEFT: Series = {'cluster_guest_left_term{uuid="1"}': 5}
@@ -125,14 +124,14 @@ OUTAGES = {
         [cluster(), cluster(off="c"), cluster("ab", off="c")], SAFE, PROTECTED
     ),
     "cluster: a member is not a target": Outage(
-        [{host: cluster()[host] for host in "ab"}], HOST_FAULT, PROTECTED, [("AgentDown", "c")]
+        [{host: cluster()[host] for host in "ab"}], HOST_FAULT, PROTECTED, [("HostDown", "c")]
     ),
     "cluster: a drained host does not return": Outage(
         [cluster(), cluster(off="c", extra={'cluster_host_drained{host="c"}': 1})],
         HOST_FAULT,
         PROTECTED,
-        [("AgentDown", "c")],
-        within=315,
+        [("HostDown", "c")],
+        within=615,
     ),
     "cluster: one of two clusters is lost": Outage(
         [{**cluster("ab"), **cluster("xy", "")}, cluster("ab", off="xy")], HOST_FAULT, PROTECTED, down("xy")
@@ -157,7 +156,7 @@ OUTAGES = {
         [{**cluster(), "b": cluster(state="unprotected")["b"]}],
         GUEST_FAULT,
         ("hosts disagree", "a", "b"),
-        [("HostsDisagree", "web")],
+        [("GuestUnprotected", "web")],
         within=60,
     ),
     "cluster: a resource fails briefly": Outage(
@@ -171,19 +170,24 @@ OUTAGES = {
     ),
     "the job is renamed": Outage([cluster(), {}], NO_DATA, VANISHED, [MISSING, ("NoTargets", "")]),
     "pair: both hosts are lost": Outage(
-        [PAIR, pair(None, None)], NO_DATA, VANISHED, [MISSING, ("AgentDown", "a"), ("AgentDown", "b")]
+        [PAIR, pair(None, None)], NO_DATA, VANISHED, [MISSING, ("HostDown", "a"), ("HostDown", "b")]
     ),
     "pair: both hosts return without the guest": Outage(
         [PAIR, pair(None, None), pair({}, {})], GUEST_FAULT, VANISHED, [MISSING]
     ),
     "pair: the standby is not scraped": Outage(
-        [PAIR, pair(PRIMARY, None)], GUEST_FAULT, ("unknown", "a", "unknown"), [("AgentDown", "b")]
+        [PAIR, pair(PRIMARY, None)],
+        GUEST_FAULT,
+        ("unknown", "a", "unknown"),
+        [("HostDown", "b"), ("GuestUnprotected", "web")],
+        within=60,
     ),
     "pair: a guest that has left a cluster fails over": Outage(
         [PAIR, pair({}, ACTIVE | LEFT | {f"term{{{GUEST}}}": 6})],
         GUEST_FAULT,
         ("unprotected", "b", "none"),
-        [("Unprotected", "web")],
+        [("GuestUnprotected", "web")],
+        within=60,
     ),
     "pair: the roles are reversed": Outage(
         [PAIR, pair(STANDBY, PRIMARY | daemon("secondary", "active", "unprotected"))], SAFE, ("protected", "b", "a")

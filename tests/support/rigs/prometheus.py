@@ -20,17 +20,19 @@ import pytest
 from checkpointd.util.closing import Closing
 from deploy.demos.ports import free_port
 from deploy.demos.rig import Rig
+from deploy.runbook_html import page
 from tests.support import ROOT
 
 DEPLOY = ROOT / "deploy"
+RULES = DEPLOY / "prometheus" / "alerts.yml"
 UNPACKED = ROOT / ".state" / "prometheus"
-START = 60.0  # s until Prometheus is ready, on a busy machine
+START = 60.0  # s until a server is ready, on a busy machine
 HTTP_TIMEOUT = 60.0  # s
 FIRST_DOMID = 4
 
 
 def program(name: str) -> str:
-    """Return the path of `prometheus` or `promtool`, in PATH or where deploy/setup unpacks it, or skip the test."""
+    """Return the path of a program of Prometheus, in PATH or where deploy/setup unpacks it, or skip the test."""
     found = shutil.which(name) or shutil.which(name, path=UNPACKED / "usr/bin")
     if not found:
         pytest.skip(f"needs {name}: run deploy/setup --test")
@@ -43,40 +45,16 @@ def promtool(*arguments: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-class Prometheus(Closing):
-    """Scrapes `hosts` (agent addresses by host name) until it is closed."""
+class Server(Closing):
+    """Prometheus or Alertmanager on a free port, with its log in `directory`. It is ready once this returns."""
 
-    def __init__(self, directory: Path, hosts: Mapping[str, str], scrape: int) -> None:
-        """`scrape`: s between two scrapes, and between two evaluations of the rules."""
-        directory.mkdir()
-        self.url = f"http://127.0.0.1:{free_port()}"
-        consoles = directory / "consoles"
-        shutil.copytree(DEPLOY / "prometheus" / "consoles", consoles)  # follows the symlink, as an installation does
-        config = {
-            "global": {"scrape_interval": f"{scrape}s", "evaluation_interval": f"{scrape}s"},
-            "rule_files": [str(DEPLOY / "prometheus" / "alerts.yml")],
-            "scrape_configs": [
-                {
-                    "job_name": "checkpointd",
-                    "static_configs": [
-                        {"targets": [address], "labels": {"instance": name}} for name, address in hosts.items()
-                    ],
-                }
-            ],
-        }
-        file = directory / "prometheus.yml"
-        file.write_text(json.dumps(config))  # JSON is valid YAML
-        self._log = directory / "log"
-        with self._log.open("wb") as log:
+    def __init__(self, directory: Path, name: str, *arguments: str) -> None:
+        self.address = f"127.0.0.1:{free_port()}"
+        self.url = f"http://{self.address}"
+        self.log = directory / "log"
+        with self.log.open("wb") as log:
             self._process = subprocess.Popen(
-                [
-                    program("prometheus"),
-                    f"--config.file={file}",
-                    f"--storage.tsdb.path={directory / 'data'}",
-                    f"--web.listen-address={self.url.removeprefix('http://')}",
-                    f"--web.console.templates={consoles}",
-                    f"--web.console.libraries={consoles}",
-                ],
+                [program(name), f"--web.listen-address={self.address}", *arguments],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -88,7 +66,7 @@ class Prometheus(Closing):
                 return
             if self._process.poll() is not None or time.monotonic() > deadline:
                 self.close()
-                raise AssertionError(f"Prometheus did not start:\n{self._log.read_text()}")
+                raise AssertionError(f"{name} did not start:\n{self.log.read_text()}")
             time.sleep(0.05)
 
     def close(self) -> None:
@@ -113,6 +91,40 @@ class Prometheus(Closing):
             error.close()
             raise
 
+
+class Prometheus(Server):
+    """Scrapes `hosts` (agent addresses by host name) until it is closed."""
+
+    def __init__(self, directory: Path, hosts: Mapping[str, str], scrape: int, alertmanager: str = "") -> None:
+        """`scrape`: s between two scrapes, and between two evaluations of the rules. `alertmanager`: its address."""
+        directory.mkdir()
+        consoles = directory / "consoles"
+        shutil.copytree(DEPLOY / "prometheus" / "consoles", consoles)  # follows the symlink, as an installation does
+        (consoles / "checkpointd-runbook.html").write_text(page(), encoding="utf-8")
+        config = {
+            "global": {"scrape_interval": f"{scrape}s", "evaluation_interval": f"{scrape}s"},
+            "rule_files": [str(RULES)],
+            "alerting": {"alertmanagers": [{"static_configs": [{"targets": [alertmanager]}]}] if alertmanager else []},
+            "scrape_configs": [
+                {
+                    "job_name": "checkpointd",
+                    "static_configs": [
+                        {"targets": [address], "labels": {"instance": name}} for name, address in hosts.items()
+                    ],
+                }
+            ],
+        }
+        file = directory / "prometheus.yml"
+        file.write_text(json.dumps(config))  # JSON is valid YAML
+        super().__init__(
+            directory,
+            "prometheus",
+            f"--config.file={file}",
+            f"--storage.tsdb.path={directory / 'data'}",
+            f"--web.console.templates={consoles}",
+            f"--web.console.libraries={consoles}",
+        )
+
     def query(self, expression: str) -> list[dict[str, Any]]:
         """Return the instant vector. Each sample has `metric` (labels) and `value` (timestamp and number)."""
         found: list[dict[str, Any]] = json.loads(self.get("api/v1/query", query=expression))["data"]["result"]
@@ -127,11 +139,11 @@ class Prometheus(Closing):
 class ScrapedPair(Closing):
     """Host a replicates its guests to host b. Prometheus scrapes only their agents."""
 
-    def __init__(self, directory: Path, guests: tuple[str, ...], *, scrape: int) -> None:
-        """`scrape`: see Prometheus."""
+    def __init__(self, directory: Path, guests: tuple[str, ...], *, scrape: int, alertmanager: str = "") -> None:
+        """`scrape` and `alertmanager`: see Prometheus."""
         with ExitStack() as stack:
             a, b = (stack.enter_context(Rig(directory / name)) for name in "ab")
-            self.a, a.ports = a, b.ports
+            self.a, self.b, a.ports = a, b, b.ports
             agents = {host.name: f"127.0.0.1:{free_port()}" for host in (a, b)}
             for host in (a, b):
                 host.start("agent", "agent", "--metrics", agents[host.name]).ready()
@@ -145,7 +157,7 @@ class ScrapedPair(Closing):
                 self.primaries[name] = a.primary(domid)
             for engine in self.primaries.values():
                 engine.state("protected")
-            self.prometheus = stack.enter_context(Prometheus(directory / "prometheus", agents, scrape))
+            self.prometheus = stack.enter_context(Prometheus(directory / "prometheus", agents, scrape, alertmanager))
             self._stack = stack.pop_all()
 
     def close(self) -> None:

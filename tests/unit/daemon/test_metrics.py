@@ -12,7 +12,14 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
 from checkpointd.daemon.states import GUEST_STATES
-from checkpointd.daemon.status import Bottleneck, PrimaryStatus, ReplicaStatus, ThrottleCause, ThrottleStatus
+from checkpointd.daemon.status import (
+    Bottleneck,
+    PrimaryStatus,
+    ReplicaStatus,
+    SyncStatus,
+    ThrottleCause,
+    ThrottleStatus,
+)
 from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
@@ -57,6 +64,22 @@ def outcome(**fields: int) -> Any:
 @pytest.fixture
 def primary() -> PrimaryMetrics:
     return PrimaryMetrics("kv", UUID, STATES)
+
+
+@pytest.mark.parametrize(
+    ("sync", "seconds"),
+    [
+        (None, None),
+        (SyncStatus(remaining_bytes=1), None),
+        (SyncStatus(remaining_bytes=1, stalled_ns=3 * 10**9), 3),
+        (SyncStatus(remaining_bytes=1, ahead_on_standby=1), 0),
+    ],
+)
+def test_sync_stalled_seconds_is_exported_only_with_progress_or_a_place_in_the_queue(
+    primary: PrimaryMetrics, sync: SyncStatus | None, seconds: int | None
+) -> None:
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.SYNCING, since=1, sync=sync))
+    assert values(primary.registry).get("checkpointd_sync_stalled_seconds") == seconds
 
 
 def test_primary_exports_every_series_from_the_start(primary: PrimaryMetrics) -> None:

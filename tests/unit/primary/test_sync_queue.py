@@ -149,6 +149,17 @@ def test_faulty_sync_does_not_block_the_queue(world: World, route: str, fault: s
     assert world.run(20)[1] == 2000
 
 
+@pytest.mark.parametrize("fault", ["", "storage hangs", "starts over"])
+def test_status_of_sync_shows_a_stall_only_after_a_fault(world: World, fault: str) -> None:
+    guest = world.add("ab", 1000 if fault else 100_000)
+    world.run(3)
+    guest.fault = fault
+    world.run(60)
+    assert (status := guest.driver.status())
+    assert status.stalled_ns is not None
+    assert status.stalled_ns > 50 * SECOND if fault else status.stalled_ns < SECOND
+
+
 def test_queues_that_do_not_respond_do_not_prevent_a_sync(world: World) -> None:
     world.add("ab", 1000).fault = "no reply"
     (world.directory / "a" / sync_driver.NAME).mkdir()

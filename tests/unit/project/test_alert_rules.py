@@ -10,11 +10,10 @@ from typing import Any
 
 import pytest
 
-from checkpointd.daemon.states import GuestState, PrimaryState, SecondaryState
+from checkpointd.daemon.states import GUEST_STATES, INACTIVE_STATES, GuestState, PrimaryState, SecondaryState
 from tests.support.examples.outages import OUTAGES
-from tests.support.rigs.prometheus import DEPLOY, promtool
+from tests.support.rigs.prometheus import RULES, promtool
 
-RULES = DEPLOY / "prometheus" / "alerts.yml"
 EVERY = 30  # s between two samples, and between two evaluations
 PRIMARY = {"role": "primary", "instance": "a", "domain": "shop", "uuid": "1"}
 SECONDARY = {"role": "secondary", "instance": "b", "domain": "shop", "uuid": "1"}
@@ -35,12 +34,17 @@ def series(name: str, labels: dict[str, str], *spans: tuple[float, Value | Calla
 
 
 def states(labels: dict[str, str], *spans: tuple[float, str]) -> Samples:
-    """Build the state series of one role, and its protected and unprotected timestamps."""
+    """Build the state series of one role, its verdict, and its protected and unprotected timestamps."""
     samples: Samples = {}
     known = PrimaryState if labels["role"] == "primary" else SecondaryState
     for state in map(str, known):
         each = [(minutes, float(now == state) if now else None) for minutes, now in spans]
         samples |= series("state", {**labels, "checkpointd_state": state}, *each)
+    verdicts = {str(each): GUEST_STATES[each] for each in known if each not in INACTIVE_STATES}
+    verdicts["ended"] = GuestState.STOPPED
+    for verdict in GuestState:
+        reported = [(minutes, 1 if verdicts.get(now) is verdict else None) for minutes, now in spans]
+        samples |= series("guest_state", {**labels, "state": verdict}, *reported)
     good, idle = {"protected", "standby"}, {"", "invalidated", "ended"}
     for name, wanted in (("protected", True), ("unprotected", False)):
         moments: list[tuple[float, Value]] = []
@@ -71,10 +75,9 @@ def healthy(minutes: float) -> Samples:
     waits = series("output_waiting_seconds", PRIMARY, (minutes, 0.15))
     interval = series("interval_seconds", PRIMARY, (minutes, 0.1)) | max_output_delay(minutes)
     up = series("up", {"job": "checkpointd", "instance": "a"}, (minutes, 1))
-    ready = series("ready", SECONDARY, (minutes, 1))
     daemon_up = series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (minutes, 1))
     both = states(PRIMARY, (minutes, "protected")) | states(SECONDARY, (minutes, "standby"))
-    return committed | waits | interval | up | ready | daemon_up | both
+    return committed | waits | interval | up | daemon_up | both
 
 
 def pauses(minutes: float, after: float) -> Samples:
@@ -88,9 +91,12 @@ def pauses(minutes: float, after: float) -> Samples:
 def guest_states(agent: str, *spans: tuple[float, str]) -> Samples:
     """Build the state of the cluster's guest, as one agent reports it."""
     samples: Samples = {}
+    placed = {"host": "a", "standby": "b"}
     for state in map(str, GuestState):
         each = [(minutes, float(now == state) if now else None) for minutes, now in spans]
-        samples |= series("cluster_guest_state", {**PRIMARY, "role": "agent", "instance": agent, "state": state}, *each)
+        samples |= series(
+            "cluster_guest_state", {**PRIMARY, "role": "agent", "instance": agent, "state": state} | placed, *each
+        )
     return samples
 
 
@@ -106,11 +112,12 @@ def colo(*spans: tuple[float, Value], enabled: int = 1) -> Samples:
     """Build the series of a protected guest. Each span gives whether COLO is in effect."""
     minutes = sum(length for length, _ in spans)
     option = series("colo_enabled", PRIMARY, (minutes, enabled))
-    return option | series("colo_active", PRIMARY, *spans) | states(PRIMARY, (minutes, "protected"))
+    both = states(PRIMARY, (minutes, "protected")) | states(SECONDARY, (minutes, "standby"))
+    return option | series("colo_active", PRIMARY, *spans) | both
 
 
 # The samples of each scenario, and the alerts that must be firing at given minutes. A successful failover also raises
-# Unprotected and AgentDown, because the guest has no secondary and its old host is off.
+# GuestUnprotected and HostDown, because the guest has no secondary and its old host is off.
 SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     "healthy": (healthy(20) | pauses(0, 20), {minute: set() for minute in range(20)}),
     "a failover": (
@@ -120,13 +127,12 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | series("last_committed_timestamp_seconds", SECONDARY, (5, lambda now: now), (15, 299))
         | series("output_waiting_seconds", PRIMARY, (5, 0.15), (15, None))
         | series("interval_seconds", PRIMARY, (5, 0.1), (15, None))
-        | series("ready", SECONDARY, (20, 1))
         | series("failovers_total", {**SECONDARY, "reason": "peer-timeout"}, (5, 0), (15, 1))
         | series("up", {"job": "checkpointd", "instance": "a"}, (5, 1), (15, 0))
         | series("up", {"job": "checkpointd", "instance": "b"}, (20, 1))
         | pauses(5, 15),
         {4.5: set(), 5: {"Failover"}}
-        | {minute: {"Failover", "Unprotected", "AgentDown"} for minute in (6.5, *range(7, 16))},
+        | {minute: {"Failover", "GuestUnprotected", "HostDown"} for minute in (6.5, *range(7, 16))},
     ),
     "a split brain, until one copy is discarded": (
         series("split_brain", SECONDARY, (5, 0), (10, 1), (5, 0)),
@@ -140,67 +146,66 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         states(SECONDARY, (5, "standby"), (15, "active"))
         | states({**PRIMARY, "instance": "b"}, (8, ""), (1, "syncing"), (11, "protected"))
         | states({**SECONDARY, "instance": "c"}, (8, ""), (1, "syncing"), (11, "standby")),
-        {7: {"Unprotected"}, 8.5: {"Unprotected"}, 9: set(), 15: set()},
+        {7: {"GuestUnprotected"}, 8.5: {"GuestUnprotected"}, 9: set(), 15: set()},
     ),
     "the promoted guest ends": (
         states(SECONDARY, (5, "standby"), (5, "active"), (10, "ended")),
-        {9: {"Unprotected"}, 10: set(), 19: set()},
+        {9: {"GuestUnprotected"}, 10: set(), 19: set()},
     ),
     "the secondary is lost, and returns": (
         states(PRIMARY, (5, "protected"), (5, "disconnected"), (10, "protected"))
+        | states(SECONDARY, (5, "standby"), (5, ""), (10, "standby"))
         | series("interval_seconds", PRIMARY, (20, 0.1))
         | max_output_delay(20)
         | series("output_waiting_seconds", PRIMARY, (5, 0.1), (5, lambda now: now - 299), (10, 0.1)),
-        {4: set(), 5.5: {"OutputDelayed"}, 6.5: {"OutputDelayed", "Unprotected"}, 10: set(), 15: set()},
+        {4: set(), 5.5: {"GuestBlocked"}, 9.5: {"GuestBlocked"}, 10: set(), 15: set()},
     ),
     "output is buffered for one long interval": (
-        series("interval_seconds", PRIMARY, (5, 10))
+        healthy(5)
+        | series("interval_seconds", PRIMARY, (5, 10))
         | max_output_delay(5)
         | series("output_waiting_seconds", PRIMARY, (5, 12)),
         {4: set()},
     ),
     "output delay reaches its limit, then exceeds it": (
-        series("interval_seconds", PRIMARY, (5, 0.1))
-        | max_output_delay(5, 30)
-        | series("output_waiting_seconds", PRIMARY, (4, 30), (1, 40)),
-        {3: set(), 4.5: {"OutputDelayed"}},
+        healthy(5) | max_output_delay(5, 30) | series("output_waiting_seconds", PRIMARY, (4, 30), (1, 40)),
+        {3: set(), 4.5: {"GuestBlocked"}},
     ),
     "the engine dies and is not restarted": (
         states(PRIMARY, (5, "protected"), (5, "")) | states(SECONDARY, (5, "standby"), (5, "engine-lost")),
-        {5.5: set(), 7: {"Unprotected"}},
+        {5: set(), 7: {"GuestBlocked"}},
     ),
     "both daemons die, and output is blocked": (
         states(PRIMARY, (5, "protected"), (10, ""))
         | series("output_blocked", {**PRIMARY, "role": "agent"}, (5, None), (10, 1)),
-        {5.5: set(), 7: {"OutputBlocked"}},
+        {5: set(), 7: {"GuestBlocked"}},
     ),
     "an engine is restarted, and cannot reach its secondary": (
         states(PRIMARY, (5, "protected"), (0.5, ""), (9.5, "connecting"))
         | series("output_blocked", {**PRIMARY, "role": "agent"}, (5, None), (10, 1)),
-        {7: {"Unprotected"}},
+        {7: {"GuestUnprotected"}},
     ),
     "the fence fails until it is repaired": (
-        states(SECONDARY, (5, "standby"), (3, "peer-lost"), (12, "active"))
-        | counter("fence_attempts_total", {**SECONDARY, "result": "failed"}, 5, 3, 12, 180),
-        {4: set()}
-        | {minute: {"FenceFailed", "FailoverFailed", "Unprotected"} for minute in (6.5, 7, 7.5)}
-        | {minute: {"Unprotected"} for minute in (8, 8.5, 15)},
+        states(SECONDARY, (5, "standby"), (3, "peer-lost"), (12, "active")),
+        {4: set(), 6.5: {"GuestBlocked"}, 7.5: {"GuestBlocked"}, 9: {"GuestUnprotected"}, 15: {"GuestUnprotected"}},
     ),
     "the start fails until its cause is fixed": (
         states(SECONDARY, (5, "standby"), *[(0.5, "promoting"), (0.5, "failed")] * 3, (12, "active")),
-        {4: set(), 8: {"Unprotected"}} | {minute: {"FailoverFailed", "Unprotected"} for minute in (6.5, 7, 7.5)},
+        {4: set(), 9: {"GuestUnprotected"}} | {minute: {"GuestBlocked"} for minute in (6.5, 7, 7.5)},
     ),
     "the secondary is not ready": (
-        healthy(10) | series("ready", SECONDARY, (5, 1), (5, 0)),
-        {4: set(), 7: {"SecondaryNotReady"}},
+        healthy(10)
+        | series("guest_state", {**SECONDARY, "state": "protected"}, (5, 1), (5, None))
+        | series("guest_state", {**SECONDARY, "state": "unprotected"}, (5, None), (5, 1)),
+        {4: set(), 7: {"GuestUnprotected"}},
     ),
     "nothing is committed, although both roles are healthy": (
         healthy(10) | series("last_committed_timestamp_seconds", SECONDARY, (5, lambda now: now), (5, 300)),
-        {5: set(), 7: {"ReplicationStalled"}},
+        {5: set(), 7: {"GuestUnprotected"}},
     ),
     "the primary aborts": (
         states(PRIMARY, (5, "protected"), (75, "")) | states(SECONDARY, (5, "standby"), (75, "invalidated")),
-        {6: set(), 8: {"ProtectionEnded"}, 60: {"ProtectionEnded"}, 70: set()},
+        {4: set(), 6: {"GuestMissing"}, 70: {"GuestMissing"}},
     ),
     "the secondary is replaced": (
         states(PRIMARY, (5, "protected"), (1, "syncing"), (9, "protected"))
@@ -210,19 +215,16 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     ),
     "an internal error in the secondary": (
         series("internal_error_timestamp_seconds", SECONDARY, (5, 0), (65, 300)),
-        {4: set(), 6: {"InternalError"}, 69: set()},
+        {4: set(), 6: {"DaemonFault"}, 69: set()},
     ),
-    "missed writes": (
-        counter("audit_mismatches_total", SECONDARY, 5, 1, 64),
-        {4: set(), 7: {"AuditMismatch"}, 69: set()},
-    ),
+    "missed writes": (counter("audit_mismatches_total", SECONDARY, 5, 1, 64), {4: set(), 7: {"DataAtRisk"}, 69: set()}),
     "a delta does not match the replica": (
         counter("delta_parts_rejected_total", SECONDARY, 5, 1, 64),
-        {4: set(), 7: {"AuditMismatch"}, 69: set()},
+        {4: set(), 7: {"DataAtRisk"}, 69: set()},
     ),
     "a disk of a host fails slowly": (
         series("disk_unreadable_regions", PRIMARY, (5, 0), (5, 1)),
-        {4: set(), 6: {"DiskUnreadable"}},
+        {4: set(), 6: {"DataAtRisk"}},
     ),
     "the volumes differ": (series("disk_differing_regions", PRIMARY, (5, 0), (5, 1)), {4: set(), 6: {"DiskMismatch"}}),
     "storage hangs, and recovers": (
@@ -235,17 +237,17 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     ),
     "long pauses, until the engine exits": (
         pauses(15, 5) | series("interval_seconds", PRIMARY, (15, 1), (5, None)),
-        {4: set(), 10: {"LongPauses"}, 14: {"LongPauses"}, 15: set(), 17: set()},
+        {4: set(), 11: {"GuestSlow"}, 14: {"GuestSlow"}, 15: set(), 17: set()},
     ),
     "a throttle for a burst, then one with a break, until the engine exits": (
         series(
             "throttle_ratio", {**PRIMARY, "cause": "memory"}, (3, 0.9), (7, 0), (6, 0.6), (1, 0), (8, 0.6), (2, None)
         ),
-        {6: set(), 11: set(), 23: {"GuestThrottled"}, 25: set()},
+        {6: set(), 11: set(), 23: {"GuestSlow"}, 25: set()},
     ),
     "a daemon hangs": (
         healthy(10) | series("daemon_up", {"role": "primary", "id": "4", "instance": "a"}, (5, 1), (5, 0)),
-        {5: set(), 7: {"DaemonUnresponsive"}},
+        {5: set(), 7: {"DaemonFault"}},
     ),
     "a fast failover, then a slow one": (
         series("failover_duration_seconds_count", SECONDARY, (2, 0), (18, 1), (20, 2))
@@ -265,11 +267,15 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         | guest_states("c", (5, "protected"), (5, "blocked"))
         | host_reachable("a", "a", (10, 1))
         | host_reachable("b", "a", (10, 1))
+        | host_reachable("a", "c", (10, 1))
         | host_reachable("c", "a", (5, 1), (5, 0))
         | member_healthy("a", (15, 1))
         | member_healthy("c", (1, 1), (14, 0))
+        | series("host_info", {"instance": "a", "host": "a", "cluster_id": "1"}, (10, 1))
+        | series("host_info", {"instance": "c", "host": "c", "cluster_id": "1"}, (10, 1))
+        | series("cluster_etcd_reachable", {"instance": "a"}, (10, 1))
         | series("cluster_etcd_reachable", {"instance": "c"}, (5, 1), (5, 0)),
-        {4: set(), 9: {"EtcdUnreachable"}},
+        {4: set(), 9: {"ClusterUnavailable"}},
     ),
     "cluster: a drained host reboots": (
         host_reachable("b", "a", (5, 1), (5, 0))
@@ -291,7 +297,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     "cluster: an etcd member fails": (member_healthy("a", (1, 1), (9, 0)), {5: set(), 7: {"EtcdMemberDown"}}),
     "cluster: etcd is restored, and recovered": (
         series("cluster_frozen", {"instance": "a"}, (5, 0), (5, 1), (5, 0)),
-        {4: set(), 5: {"ClusterFrozen"}, 10: set()},
+        {4: set(), 5.5: {"ClusterUnavailable"}, 10: set()},
     ),
     "cluster: a guest crashes, and gets another standby": (
         series("cluster_guest_recent_crashes", SECONDARY, (2, 0), (10, 1), (5, 0))
@@ -310,11 +316,11 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         series("guest_crashed", SECONDARY, (2, 0), (0.5, 1), (15, 0)),
         {1: set(), 5: {"GuestCrashed"}, 14: set()},
     ),
-    "cluster: a certificate nears its expiry, and is renewed": (
+    "status has a warning, across a restart of the agent": (
         series(
-            "cluster_certificate_expiry_timestamp_seconds", {"certificate": "CA"}, (5, 30 * 86400 + 120), (5, 10**9)
+            "status_warning", {"instance": "a", "code": "certificate-expiring"}, (7, 1), (1, None), (2, 1), (5, None)
         ),
-        {1: set(), 3: {"CertificateExpiring"}, 6: set()},
+        {4: set(), 6: {"StatusWarning"}, 7.5: {"StatusWarning"}, 9: {"StatusWarning"}, 13: set()},
     ),
     "a switchover fails": (
         counter("switchover_failures_total", PRIMARY, 5, 0.5, 20),
@@ -326,17 +332,16 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         {2: set(), 3: set()},
     ),
     "colo: the secondary VM is lost, and no checkpoint is acknowledged": (
-        series("colo_vm_lost_seconds", PRIMARY, (2, 0), (2, lambda now: now - 110), (2, 0)),
-        {1: set(), 2: {"SecondaryVmLost"}, 4: set()},
+        healthy(6) | series("colo_vm_lost_seconds", PRIMARY, (2, 0), (2, lambda now: now - 110), (2, 0)),
+        {1: set(), 3: {"GuestUnprotected"}, 4: set()},
     ),
-    "colo: the secondary VM and the primary's host are lost": (
-        series("colo_vm_lost_seconds", PRIMARY, (2, 0), (3, None))
-        | series("secondary_vm_lost_seconds", SECONDARY, (2, 0), (3, lambda now: now - 110)),
-        {1: set(), 2: {"SecondaryVmLost"}, 4: {"SecondaryVmLost"}},
+    "colo: only the secondary reports that its secondary VM is lost": (
+        healthy(5) | series("secondary_vm_lost_seconds", SECONDARY, (2, 0), (3, lambda now: now - 110)),
+        {1: set(), 3: {"GuestUnprotected"}, 4: {"GuestUnprotected"}},
     ),
     "colo: one fallback, then retries that fail, then COLO again": (
-        colo((20, 1), (1, 0), (19, 1), *[(4.5, 0), (0.5, 1)] * 4, (15, 1)),
-        {22: set(), 45: set(), 50: {"ColoInactive"}, 54.5: {"ColoInactive"}, 59.5: {"ColoInactive"}, 70: set()},
+        colo((20, 1), (1, 0), (19, 1), *[(4.5, 0), (0.5, 1)] * 5, (15, 1)),
+        {22: set(), 50: set(), 59.5: {"GuestSlow"}, 64.5: {"GuestSlow"}, 75: set()},
     ),
     "one link fails, then both, then one between agents": (
         series("link_up", {**PRIMARY, "address": "1"}, (2, 1), (6, 0), (4, 1))
@@ -345,14 +350,17 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         {1: set(), 4: {"LinkDown"}, 7: set(), 11: {"LinkDown"}},
     ),
     "colo: starts after a long sync": (
-        colo((14, 0), (6, 1)) | states(PRIMARY, (14, "syncing"), (6, "protected")),
-        {13: {"Unprotected"}, 16: set(), 19: set()},
+        colo((14, 0), (6, 1))
+        | states(PRIMARY, (14, "syncing"), (6, "protected"))
+        | states(SECONDARY, (14, "syncing"), (6, "standby"))
+        | series("sync_stalled_seconds", PRIMARY, (14, 1), (6, None)),
+        {13: {"ProtectionPending"}, 16: set(), 19: set()},
     ),
     "colo: a checkpoint every five minutes, then none": (
         colo((20, 1))
         | series("interval_seconds", PRIMARY, (20, 300))
         | series("last_committed_timestamp_seconds", PRIMARY, (20, lambda now: min(now // 300 * 300, 600))),
-        {4: set(), 9: set(), 15: set(), 17: {"ReplicationStalled"}},
+        {4: set(), 9: set(), 15: set(), 17: {"GuestUnprotected"}},
     ),
     "a guest in Remus mode": (colo((20, 0), enabled=0), {19: set()}),
 }

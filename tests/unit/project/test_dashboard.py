@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.cog.plugins import register_default_plugins
-from grafana_foundation_sdk.models.dashboard import Dashboard, DataTransformerConfig
+from grafana_foundation_sdk.models.dashboard import Dashboard, DashboardLink, DataTransformerConfig
 
 from checkpointd.cluster.agent.metrics import AgentMetrics
 from checkpointd.daemon.metrics import PrimaryMetrics, SecondaryMetrics
@@ -25,12 +25,16 @@ from checkpointd.primary.colo import problems
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.problem import Problem
+from checkpointd.util.problem_codes import CODES_BY_SECTION
+from deploy.runbook_html import page
 from tests.support.fakes.driver import publish
 from tests.support.rigs.prometheus import DEPLOY
 
 DASHBOARD = json.loads((DEPLOY / "grafana" / "checkpointd.json").read_text())
 PANELS = [panel for each in DASHBOARD["panels"] for panel in each.get("panels", [each])]  # also those inside a row
 RULES = (DEPLOY / "prometheus" / "alerts.yml").read_text()
+# The schema leaves these fields of an annotation to its data source.
+PROMETHEUS_ANNOTATION_FIELDS = ("step", "titleFormat", "tagKeys")
 
 
 def schema_errors(document: dict[str, Any]) -> list[str]:
@@ -47,7 +51,7 @@ def unknown_fields(given: Any, known: Any, at: str) -> Iterator[str]:
             for key, value in given.items():
                 if key in known:
                     yield from unknown_fields(value, known[key], f"{at}.{key}")
-                else:
+                elif not (at.startswith("$.annotations") and key in PROMETHEUS_ANNOTATION_FIELDS):
                     yield f"{at}.{key}: no such field"
         case list(), list():
             for index, (one, other) in enumerate(zip(given, known, strict=True)):
@@ -61,7 +65,9 @@ def type_errors(value: Any, kind: Any, at: str) -> Iterator[str]:
     arguments = typing.get_args(kind)
     if kind in (object, typing.Any):  # panel-specific options, which have their own annotations
         kind = type(value)
-    if kind is DataTransformerConfig:  # Panel.from_json() does not decode these
+    if kind in (DataTransformerConfig, DashboardLink) and isinstance(
+        value, dict
+    ):  # Panel.from_json() does not decode these
         value = kind.from_json(value)
     match typing.get_origin(kind) or kind:
         case typing.Union | types.UnionType:
@@ -98,10 +104,10 @@ def test_dashboard_matches_grafana_schema() -> None:
         (("panels", 0, "gridPos", "w"), "wide"),
         (("panels", 0, "titel"), "a typo"),
         (("panels", 0, "options", "colorMode"), "loud"),
-        (("panels", 7, "options", "showValue"), "sometimes"),
-        (("panels", 9, "fieldConfig", "defaults", "custom", "lineWidth"), "2"),
-        (("panels", 9, "targets", 0, "legend"), "not a field of a Prometheus query"),
-        (("panels", 9, "targets", 0, "instant"), 1),
+        (("panels", 8, "options", "showValue"), "sometimes"),
+        (("panels", 11, "fieldConfig", "defaults", "custom", "lineWidth"), "2"),
+        (("panels", 11, "targets", 0, "legend"), "not a field of a Prometheus query"),
+        (("panels", 11, "targets", 0, "instant"), 1),
         (("templating", "list", 1, "type"), "question"),
         (("refresh",), True),
     ],
@@ -126,10 +132,18 @@ def test_panels_do_not_overlap() -> None:
 
 
 def test_prometheus_console_supports_every_panel_unit() -> None:
-    page = (DEPLOY / "prometheus" / "consoles" / "checkpointd.html").read_text()
-    known = {*re.findall(r"^  (\w+): \[\[", page, re.MULTILINE), *re.findall(r'unit === "(\w+)"', page)}
+    console = (DEPLOY / "prometheus" / "consoles" / "checkpointd.html").read_text()
+    known = {*re.findall(r"^  (\w+): \[\[", console, re.MULTILINE), *re.findall(r'unit === "(\w+)"', console)}
     used = set(re.findall(r'"unit"(?:, "value")?: "(\w+)"', json.dumps(DASHBOARD)))
     assert {"s", "dtdhms"} <= used <= known
+
+
+def test_runbook_links_have_their_anchors() -> None:
+    anchors = set(re.findall(r' id="(.*?)"', page()))
+    linked = set(re.findall(r'\${runbook:raw}#([\w-]+)"', json.dumps(DASHBOARD)))
+    in_tables = {*re.findall(r"- alert: (\w+)", RULES), *(code for each in CODES_BY_SECTION.values() for code in each)}
+    assert linked
+    assert linked | in_tables <= anchors
 
 
 def test_every_guest_state_has_the_same_number_in_rules_and_panels() -> None:
@@ -148,7 +162,7 @@ def test_panel_queries_use_existing_series_and_states() -> None:
         for family in metrics.registry.collect():  # a family has no samples until its label values occur
             known |= {family.name, f"{family.name}_total", *(sample.name for sample in family.samples)}
     states = {str(state) for state in (*PrimaryState, *SecondaryState)}
-    for panel in PANELS:
+    for panel in (*PANELS, {"title": "annotations", "targets": DASHBOARD["annotations"]["list"]}):
         for target in panel["targets"]:
             text = target["expr"]
             named = set(re.findall(r"\bcheckpointd_\w+", text))

@@ -24,7 +24,8 @@ from tests.support.docs import generate
 from tests.support.rigs.prometheus import DEPLOY
 
 SECTIONS = runbook.sections()
-ALERTS = dict(re.findall(r"- alert: (\w+)\n.*?#([\w-]+)\"", (DEPLOY / "prometheus/alerts.yml").read_text(), re.DOTALL))
+RULES = (DEPLOY / "prometheus/alerts.yml").read_text()
+ALERTS = dict(re.findall(r"- alert: (\w+)\n((?: {8}.*\n)+)", RULES))  # the text of each rule
 STATES = [*map(str, [*PrimaryState, *SecondaryState, *GuestState])]
 CODES: set[str] = {code for codes in CODES_BY_SECTION.values() for code in codes}
 
@@ -84,17 +85,24 @@ def test_unlisted_code_fails_the_type_check_and_is_accepted_from_a_peer() -> Non
 
 
 def test_every_runbook_reference_in_messages_finds_section() -> None:
-    text = "\n".join(product_strings()) + (DEPLOY / "prometheus/alerts.yml").read_text()
+    text = "\n".join(product_strings()) + RULES
     names = set(re.findall(r"`checkpointd runbook ([a-z][a-z -]*)`", text))
     assert names
-    assert names <= covered()
+    assert names <= covered() | {title.lower() for title in SECTIONS}
 
 
 def test_alert_runbook_url_points_to_its_section() -> None:
     assert len(ALERTS) > 10
-    assert set(ALERTS.values()) <= set(re.findall(r'<h\d id="(.*?)"', page()))
-    for alert, target in ALERTS.items():
-        assert target in [anchor(title) for title, text in SECTIONS.items() if alert in runbook.names(text)]
+    anchors = set(re.findall(r'<h\d id="(.*?)"', page()))
+    for alert, rule in ALERTS.items():
+        if "#{{ $labels.code }}" in rule:
+            continue  # test_dashboard.py checks the anchors of the codes
+        if "#{{ $labels.cause }}" in rule:
+            recorded = re.findall(r"expr: (checkpointd:\w+)\n", rule)
+            rule += "".join(RULES.partition(f"record: {name}\n")[2].partition("\n\n")[0] for name in recorded)
+        targets = {*re.findall(r'html#([\w-]+)"', rule), *re.findall(r'"cause", "([\w-]+)"', rule)}
+        assert targets == {anchor(title) for title, text in SECTIONS.items() if alert in runbook.names(text)}
+        assert targets <= anchors
 
 
 def test_advice_for_state_needing_action_prints_its_section(capsys: pytest.CaptureFixture[str]) -> None:
