@@ -124,7 +124,7 @@ class Observer:
 
 @contextmanager
 def cluster(directory: Path, names: Sequence[str], counts: dict[str, int]) -> Iterator[tuple[ClusterRig, Observer]]:
-    """Run GUESTS on alpha, with the standby beta. A sync to any third host takes over two minutes."""
+    """Run GUESTS on alpha, with the standby beta. A sync to any third host takes two minutes."""
     with ClusterRig(directory, names, members=1) as rig, Alertmanager(directory / "alertmanager") as alertmanager:
         alpha, _, *others = rig.hosts.values()
         for host in others:
@@ -132,8 +132,9 @@ def cluster(directory: Path, names: Sequence[str], counts: dict[str, int]) -> It
             host.environment["CHECKPOINTD_SYNC_RATE"] = "1MiB"
             host.power_on()
         wait_ready(*rig.hosts.values())
+        size = "40MiB" if others else "1MiB"
         for name in GUESTS:
-            alpha.create_guest(name, "--memory", "8MiB", "--disk", "48MiB", "--disk-data", "48MiB")
+            alpha.create_guest(name, "--memory", "8MiB", "--disk", size, "--disk-data", size)
             alpha.run("protect", name, "--standby", "beta")
         targets = {name: host.metrics for name, host in rig.hosts.items()}
         with Prometheus(directory / "prometheus", targets, SCRAPE, alertmanager.address) as prometheus:
@@ -207,6 +208,8 @@ def test_lost_host_with_three_guests_sends_one_page_and_planned_work_sends_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CHECKPOINTD_PEER_TIMEOUT", IN_REAL_TIME)  # the other rounds must not cause a failover
+    monkeypatch.setenv("CHECKPOINTD_ACK_TIMEOUT", "1m")
+    monkeypatch.setenv("CHECKPOINTD_INTERVAL", "1s")  # saves CPU time
     with Run("dashboard") as run, ThreadPoolExecutor(len(ROUNDS)) as pool:  # the rounds mostly wait
 
         def play(number: int) -> None:

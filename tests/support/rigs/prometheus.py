@@ -153,7 +153,7 @@ class ScrapedPair(Closing):
             self.addresses = {name: f"127.0.0.1:{Rig.udp_port()}" for name in guests}
             self.primaries = {}
             for domid, (name, address) in enumerate(self.addresses.items(), FIRST_DOMID):
-                a.guest_is_up(a.guest(domid, "--name", name, "--listen", address, "--disk", "1MiB"))
+                a.guest_is_up(a.guest(domid, "--name", name, "--listen", address, "--memory", "8MiB", "--disk", "1MiB"))
                 self.primaries[name] = a.primary(domid)
             for engine in self.primaries.values():
                 engine.state("protected")
