@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -108,7 +109,9 @@ class Observer:
         assert [page.titles for page in self.alertmanager.pages] == list(pages)
         self.counts["pages"] = len(pages)
         assert not self.prometheus.query("ALERTS{alertname='CheckpointdStatusWarning'}")
-        assert "rule manager" not in self.prometheus.log.read_text().replace("rule manager...", ""), "a rule has failed"
+        assert not re.findall(
+            ".*(?:Evaluating rule failed|Expanding alert template failed).*", self.prometheus.log.read_text()
+        )
 
     @contextmanager
     def losing(self, host: Rig) -> Iterator[None]:
