@@ -27,9 +27,9 @@ SCRAPE = 5  # s, as in the guide
 ALERT_WITHIN = 30  # s
 STEP_TIMEOUT = 180  # s
 # s of service before the failover, and until the picture. Together they fill the graphs, which show five minutes.
-BEFORE, AFTER = 170, 170
+BEFORE, AFTER = 160, 160
 OUTAGE = 60  # s for which the lost host stays off
-SIZE = 1200, 905  # px; the first screen and the first line of graphs
+SIZE = 1200, 893  # px; the first screen and the first line of graphs
 WORKLOADS = {"db": "kv:400@4", "mail": "kv:60@4", "web": "kv:160@4"}
 SAFE = ["Yes: all guests are protected", "green"]
 NO_DATA = ["No data from any host", "red"]
@@ -43,13 +43,14 @@ const rows = title => [...panel(title)?.querySelectorAll("tbody tr") ?? []]
 const answer = panel("Is everything safe?");
 return [[answer?.lastChild.innerText, colour(answer)], rows("Guests"), rows("Hosts"), rows("Alerts")];
 """
-# Opens all rows, and returns the titles of the panels that have no number, table row, line or band.
+# Scrolls to the first panel that has shown no number, table row, line or band yet. Returns the titles of all such.
 EMPTY_PANELS = """
 document.querySelectorAll("details").forEach(row => row.open = true);
-return [...document.querySelectorAll("section")]
+const empty = [...document.querySelectorAll("section")]
   .filter(each => !each.querySelector(".stats div b, .filled .stats b, tbody tr, svg path[fill=none][d*=L], svg rect")
-    || /no data/i.test(each.querySelector(".stats")?.innerText))
-  .map(each => each.querySelector("h2 span").textContent);
+    || /no data/i.test(each.querySelector(".stats")?.innerText));
+empty[0]?.scrollIntoView();
+return empty.map(each => each.querySelector("h2 span").textContent);
 """
 
 
@@ -84,11 +85,14 @@ def browser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Browser
 def wait_for(browser: Browser, name: str, condition: Callable[[Screen], object]) -> Screen:
     """Wait until the page, which is never reloaded, meets the condition. Save a screenshot as `name`."""
     deadline = time.monotonic() + STEP_TIMEOUT
-    while not condition(screen := Screen(*browser.evaluate(READ_SCREEN))) and time.monotonic() < deadline:
+    while True:
+        is_late = time.monotonic() > deadline
+        if condition(Screen(*browser.evaluate(READ_SCREEN))) or is_late:
+            browser.screenshot(SCREENSHOTS / f"{name}.png")
+            if condition(screen := Screen(*browser.evaluate(READ_SCREEN))):  # the page has not changed meanwhile
+                return screen
+            assert not is_late, screen
         time.sleep(1)
-    browser.screenshot(SCREENSHOTS / f"{name}.png")
-    assert condition(screen), screen
-    return screen
 
 
 def test_dashboard_of_cluster_has_data_in_every_panel_and_follows_failover_and_total_outage(
@@ -103,7 +107,7 @@ def test_dashboard_of_cluster_has_data_in_every_panel_and_follows_failover_and_t
             info = host.create_guest(name, "--memory", "16MiB", "--disk", "1MiB", "--program", program)
             host.run("protect", name, *options)
             transport = clients.enter_context(closing(UdpTransport(str(info.config["address"]))))
-            load = KvLoad(transport, seed=1, pause=0.1, timeout=STEP_TIMEOUT, diverging=0.05)
+            load = KvLoad(transport, seed=1, pause=0.2, timeout=STEP_TIMEOUT, diverging=0.05)
             clients.callback(load.stop)
             load.start()
 
@@ -113,6 +117,7 @@ def test_dashboard_of_cluster_has_data_in_every_panel_and_follows_failover_and_t
             protect(host, name, program, "--standby", standby.name)
         targets = {host.metrics: host.metrics for host in rig.hosts.values()}  # the names have to come from the agents
         prometheus = stack.enter_context(Prometheus(tmp_path / "prometheus", targets, SCRAPE))
+        until(lambda: prometheus.query("up"), "a scrape")  # the page reads the scrape interval once
         browser.open(f"{prometheus.url}/consoles/checkpointd.html?range=5m")
 
         def is_protected(screen: Screen) -> bool:
@@ -140,9 +145,8 @@ def test_dashboard_of_cluster_has_data_in_every_panel_and_follows_failover_and_t
         deadline = time.monotonic() + STEP_TIMEOUT
         while (empty := browser.evaluate(EMPTY_PANELS)) and time.monotonic() < deadline:
             time.sleep(1)
-        for number in range(4, -1, -1):
-            browser.evaluate(f"scrollTo(0, {number} * innerHeight)")
-            browser.screenshot(SCREENSHOTS / f"cluster-panels-{number}.png")
+        browser.screenshot(SCREENSHOTS / "cluster-last-panels.png")
+        browser.evaluate("scrollTo(0, 0)")
         assert not empty
         runbook = prometheus.get("consoles/checkpointd-runbook.html")
         links = browser.evaluate('return [...document.querySelectorAll("section a")].map(link => link.href)')

@@ -177,6 +177,7 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
     ),
     "both daemons die, and output is blocked": (
         states(PRIMARY, (5, "protected"), (10, ""))
+        | states(SECONDARY, (5, "standby"), (10, ""))
         | series("output_blocked", {**PRIMARY, "role": "agent"}, (5, None), (10, 1)),
         {5: set(), 7: {"GuestBlocked"}},
     ),
@@ -186,11 +187,13 @@ SCENARIOS: dict[str, tuple[Samples, dict[float, set[str]]]] = {
         {7: {"GuestUnprotected"}},
     ),
     "the fence fails until it is repaired": (
-        states(SECONDARY, (5, "standby"), (3, "peer-lost"), (12, "active")),
+        states(PRIMARY, (5, "protected"), (15, ""))
+        | states(SECONDARY, (5, "standby"), (3, "peer-lost"), (12, "active")),
         {4: set(), 6.5: {"GuestBlocked"}, 7.5: {"GuestBlocked"}, 9: {"GuestUnprotected"}, 15: {"GuestUnprotected"}},
     ),
     "the start fails until its cause is fixed": (
-        states(SECONDARY, (5, "standby"), *[(0.5, "promoting"), (0.5, "failed")] * 3, (12, "active")),
+        states(PRIMARY, (5, "protected"), (15, ""))
+        | states(SECONDARY, (5, "standby"), *[(0.5, "promoting"), (0.5, "failed")] * 3, (12, "active")),
         {4: set(), 9: {"GuestUnprotected"}} | {minute: {"GuestBlocked"} for minute in (6.5, 7, 7.5)},
     ),
     "the secondary is not ready": (
