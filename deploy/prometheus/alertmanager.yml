@@ -4,7 +4,7 @@
 route:
   receiver: checkpointd-warning
   routes:
-    # The alerts of one lost host, or of etcd, form one page. Any other fault has a page of its own.
+    # The alerts of one lost host, or of etcd, form one page. Any other fault has a separate page.
     - matchers: ['alertname =~ "Checkpointd.+"', 'severity = "critical"']
       receiver: checkpointd-page
       group_by: [alertname]

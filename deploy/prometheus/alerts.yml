@@ -211,7 +211,7 @@ groups:
           or on (uuid) checkpointd:guest_state
 
       # When a guest's sync last came closer to its end. That is kept through the sync's last phase and its retries.
-      # A new primary starts to measure anew, so one that keeps restarting does not count.
+      # A new primary restarts the measurement, so one that keeps restarting does not count.
       - record: checkpointd:sync_progress
         expr: >-
           (

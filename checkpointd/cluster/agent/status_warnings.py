@@ -1,4 +1,4 @@
-"""The warnings of `checkpointd status`, for the metrics. Each warning thus has an alert, without a rule of its own.
+"""The warnings of `checkpointd status`, for the metrics. Each warning thus has an alert, without a dedicated rule.
 
 The command queries etcd, every agent and the state directory, any of which can hang. So it runs as a separate process,
 and a scrape never waits for it. Without scrapes, it never runs.
@@ -34,7 +34,7 @@ def read_warnings(run_dir: Path, state_dir: Path) -> Sequence[str]:
         done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=TIMEOUT)
         return sorted({warning["code"] for warning in json.loads(done.stdout)["warnings"]})
     except (OSError, ValueError, KeyError, subprocess.TimeoutExpired) as error:
-        log.warning("The metrics lack the warnings of `checkpointd status` (%r). Run it to find the cause.", error)
+        log.warning("The metrics omit the warnings of `checkpointd status` (%r). Run it to find the cause.", error)
         return [FAILED]
 
 

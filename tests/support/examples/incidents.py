@@ -250,7 +250,7 @@ INCIDENTS = {
     "pair: the owner is lost, returns, and becomes the standby": Incident(
         [PAIR, PAIR_FAILS_OVER, (180, pair(None, ACTIVE)), (300, pair({}, ACTIVE)), *PAIR_REVERSED], [A_DOWN]
     ),
-    "pair: the owner returns, and nobody protects the guests": Incident(
+    "pair: the owner returns, and no operator protects the guests": Incident(
         [PAIR, PAIR_FAILS_OVER, (90, pair(None, ACTIVE)), (750, pair({}, ACTIVE))], [A_DOWN, titles("GuestUnprotected")]
     ),
     "pair: the owner is lost, and its fence fails": Incident(
