@@ -373,7 +373,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
     def _collect_sync(self, sync: SyncStatus | None) -> Iterator[Metric]:
         text = "Disks and memory that a sync has yet to compare or copy."
         yield _gauge_of("sync_remaining_bytes", text, sync.remaining_bytes if sync else 0)
-        stalled_ns = sync and (0 if sync.is_queued else sync.stalled_ns)
+        stalled_ns = (0 if sync.is_queued else sync.stalled_ns) if sync else None
         text = "Time since the sync last came closer to its end; 0 while it is queued; absent without a sync."
         yield _gauge_of("sync_stalled_seconds", text, NEVER if stalled_ns is None else stalled_ns / NS)
 
