@@ -1,7 +1,7 @@
 """Rounds that end with the loss of a zone: of its hosts and its etcd members, at one instant.
 
 Where each machine stands is known only to this module. The product gets what an operator would declare, which may be
-incomplete. A guest that `status`, the metrics or `check` report as safe must keep running, whichever zone is lost.
+incomplete. A guest that `status` or `check` report as safe must keep running, whichever zone is lost.
 """
 
 from __future__ import annotations
@@ -58,12 +58,10 @@ def _play(seed: int, lost: str) -> bool:
 
 def _reports_safe(world: Cluster) -> Iterator[str]:
     for host in (each for each in world.hosts if each.agent and each.can_write_etcd()):
-        assert host.agent is not None
         state, reports = world.etcd.read(), {each.id: each.observe() for each in host.reachable_agents()}
         survey = Survey(state, reports, summarize(state, reports, EtcdSummary(quorum=True)))
-        for source, summary in (("`status`", survey.summary), ("the metrics", host.agent.summary())):
-            if all(each.state is GuestState.PROTECTED and not each.zone_problem for each in summary.guests):
-                yield f"{source} on {host}"
+        if all(each.state is GuestState.PROTECTED and not each.zone_problem for each in survey.summary.guests):
+            yield f"`status` on {host}"
         results = quorum_result(survey, host.id, UUID), *zone_results(survey, host.id, UUID)
         if host.domain and world.is_protected() and all(each.verdict is Verdict.OK for each in results):
             yield f"`check` on {host}"
