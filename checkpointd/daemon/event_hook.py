@@ -96,7 +96,7 @@ class EventHook(Closing):
 
     def _new_events(self, file: Path) -> Iterator[tuple[str, bytes, StateChange]]:
         """Yield the name of `file`, and each line after its position with its event."""
-        lines = history.lines(file)
+        lines = list(dict.fromkeys(history.lines(file)))  # a rotation during the read repeats lines
         last = self._positions.setdefault(file.name, lines[-1] if lines else b"")  # a new hook gets no past events
         start = lines.index(last) + 1 if last in lines else 0
         if last and not start:

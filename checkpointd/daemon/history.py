@@ -217,7 +217,7 @@ def lines(current: Path) -> list[bytes]:
     for path in (current, _old(current)):  # in this order, a rotation meanwhile repeats lines instead of hiding them
         with suppress(FileNotFoundError), path.open("rb") as file:
             found[:0] = file.read(2 * FILE_LIMIT).splitlines()
-    return list(dict.fromkeys(filter(None, found)))
+    return list(filter(None, found))
 
 
 def _events(current: Path) -> Iterator[StateChange]:

@@ -161,7 +161,7 @@ def run_rounds(count: int) -> Counter[str]:
     return sum(map(zone_loss.check_round, range(count)), Counter[str]())
 
 
-@pytest.mark.parametrize("count", [6, pytest.param(60, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [6, pytest.param(30, marks=pytest.mark.slow)])
 def test_loss_of_a_zone_stops_no_guest_that_was_reported_safe(count: int) -> None:
     assert run_rounds(count).keys() == {"safe", "not safe"}
 

@@ -58,7 +58,7 @@ class SetStandby:
 Decision: TypeAlias = a.Action | SetStandby | None
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class ChoiceMemory:
     """What is remembered about one guest's standbys. Without it, an agent only waits less or retries sooner."""
 

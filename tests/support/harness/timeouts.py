@@ -47,6 +47,7 @@ LENGTHENED = {
     "deploy.demos.kv": ("REQUEST_TIMEOUT",),
     "devices.block.capture.nbd_server": ("READY_TIMEOUT", "RECONNECT_TIMEOUT", "RESTART_GRACE", "RING_FULL_TIMEOUT"),
     "devices.net.buffer": ("FLUSH_TIMEOUT",),
+    "devices.net.open_vswitch": ("TIMEOUT",),
     "ha.consent": ("LEASE_TIMEOUT",),
     "ha.requests": ("METRICS_TIMEOUT", "RENEW_TIMEOUT", "WAKE_TIMEOUT"),
     "ha.start_gate": ("CONNECT_TIMEOUT", "REBOOT_TIMEOUT", "REPLY_TIMEOUT"),

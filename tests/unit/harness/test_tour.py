@@ -42,6 +42,8 @@ PROMISES = {
     "test a failover on an isolated copy": "drill virtio-drill",
     "No overwrite without evidence": "purge modified-volume removed-disk",
     "releases matching output": "colo colo-failover",
+    "two copies in different rooms": "zones",
+    "for mail": "zones",
     "Prometheus metrics": "monitoring",
     "stay protected, but slow down": "throttle virtio-throttle",
     "check --estimate": "estimate virtio-unprotected",
