@@ -269,7 +269,6 @@ def monitoring(site: Site) -> None:
     site.protected_on(a)
     b.checkpointd("status", r"(?s)DEGRADED.*bridge backend.*web +protected +a +b")
     a.checkpointd("check web", r"(?s)bridge\s+backend.*peer bridge")
-    assert metric(a, "resource_warning") == metric(b, "resource_warning") == 1
     with a.stays_protected():
         in_parallel(lambda host: host.run("ip link set backend alias checkpointd:no-uplink"), a, b)
         until(lambda: "HEALTHY" in b.checkpointd("status || true"), "the end of the warning")

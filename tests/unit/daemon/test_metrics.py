@@ -12,13 +12,19 @@ from prometheus_client import CollectorRegistry, generate_latest
 
 from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, ReplicaMetrics, SecondaryMetrics
 from checkpointd.daemon.states import GUEST_STATES
-from checkpointd.daemon.status import Bottleneck, PrimaryStatus, ReplicaStatus, ThrottleCause, ThrottleStatus
+from checkpointd.daemon.status import (
+    Bottleneck,
+    PrimaryStatus,
+    ReplicaStatus,
+    SyncStatus,
+    ThrottleCause,
+    ThrottleStatus,
+)
 from checkpointd.daemon.status_snapshot import NOT_EXPECTED, is_protected
 from checkpointd.devices.net.base import OutputStats
 from checkpointd.primary.machine import PrimaryState
 from checkpointd.secondary.machine import SecondaryState
-from checkpointd.util.fitness import FIT, NO_EVIDENCE, Condition, Evidence
-from checkpointd.util.problem import Problem
+from checkpointd.util.fitness import NO_EVIDENCE
 from tests.support import ROOT
 from tests.support.examples.status import READY_PRIMARY, READY_REPLICA
 from tests.support.fakes.driver import publish
@@ -58,6 +64,22 @@ def outcome(**fields: int) -> Any:
 @pytest.fixture
 def primary() -> PrimaryMetrics:
     return PrimaryMetrics("kv", UUID, STATES)
+
+
+@pytest.mark.parametrize(
+    ("sync", "seconds"),
+    [
+        (None, None),
+        (SyncStatus(remaining_bytes=1), None),
+        (SyncStatus(remaining_bytes=1, stalled_ns=3 * 10**9), 3),
+        (SyncStatus(remaining_bytes=1, ahead_on_standby=1), 0),
+    ],
+)
+def test_sync_stalled_seconds_is_exported_only_with_progress_or_a_place_in_the_queue(
+    primary: PrimaryMetrics, sync: SyncStatus | None, seconds: int | None
+) -> None:
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.SYNCING, since=1, sync=sync))
+    assert values(primary.registry).get("checkpointd_sync_stalled_seconds") == seconds
 
 
 def test_primary_exports_every_series_from_the_start(primary: PrimaryMetrics) -> None:
@@ -101,14 +123,6 @@ def test_every_metrics_method_has_a_caller(side: str, metrics: type) -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in sources)
     methods = {name for name in vars(metrics) if not name.startswith("_")} - {"labelled", "collect"}
     assert {name for name in methods if not re.search(rf"metrics\.{name}\b", text)} == set()
-
-
-@pytest.mark.parametrize("condition", Condition)
-def test_resource_warning_is_set_only_for_a_working_resource(primary: PrimaryMetrics, condition: Condition) -> None:
-    fitness = replace(FIT, client_network=Evidence(condition, Problem("host-only-bridge", "It has no uplink.")))
-    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=1, fitness=fitness))
-    found = {name for name, value in values(primary.registry).items() if value and "resource_warning" in name}
-    assert found == ({'checkpointd_resource_warning{resource="client-network"}'} if fitness.ok else set())
 
 
 def test_backlog_of_a_precopy_is_counted_once(primary: PrimaryMetrics) -> None:
