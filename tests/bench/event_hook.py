@@ -18,7 +18,7 @@ from tests.support.oracles.durability import DurabilityClient
 
 TEXT = "a failover in a cluster whose event hook hangs, fails or floods, relative to one without a hook"
 
-RUNS = {Size.SMALL: 1, Size.FULL: 5}
+RUNS = {Size.SMALL: 1, Size.FULL: 3}
 HOOKS = {  # the events of `protect` start them, so each runs during the failover
     "hangs": "sleep 600",
     "fails": "false",

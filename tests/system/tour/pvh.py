@@ -131,7 +131,7 @@ def poweroff_hosts(site: Site) -> None:
 
 @step(after=protect)
 def zones(site: Site) -> None:
-    """`status` and `check` warn of each gap in the zones. The guide's event hook mails the loss of a zone."""
+    """`status` warns until all zones are declared. The guide's event hook mails the loss of a zone."""
     a, b = site.a, site.b
     b.write("/usr/local/bin/mail", '#!/bin/sh\nlogger "mail at priority $(nice): $2"\n')
     b.write("/usr/local/sbin/checkpointd-mail", code_block("guide/scripting.md", "mail -s").lstrip())
@@ -244,7 +244,7 @@ def restore_etcd(site: Site) -> None:
 
 @step(after=protect)
 def monitoring(site: Site) -> None:
-    """The commands that only read, the metrics, `reload` and a backup work, and the guest stays protected."""
+    """The commands that only read, the metrics, `reload` and a backup work. A bridge without an uplink warns."""
     a, b = site.a, site.b
     with a.stays_protected():
         b.checkpointd("status", r"(?s)HEALTHY.*web +protected +a +b")
