@@ -146,7 +146,7 @@ def long_front_page(document: Path) -> Iterator[str]:
 
 
 def report_findings(text: str) -> Iterator[str]:
-    """Yield what makes the text of a report hard to read, or look unfinished."""
+    """Yield what makes the text of a report hard to read or incomplete."""
     text = re.sub(r"^```.*?^```$", "code", text, flags=re.MULTILINE | re.DOTALL)
     for pattern, what in NOT_IN_A_REPORT.items():
         yield from (f"{what}: {' '.join(found[0].split())}" for found in re.finditer(pattern, text))

@@ -32,7 +32,7 @@ def span(values: Sequence[float], unit: str) -> str:
 
 
 def named(name: str, value: object) -> str:
-    """Format a test's recorded property, such as "sync: 152 s" for `sync_s`. The name's last word may be a unit."""
+    """Format a test's recorded property, such as "sync: 152 s" for `sync_s`. The name's suffix may be a unit."""
     *words, last = ({"mib": "MiB", "gib": "GiB"}.get(word, word) for word in name.split("_"))
     words, unit = (words, last) if last in ("s", "ms", "MiB") else ([*words, last], "")
     return f"{' '.join(words)}: {quantity(value, unit) if isinstance(value, int | float) else value}"
