@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import statistics
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -27,6 +30,21 @@ SAMPLE_EVERY = 0.25  # s
 WARM_UP = 0.3
 # Between the middle and the end of a run. A LONG run detects a leak of 600 bytes per epoch.
 GROWTH_MAX_KIB = 2048
+PR_SET_THP_DISABLE = 41  # linux/prctl.h
+
+
+@contextmanager
+def small_pages() -> Iterator[None]:
+    """Start processes without transparent huge pages. The first use of one further byte of an arena would otherwise
+    add 2 MiB, at any time.
+    """
+    prctl = ctypes.CDLL(None).prctl
+    prctl.argtypes = [ctypes.c_int, *4 * [ctypes.c_ulong]]
+    assert prctl(PR_SET_THP_DISABLE, 1, 0, 0, 0) == 0
+    try:
+        yield
+    finally:
+        prctl(PR_SET_THP_DISABLE, 0, 0, 0, 0)
 
 
 class Sampler:
@@ -69,7 +87,7 @@ def test_soak_keeps_resource_usage_flat(tmp_path: Path) -> None:
 
 
 def soak(tmp_path: Path, run: Run | None) -> None:
-    with executing(), Rig(tmp_path) as rig:
+    with executing(), small_pages(), Rig(tmp_path) as rig:
         rig.environment |= clock.environment(tmp_path)
         kv = rig.guest(KV, "--memory", "16MiB")
         dirty = rig.guest(DIRTY, "--memory", "32MiB", "--program", "dirty:300@20")
