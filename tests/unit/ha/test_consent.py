@@ -189,6 +189,19 @@ def test_withdrawn_overwrite_leaves_a_modified_replica_refused(
         begin_session(standby, "first")
 
 
+@pytest.mark.parametrize("given", [overwrite, discard])
+def test_session_that_ends_after_the_journal_is_reset_leaves_no_consent_for_later_data(
+    standby: OwnedHost, given: Consent, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch, given(standby):
+        patch.setattr(GuestDisks, "_log_mismatch", Mock(side_effect=StateError("The session has ended.")))
+        with pytest.raises(StateError, match="has ended"):
+            begin_session(standby, "first")
+    standby.image.write_bytes(b"m" * 4 * SIZE)
+    with pytest.raises(SplitBrainError, match="modified"):
+        begin_session(standby, "first")
+
+
 @pytest.mark.parametrize("discarded", [False, True], ids=["blank", "discarded"])
 def test_assigned_volume_written_while_it_is_being_opened_admits_no_session(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, discarded: bool
