@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from checkpointd.devices.block import io_stall
 from checkpointd.hypervisor.base import NoSpaceError
 from checkpointd.native import DeltaBaseError, DigestKey
 from checkpointd.secondary.disk import DiskError, JournalFullError, TooLargeError
@@ -17,7 +18,7 @@ from checkpointd.secondary.machine import SecondaryMachine, SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.machine.problems import context_rejected, delta_mismatch
 from checkpointd.secondary.receive.assembler import EpochAssembler
-from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.receive.content import PagesDroppedError, Part
 from checkpointd.secondary.replica.precopy import BufferFullError
 from checkpointd.util import failpoints
 from checkpointd.util.domain_info import EndReason
@@ -35,6 +36,7 @@ _NOT_ADMITTED = (
     NoSpaceError,
     BufferFullError,
     DeltaBaseError,
+    PagesDroppedError,
     JournalFullError,
     TooLargeError,
     DiskError,
@@ -118,6 +120,7 @@ class EpochReceiver:
         self._blocked: BlockedPart | None = None
         self._unjournalled: int | None = None  # an epoch whose write_ahead() has to be repeated after a disk sync
         self._admitting: Part | None = None  # from its first admission until one that does not have to be retried
+        self._queued: list[Part] = []  # whose admission is a job that has not returned; also of earlier sessions
         self._disk_steps = 0  # Budget.steps at the last tick
         self.waiting_since_ns: int | None = None  # since when a part has waited for storage that makes no progress
 
@@ -216,6 +219,17 @@ class EpochReceiver:
         self._disk_steps = steps
         if self._is_blocked_by_disks:  # the backlog shrinks during a sync, and the delay has a limit
             self.on_disks_synced()
+        if self._queued:
+            self._yield_pages()
+
+    def _yield_pages(self) -> None:
+        """Drop the pages of the parts that wait for hung storage, if other guests wait for memory. Each part is
+        rejected only once that storage responds, so the primary does not resend it in vain.
+        """
+        if (stall := self._worker.disks.calls.oldest()) and stall.seconds >= io_stall.CLIENT_WAIT:
+            for part in self._queued:
+                if part.memory.is_wanted:
+                    part.drop_pages()
 
     def yield_memory(self) -> None:
         """Drop an unreachable primary's partial part if other guests wait for its memory."""
@@ -287,6 +301,7 @@ class EpochReceiver:
         assert session is not None, "frames belong to a session"
         self.has_pages = True  # early, because a new session may start before the job is done
         self._admitting = part
+        self._queued.append(part)
         job = partial(self._try_admission, session, part)
         if not (may_run_inline and self._try_inline(part, job)):
             self._jobs.submit(job)
@@ -321,6 +336,7 @@ class EpochReceiver:
 
     def on_admission_done(self, event: AdmissionDone) -> ev.PartComplete | ev.ReplicaDamaged | PartRejected | None:
         session, part, error = event.session, event.part, event.error
+        self._queued = [each for each in self._queued if each is not part]
         if part is self._admitting and not (isinstance(error, JournalFullError) and self._awaits(session, part)):
             self._admitting = None
         if error is not None:

@@ -250,7 +250,7 @@ class ReplicaWorker:
             self._close_replica()
 
     def admit(self, part: Part) -> None:
-        """Admit a complete part to the disks and the replica. Raises DeltaBaseError, and
+        """Admit a complete part to the disks and the replica. Raises DeltaBaseError, PagesDroppedError, and
         UnsupportedGuestError if this host could never start the guest. After NoSpaceError, BufferFullError or an
         error of GuestDisks.admit(), the same part may be admitted again.
         """
@@ -270,6 +270,7 @@ class ReplicaWorker:
             final=part.final,
             no_replica=replica.epoch is None,
         )
+        part.keep_pages()  # only now, because the volumes can hang
         if bitmaps := part[BITMAPS]:
             self.disks.baselines.inheritance.admit(bitmaps)
         try:

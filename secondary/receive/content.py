@@ -19,7 +19,7 @@ from checkpointd.native.write_log import check_records
 from checkpointd.secondary.receive import disk_records
 from checkpointd.secondary.receive.budget import Reservation
 from checkpointd.util.domain_info import DomainInfo
-from checkpointd.util.errors import StreamError
+from checkpointd.util.errors import StateError, StreamError
 from checkpointd.wire.compression import ZstdCodec
 from checkpointd.wire.device_state import DeviceDelta
 from checkpointd.wire.frames import AUDIT_ENTRY, BytesLike, FrameError, Kind
@@ -164,6 +164,10 @@ SECTIONS: dict[Kind, Section[Any]] = {
 }
 
 
+class PagesDroppedError(StateError):
+    """A part cannot be admitted after Part.drop_pages(). The primary has to send it again."""
+
+
 @dataclass(slots=True)
 class Part:
     """A complete, verified part of an epoch. `part[PAGES]` is its content in that section."""
@@ -173,6 +177,25 @@ class Part:
     final: bool  # the last part of its epoch; the others are pre-copy parts
     memory: Reservation  # released by EpochReceiver, once
     content: dict[Section[Any], Any] = field(default_factory=dict)
+    _keeps_pages: bool | None = field(default=None, init=False)  # None: neither of the two methods has been called
+    _lock: threading.Lock = field(default_factory=threading.Lock, init=False, compare=False)  # guards that
+
+    def keep_pages(self) -> None:
+        """Prevent drop_pages() from now on. Raises PagesDroppedError if it has been called. Thread-safe."""
+        with self._lock:
+            if self._keeps_pages is False:
+                raise PagesDroppedError(
+                    "Other guests needed its memory while the guest's storage did not respond. Check that storage."
+                )
+            self._keeps_pages = True
+
+    def drop_pages(self) -> None:
+        """Free the pages and their reservation, unless keep_pages() has been called. Thread-safe."""
+        with self._lock:
+            if self._keeps_pages is None:
+                self._keeps_pages = False
+                freed = sum(len(frame) for section in (PAGES, DELTAS) for frame in self.content.pop(section, ()))
+                self.memory.resize(self.memory.size - freed)
 
     @property
     def work(self) -> int:

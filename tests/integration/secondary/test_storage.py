@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,10 +23,11 @@ from checkpointd.secondary.disk.recovery import recover
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.util.errors import StateError, VolumeError
 from checkpointd.wire import messages as m
+from checkpointd.wire.frames import Header
 from tests.support.examples.status import problem_text
 from tests.support.fakes.disk_writes import written, zeroed
 from tests.support.harness.processes import until
-from tests.support.rigs.secondary import INFO, ScriptedEngine, SecondaryLab, lab_in
+from tests.support.rigs.secondary import INFO, OTHER, ScriptedEngine, SecondaryLab, lab_in
 
 pytestmark = pytest.mark.slow
 
@@ -240,6 +242,61 @@ def test_storage_hangs_with_full_journal_releases_the_primary(
         assert retry.wait(m.Refused).code == "storage"
         retry.close()
     assert lab.engine(session=9, info=GUEST).wait(m.HelloAck).disks.epoch == 5  # as if its ack had been lost
+
+
+def deliver(engine: ScriptedEngine, frames: list[tuple[Header, bytes]]) -> None:
+    """Query a part that was sent, and send it again on request, until it is acknowledged."""
+    query, seen = m.Query(frames[0][0].epoch, frames[0][0].part), len(engine.got)
+
+    def is_acked() -> bool:
+        nonlocal seen
+        got = list(engine.got)
+        if any(isinstance(each, m.Missing) and each.ranges for each in got[seen:]):
+            engine.send(frames)
+        seen = len(got)
+        engine.control.send(query)
+        return any(isinstance(each, m.Ack) and (each.epoch, each.part) == (query.epoch, query.part) for each in got)
+
+    until(is_acked, "the ack")
+
+
+@pytest.mark.parametrize("final", [True, False], ids=["in a system call", "behind a sync"])
+def test_hung_volumes_of_several_guests_delay_no_large_part_of_a_neighbour(
+    lab: SecondaryLab, monkeypatch: pytest.MonkeyPatch, *, final: bool
+) -> None:
+    lab.restart_secondary(receive_buffer=MIB, disk_journal=MIB)
+    neighbour, pages = lab.engine().protect(), dict.fromkeys(range(250), 5)  # 256 fit for one guest, and 512 for all
+    waiting, hangs = [], ExitStack()
+
+    def start_resync_that_hangs(number: int, disk: str) -> None:
+        (lab.directory / disk).write_bytes(bytes(SIZE))
+        info = replace(OTHER, uuid=f"{number}{OTHER.uuid[1:]}", domid=number + 4, disks={disk: SIZE})
+        engine, parts = lab.engine(session=10 * number, info=info), itertools.count()
+        engine.wait(m.HelloAck)
+
+        def send(writes: bytes) -> None:
+            engine.send(frames := engine.frames(1, {}, part=next(parts), final=False, writes=writes))
+            deliver(engine, frames)
+
+        # This exceeds the memory for writes, so the resync bypasses the journal.
+        send(zeroed(0, 0, SIZE) + 3 * written(0, 0, X * 400))
+        hangs.enter_context(hanging(monkeypatch, lab.directory / disk, "CLIENT_WAIT"))
+        if not final:
+            send(written(0, 0, X))
+            store: Any = lab.secondary.service._guests.drivers[info.uuid]._worker.disks.store
+            until(lambda: store._resync.writing_bytes, "the sync")
+            send(zeroed(0, 0, SIZE))  # fills the resync buffer
+        engine.send(frames := engine.frames(1, pages, part=next(parts), final=final, writes=written(0, 0, Y)))
+        waiting.append((engine, frames))
+
+    with hangs:
+        start_resync_that_hangs(2, "xvdb")
+        start_resync_that_hangs(3, "xvdc")
+        until(lambda: lab.secondary.service.status().receive_buffer_used > 2 * len(pages) * 4096, "their parts")
+        neighbour.send(frames := neighbour.frames(2, pages))
+        deliver(neighbour, frames)
+    for engine, frames in waiting:
+        deliver(engine, frames)
 
 
 def test_journal_hangs_releases_the_primary_only_if_its_storage_responds(
