@@ -121,7 +121,8 @@ class ConsentLease:
     def take(self) -> list[VolumeRecord]:
         """Like confirm(), and end the lease. Of this call and a withdrawal by the command, only one succeeds."""
         consents = self.confirm()
-        return consents if self.end() else []
+        is_held = consents and self.is_held()  # again, because reading the volumes may have taken long
+        return consents if self.end() and is_held else []
 
     def record(self) -> Ownership:
         """Return the guest's record with the result of confirm(). It must not be stored. Raises StateError."""

@@ -117,7 +117,14 @@ class OverwriteCheck:
             leased = self._lease.take() if consents else []
             lapsed = {each.path for each in consents if each not in leased}
             opened.extend(_probe_again(before, each, now[each.disk], lapsed=each.path in lapsed) for each in volumes)
-            self._as_secondary(self._records.load(self._uuid), hello, address, opened, content, consents)
+            # If the session ends during the reset, the new samples must not make these count as intact replicas.
+            void = [replace(each, expendable=None) for each in leased if each.path in stored.replicas.values()]
+
+            def confirmed(record: Ownership) -> Ownership:
+                self._as_secondary(record, hello, address, opened, content, consents)
+                return record.with_volumes(void) if void else record
+
+            self._records.update(self._uuid, confirmed)
 
         def approve(exchanged: bool) -> None:
             found = [
@@ -142,7 +149,8 @@ class OverwriteCheck:
         with disks.calls.timing("the guest's volumes"):
             paths = self._hypervisor.volume_paths(info)
         consents = [each for each in self._lease.confirm() if Path(each.path) == paths.get(each.disk)]
-        before = self._records.load(self._uuid).with_volumes(consents)
+        stored = self._records.load(self._uuid)
+        before = stored.with_volumes(consents)
         with disks.calls.timing("the guest's volumes"):
             volumes = self.probe(before, paths, disks)
         proof = containment.prove(before, volumes, source, content)

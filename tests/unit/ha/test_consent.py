@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from itertools import product
 from pathlib import Path
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -19,9 +20,10 @@ from checkpointd.devices.block.proof import LossProof
 from checkpointd.devices.block.tracking import write_evidence
 from checkpointd.devices.block.volume import identity
 from checkpointd.ha import consent, containment, start_gate
-from checkpointd.ha.ownership import Ownership
-from checkpointd.secondary.disk import Write
+from checkpointd.ha.ownership import Ownership, VolumeRecord
+from checkpointd.secondary.disk import Write, replica
 from checkpointd.secondary.disk.replica import GuestDisks
+from checkpointd.secondary.disk.store import DiskStore
 from checkpointd.secondary.guest.overwrite_check import OverwriteCheck
 from checkpointd.secondary.receive.budget import Budget
 from checkpointd.util.domain_info import ArbiterKind, DiskLineage, DomainInfo, HostIdentity
@@ -190,16 +192,35 @@ def test_withdrawn_overwrite_leaves_a_modified_replica_refused(
 
 
 @pytest.mark.parametrize("given", [overwrite, discard])
-def test_session_that_ends_after_the_journal_is_reset_leaves_no_consent_for_later_data(
+def test_data_written_during_the_reset_of_a_session_that_ends_needs_another_consent(
     standby: OwnedHost, given: Consent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def open_store(*arguments: Any, **options: Any) -> None:
+        write(standby)
+        DiskStore(*arguments, **options).close()
+        raise StateError("The session has ended.")
+
     with monkeypatch.context() as patch, given(standby):
-        patch.setattr(GuestDisks, "_log_mismatch", Mock(side_effect=StateError("The session has ended.")))
+        patch.setattr(replica, "DiskStore", open_store)
         with pytest.raises(StateError, match="has ended"):
             begin_session(standby, "first")
-    standby.image.write_bytes(b"m" * 4 * SIZE)
-    with pytest.raises(SplitBrainError, match="modified"):
+    with pytest.raises(SplitBrainError):
         begin_session(standby, "first")
+
+
+def test_overwrite_of_command_killed_while_the_volume_is_read_keeps_the_journal(
+    standby: OwnedHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_slowly(entry: VolumeRecord | None) -> bool:
+        monkeypatch.setattr(consent, "time", Mock())  # no further renewal
+        return is_valid(entry)
+
+    journal, is_valid = journal_of(standby.state_dir, WEB), consent.is_valid
+    before = journal.read_bytes()
+    monkeypatch.setattr(GuestDisks, "_resize_journal", lambda _: monkeypatch.setattr(consent, "is_valid", read_slowly))
+    with overwrite(standby), pytest.raises(SplitBrainError):
+        begin_session(standby)
+    assert journal.read_bytes() == before
 
 
 @pytest.mark.parametrize("discarded", [False, True], ids=["blank", "discarded"])
