@@ -219,17 +219,17 @@ class EpochReceiver:
         self._disk_steps = steps
         if self._is_blocked_by_disks:  # the backlog shrinks during a sync, and the delay has a limit
             self.on_disks_synced()
-        if self._queued:
-            self._yield_pages()
+        self._yield_pages(now_ns)
 
-    def _yield_pages(self) -> None:
-        """Drop the pages of the parts that wait for hung storage, if other guests wait for memory. Each part is
-        rejected only once that storage responds, so the primary does not resend it in vain.
+    def _yield_pages(self, now_ns: int) -> None:
+        """Drop the pages of parts that are obsolete or wait for hung storage, if other guests wait for their memory.
+        Each is rejected only once that storage responds, so the primary does not resend it in vain.
         """
-        if (stall := self._worker.disks.calls.oldest()) and stall.seconds >= io_stall.CLIENT_WAIT:
-            for part in self._queued:
-                if part.memory.is_wanted:
-                    part.drop_pages()
+        since_ns = self.waiting_since_ns
+        is_stalled = since_ns is not None and now_ns - since_ns >= io_stall.CLIENT_WAIT * 1e9
+        for part in self._queued:
+            if (is_stalled or part is not self._admitting) and part.memory.is_charged and part.memory.is_wanted:
+                part.drop_pages()
 
     def yield_memory(self) -> None:
         """Drop an unreachable primary's partial part if other guests wait for its memory."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 import struct
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ from hypothesis import strategies as st
 from checkpointd.daemon.config import SecondaryOptions
 from checkpointd.daemon.metrics import SecondaryMetrics
 from checkpointd.devices.block.capture.nbd_server import RING_BYTES
+from checkpointd.devices.block.io_stall import CLIENT_WAIT
 from checkpointd.hypervisor.base import DomainInfo, HostIdentity
 from checkpointd.hypervisor.local_memory import LocalMemory
 from checkpointd.native import DigestKey
@@ -27,7 +29,7 @@ from checkpointd.secondary.guest.worker import ReplicaWorker
 from checkpointd.secondary.machine import SecondaryState
 from checkpointd.secondary.machine import events as ev
 from checkpointd.secondary.receive.budget import Budget, ReceiveBuffer, Reservation
-from checkpointd.secondary.receive.content import Part
+from checkpointd.secondary.receive.content import PagesDroppedError, Part
 from checkpointd.secondary.replica.retention import Retentions
 from checkpointd.wire.compression import FrameCodec
 from checkpointd.wire.frames import FrameError, Header, Kind, PartEnd
@@ -254,13 +256,15 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
     reservations.clear()
     secondary = Secondary()
     engine = Engine(dice, secondary)
+    times = itertools.count(step=2 * 10**9)
     steps: dict[Callable[[], object], float] = {
         engine.ship: 60,
         secondary.work: 40,
         lambda: secondary.receiver.query(engine.epoch, dice.randrange(3)): 10,
-        lambda: secondary.receiver.tick(0): 5,
+        lambda: secondary.receiver.tick(next(times)): 5,
         secondary.on_primary_alive: 5,
         lambda: secondary.others.resize(dice.randrange(LIMIT)): 3,
+        lambda: secondary.others.claim(dice.randrange(LIMIT), urgent=True): 3,
         secondary.others.release: 3,
         secondary.fence: 2,
         secondary.receiver.yield_memory: 1,
@@ -275,6 +279,30 @@ def test_random_operations_never_leak_or_double_release(reservations: WeakSet[Re
         assert secondary.budget.used == sum(each.size for each in reservations) <= LIMIT
     secondary.close()
     assert secondary.budget.used == secondary.others.size
+
+
+@pytest.mark.parametrize("is_wanted", [False, True])
+@pytest.mark.parametrize("waited", [1, 3])  # s
+def test_waiting_part_drops_its_pages_only_for_others_and_after_the_primary_is_released(
+    waited: int, *, is_wanted: bool
+) -> None:
+    """An earlier retransmission would restart the wait after which the primary continues without this standby."""
+    secondary = Secondary()
+    engine = Engine(random.Random(1), secondary)
+    secondary.work()
+    while not secondary.jobs:
+        engine.ship()
+    before, neighbour = secondary.budget.used, Reservation(secondary.budget.account())
+    assert not (is_wanted and neighbour.claim(LIMIT, urgent=True))
+    secondary.receiver.tick(0)
+    secondary.receiver.tick(waited * 10**9)
+    is_dropped = is_wanted and waited >= CLIENT_WAIT
+    assert (secondary.budget.used < before) == is_dropped
+    done: Any = secondary.jobs.pop()()
+    assert isinstance(done.error, PagesDroppedError) == is_dropped
+    secondary.handle(done)
+    secondary.close()
+    assert secondary.budget.used == 0
 
 
 @pytest.mark.parametrize("memory_total", [512 << 20, 4 << 30, 1 << 40])
