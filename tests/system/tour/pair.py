@@ -206,6 +206,20 @@ def pair_reboot_guest(site: Site) -> None:
 
 
 @step(after=pair_protect)
+def pair_poweroff(site: Site) -> None:
+    """In a poweroff of both hosts, neither waits for the other, and xendomains shuts the guest down."""
+    a, b = site.a, site.b
+    in_parallel(lambda host: host.run("systemctl start xendomains; systemctl --no-block poweroff"), a, b)
+    until(lambda: not (a.is_on or b.is_on), "the poweroff")
+    in_parallel(Host.power_on, a, b)
+    for host in (a, b):
+        journal = host.run("journalctl --boot -1 --output short-monotonic --unit 'checkpointd*' --unit xendomains")
+        assert "timed out" not in journal
+    a.run(f"xl create {FILE}; systemctl restart {PRIMARY}")
+    site.protected_on(a, booted=True)
+
+
+@step(after=pair_protect)
 def pair_toolstack(site: Site) -> None:
     """A second domain of the guest is refused. `xl save` ends the protection without a failover."""
     a = site.a

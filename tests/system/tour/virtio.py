@@ -19,6 +19,9 @@ from tests.system.tour.pvh import protect
 OBSERVER = Path(__file__).with_name("observer.c")
 DEVICE_MODEL = "$(xenstore-read /local/domain/$(xl domid web)/image/device-model-pid)"
 CLOCK_ERROR = 0.2  # s; a reading may wait for a checkpoint and for the processor
+QEMU = "/usr/libexec/xen-qemu-system-i386"
+THRESHOLDS = "/usr/lib/python3/dist-packages/checkpointd/hypervisor/xen/devices/device_model.py"
+LOW_MEMORY = 350 << 10  # KiB that dom0 has left; between the limits of the renewal and of the warning
 
 
 def from_guide(text: str) -> str:
@@ -128,6 +131,27 @@ def device_model_hung(site: Site) -> None:
     with site.a.logs(r"The replica starts with 2\d\d MiB of retained memory"):
         site.a.run(f"kill -STOP {DEVICE_MODEL}")
         site.served_by(site.b)
+    site.protected_on(site.b)
+
+
+@step(after=virtio_convert)
+def device_model_renewed(site: Site) -> None:
+    """After an upgrade of QEMU, `protect` compares the running version. Low memory renews QEMU by a switchover."""
+    a = site.a
+    a.checkpointd("unprotect web")
+    # The leak would take days to reach the limits for QEMU's size and age.
+    a.run(f"sed -Ei 's/^(MIN_BYTES|RENEWAL_AGE): Final = .*/\\1: Final = 0/' {THRESHOLDS}")
+    a.run(f"mv {QEMU} old-qemu")
+    a.write(QEMU, "#!/bin/sh\necho QEMU emulator version 99.0.0\n")  # the standby would refuse that
+    a.run(f"chmod +x {QEMU}")
+    a.checkpointd("protect web", "is protected by b")
+    a.run(f"mv old-qemu {QEMU}")
+    site.served_by(a)
+    with a.logs("because its device model has grown"):
+        a.run("mount -o remount,size=100% /dev/shm")
+        a.run(f"fallocate --length $(awk '/MemAvailable/ {{print $2 - {LOW_MEMORY}}}' /proc/meminfo)K /dev/shm/ballast")
+    site.served_by(site.b)
+    a.run("rm /dev/shm/ballast")
     site.protected_on(site.b)
 
 
