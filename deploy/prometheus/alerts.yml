@@ -173,6 +173,10 @@ groups:
             or label_replace(checkpointd:cluster_unavailable, "incident", "etcd", "", "")
           )
 
+      # The incidents that have lasted for 45 s, and so have sent a page or were planned. One failed scrape has not.
+      - record: checkpointd:incident_lasting
+        expr: count_over_time(checkpointd:incident[48s]) >= 9
+
       # The owner and the standby of each guest, when it last had both.
       - record: checkpointd:guest_hosts
         expr: >-
@@ -196,13 +200,14 @@ groups:
                 label_replace(checkpointd:host_name, "incident", "$1", "host", "(.+)") and on (incident) checkpointd:incident)
           ) and on (uuid) checkpointd:guest_state < 7
 
-      # The incident that explains a guest's state, with the time at which it was last seen. It is kept for ten minutes
-      # after its end, in which a pair's operator protects the guest again. It is not replaced while it lasts.
+      # The incident that explains a guest's state, with the time at which it was last seen. It is not replaced while it
+      # lasts. A lasting one is kept for ten minutes after its end, in which a pair's operator protects the guest again.
       - record: checkpointd:guest_incident
         expr: >-
           time() * (checkpointd:guest_dependency and on (incident) checkpointd:incident and checkpointd:guest_incident)
           or on (uuid) time() * topk by (uuid) (1, checkpointd:guest_dependency and on (incident) checkpointd:incident)
           or on (uuid) checkpointd:guest_incident > time() - 600 and checkpointd:guest_dependency
+            and on (incident) last_over_time(checkpointd:incident_lasting[10m])
 
       # checkpointd:guest_state with that label.
       - record: checkpointd:guest_explained
@@ -221,12 +226,14 @@ groups:
           ) and on (uuid) checkpointd:guest_state < 7
 
       # The guests that are not protected, and need no further page for now. In this order: a sync has progressed in the
-      # last four minutes; the guest's host reboots, or has just returned; it waits for a drained host, for less than an
-      # hour; a pair has switched over in the last ten minutes.
+      # last four minutes; it waits for such a sync of another guest; the guest's host reboots, or has just returned; it
+      # waits for a drained host, for less than an hour; a pair has switched over in the last ten minutes.
       - record: checkpointd:protection_pending
         expr: >-
           checkpointd:guest_state > 0 < 7 and on (uuid) (
             checkpointd:sync_progress > time() - 240
+            or checkpointd:guest_report{reason="sync-queued", standby="none"}
+              and on () (checkpointd:sync_progress > time() - 240 or checkpointd_sync_stalled_seconds < 240)
             or checkpointd:guest_incident
               unless on (incident) label_replace(checkpointd:host_down, "incident", "$1", "host", "(.+)")
               unless on (incident) checkpointd:incident{incident="etcd"}
@@ -238,11 +245,17 @@ groups:
               and on (uuid, instance) increase(checkpointd_switchovers_total[10m]) > 0
           )
 
+      # 1: protected; 0: blocked, unprotected or syncing. The other states do not show that protection has ended.
+      - record: checkpointd:guest_protected
+        expr: (checkpointd:guest_state == 2 or checkpointd:guest_state >= 5 <= 7) == bool 7
+
       - alert: CheckpointdGuestUnprotected
         # A short time in `blocked` or `switching` does not reset it; a longer one raises CheckpointdGuestBlocked instead.
         # Two faults count also if the daemons report `protected`: overdue commits, and a lost secondary VM.
+        # The value 9 is for a guest whose protection keeps ending, each time too briefly for the rest of the rule.
         expr: >-
-          checkpointd:guest_explained > 0 and on (uuid) (
+          9 * group by (domain, uuid) (resets(checkpointd:guest_protected[15m]) >= 6 and checkpointd:guest_state > 0 < 8)
+          or on (uuid) checkpointd:guest_explained > 0 and on (uuid) (
             checkpointd:guest_state < 7
               unless (checkpointd:guest_state >= 2 and max_over_time(checkpointd:guest_state[30s]) <= 3)
             or checkpointd:guest_state == 7 and on (uuid) (
@@ -260,7 +273,8 @@ groups:
             {{ $labels.domain }} is not protected
             {{- if eq $value 1.0 }}: its hosts disagree
             {{- else if eq $value 6.0 }}: its sync has stalled
-            {{- else if eq $value 7.0 }}: no checkpoint is being committed{{ end }}
+            {{- else if eq $value 7.0 }}: no checkpoint is being committed
+            {{- else if eq $value 9.0 }} reliably: its protection has ended six times in 15 minutes{{ end }}
           description: >-
             A host failure would lose the guest. Run `checkpointd status {{ $labels.domain }}` on its hosts.
             {{ range printf "checkpointd:guest_summary{uuid='%s'}" $labels.uuid | query -}}

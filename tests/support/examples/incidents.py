@@ -202,6 +202,20 @@ INCIDENTS = {
         [],
         SYNC_WARNS,
     ),
+    "three hosts: two hosts are drained and reboot in turn": Incident(
+        [
+            THREE,
+            (20, cluster("abc", "protected b c", drained="a")),
+            (90, cluster("abc", "unprotected b c no-spare-quorum", drained="a", off="a")),
+            (20, cluster("abc", "protected b c")),
+            (10, cluster("abc", "switching b c switching-over", drained="b")),
+            (90, cluster("abc", "syncing c a full-sync", drained="b", c=PROGRESS)),
+            (10, cluster("abc", "protected c a", drained="b")),
+            (120, cluster("abc", "unprotected c a no-spare-quorum", drained="b", off="b")),
+            (30, cluster("abc", "protected c a")),
+        ],
+        [],
+    ),
     "two hosts: the owner is lost, and returns": Incident(
         [
             TWO,
@@ -246,6 +260,26 @@ INCIDENTS = {
     "two hosts: guests alternate between blocked and unprotected": Incident(
         [TWO, *[(15, cluster("ab", f"{state} a b retrying")) for state in ("blocked", "unprotected")] * 5],
         [titles("GuestUnprotected")],
+    ),
+    "two hosts: a new guest waits for the syncs of the others": Incident(
+        [(180, cluster("ab", "syncing a b full-sync", shop="unprotected a none sync-queued", a=PROGRESS))],
+        [],
+        frozenset({"ProtectionPending shop"}),
+    ),
+    "two hosts: a guest is queued, and no sync runs": Incident(
+        [(120, cluster("ab", "protected a b", shop="unprotected a none sync-queued"))], [{"GuestUnprotected shop"}]
+    ),
+    "two hosts: protection ends every minute, and each resync succeeds": Incident(
+        [TWO, *[(40, cluster("ab", "syncing a b full-sync", a=PROGRESS)), (20, TWO[1])] * 9],
+        [titles("GuestUnprotected")],
+    ),
+    "pair: single scrapes of the standby fail": Incident([PAIR, *[(5, pair(PRIMARY, None)), PAIR] * 9], []),
+    "pair: a failed scrape does not delay the page for unprotected guests": Incident(
+        [PAIR, (5, pair(None, ACTIVE)), (150, pair({}, ACTIVE))], [titles("GuestUnprotected")]
+    ),
+    "pair: the only host that reports the guests is lost too": Incident(
+        [PAIR, PAIR_FAILS_OVER, (90, pair(None, ACTIVE)), (120, pair(None, None))],
+        [A_DOWN, {"HostDown b"}, A_DOWN | titles("GuestMissing")],
     ),
     "pair: the owner is lost, returns, and becomes the standby": Incident(
         [PAIR, PAIR_FAILS_OVER, (180, pair(None, ACTIVE)), (300, pair({}, ACTIVE)), *PAIR_REVERSED], [A_DOWN]
