@@ -152,7 +152,7 @@ ProblemCode: TypeAlias = (
     | Annotated[Literal[
         "uplink-down", "uplink-ambiguous", "vif-detached", "probe-address-unreachable",
     ], "Client network has failed"]
-    | Annotated[Literal["host-only-bridge"], "Bridge has no uplink"]
+    | Annotated[Literal["host-only-bridge", "routed-vif"], "Bridge has no uplink"]
     | Annotated[Literal[
         "pv-guest", "unsupported-settings", "no-start-gate", "disk-not-replicated",
         "virtio-settings", "virtio-hotplug",

@@ -46,7 +46,7 @@ class Facts:
     native_error: CheckpointdError | None = None
     domain: DomainFacts | CheckpointdError | None = None  # None: the hypervisor is unavailable
     colo_problem: Problem | None = None  # why the guest cannot have a secondary VM
-    host_only: Problem | None = None  # the guest has a bridge without an uplink on this host
+    host_only: Problem | None = None  # the guest has a routed vif, or a bridge without an uplink on this host
     capacity: Capacity | CheckpointdError | None = None  # of this host
     keys_error: CheckpointdError | None = None
     peer: PeerFacts | CheckpointdError | None = None  # None: the secondary was not queried

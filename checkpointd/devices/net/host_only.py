@@ -1,23 +1,34 @@
-"""Warns about a guest's bridges that have no path off this host (docs/design/fitness.md, "Host-only bridges")."""
+"""Warns about networks that do not follow a guest to another host (docs/design/fitness.md, "Host-only bridges")."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from checkpointd.devices.net.open_vswitch import as_linux_bridges
 from checkpointd.devices.net.topology import Interface, read_interfaces
-from checkpointd.devices.net.uplink import Attachment, Bridged, bridge_name, uplinks
+from checkpointd.devices.net.uplink import Attachment, Bridged, Routed, bridge_name, uplinks
 from checkpointd.util.problem import Problem
 
 ACCEPTED: Final = "checkpointd:no-uplink"  # in the alias of a bridge, it suppresses the warning
+ROUTES_FOLLOW: Final = "checkpointd:routes-follow"  # in the alias of any interface, it does so for routed vifs
+_ROUTED: Final = Problem(
+    "routed-vif",
+    "The guest has a routed or NAT vif. After a failover or a switchover, its clients' routes still lead to the old "
+    "host, and the state of NAT is lost.",
+    "Put the vif on a bridge with an uplink. If the routes follow the guest, run "
+    f"`ip link set INTERFACE alias {ROUTES_FOLLOW}` for the outgoing interface of each host.",
+)
 
 
-def check(attachments: Iterable[Attachment], interfaces: Mapping[int, Interface] | None = None) -> Problem | None:
-    """Return one problem that names all such bridges. A missing bridge is not one of them. By default, `interfaces` are
-    read from the kernel, which raises OSError. May run ovs-vsctl.
+def check(attachments: Sequence[Attachment], interfaces: Mapping[int, Interface] | None = None) -> Problem | None:
+    """Return one problem that names all bridges without an uplink, or else one for routed vifs. A missing bridge is not
+    one of them. By default, `interfaces` are read from the kernel, which raises OSError. May run ovs-vsctl.
     """
-    if not (bridges := [each.bridge for each in attachments if isinstance(each, Bridged)]):
+    bridges = [each.bridge for each in attachments if isinstance(each, Bridged)]
+    # Only an embedded guest has an address, and it has no vif.
+    routed = any(isinstance(each, Routed) and not each.address for each in attachments)
+    if not (bridges or routed):
         return None
     interfaces = as_linux_bridges(read_interfaces() if interfaces is None else interfaces)
     used = {bridge_name(interfaces, name) for name in bridges}
@@ -27,7 +38,7 @@ def check(attachments: Iterable[Attachment], interfaces: Mapping[int, Interface]
         if each.name in used and ACCEPTED not in each.alias and not uplinks(interfaces, at)
     )
     if not names:
-        return None
+        return _ROUTED if routed and not any(ROUTES_FOLLOW in each.alias for each in interfaces.values()) else None
     commands = " and ".join(f"`ip link set {name} alias {ACCEPTED}`" for name in names)
     return Problem(
         "host-only-bridge",

@@ -146,7 +146,7 @@ def test_routed_guest_ignores_replication_link(net: Network, tmp_path: Path, gue
     net.dom0.ip("address add 10.2.0.1/24 dev sync0")
     net.dom0.ip("address add 10.0.0.9/24 dev br0")
     net.client.ip("link set eth1 down")
-    assert assess(tmp_path, guest, *links) == OK
+    assert assess(tmp_path, guest, *links).ok
     net.client.ip("link set eth1 up")
     net.dom0.ip(fault)
     assert assess(tmp_path, guest, *links).failed

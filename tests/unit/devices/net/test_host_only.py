@@ -45,7 +45,18 @@ def test_each_host_only_bridge_is_named_once() -> None:
     interfaces = HOST | {2: Interface("eth1", "bridge")}
     attachments: list[Attachment] = [Bridged("br0"), Bridged("br0"), Bridged("xenbr1"), Bridged("missing"), Routed()]
     assert "bridge br0, eth1 " in str(host_only.check(attachments, interfaces))
-    assert host_only.check([Routed(), Routed(address="192.0.2.1")], interfaces) is None
+
+
+@pytest.mark.parametrize("vif", [Routed(), Routed("eth0")])
+def test_routed_vif_warns_until_it_is_accepted(vif: Routed) -> None:
+    problem = host_only.check([Bridged("br0"), vif], HOST | {2: Interface("eth1", master=1)})
+    assert problem
+    assert problem.code == "routed-vif"
+    assert host_only.check([vif], HOST | {98: Interface("eth0", alias=host_only.ROUTES_FOLLOW)}) is None
+
+
+def test_embedded_guest_has_no_routed_vif() -> None:
+    assert host_only.check([Routed(address="192.0.2.1")], HOST) is None
 
 
 # The recorded database: `ext` has a bond of eth0 and eth1, and the fake bridge `ext7`. Patch ports connect `int` to
