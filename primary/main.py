@@ -135,8 +135,10 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                     return status.exit_code
             if status.guest is EndReason.CRASH and not arbiter.handles_crash():
                 return status.exit_code
-            if action not in (NextAction.RESIZE, NextAction.REATTACH):
+            if status.guest is not None:
                 hypervisor.handle_shutdown(info, status.guest)
+            elif action is NextAction.EXIT and first.needs_shutdown_monitor:
+                hypervisor.keep_shutdown_actions(info)
             if status.guest is EndReason.CRASH and _await_domain(
                 hypervisor, info.uuid, lambda: stop.requested, 0.0, other_than=info.domid
             ):

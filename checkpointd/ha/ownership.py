@@ -307,7 +307,7 @@ class Ownership:
 
     @property
     def needs_shutdown_monitor(self) -> bool:
-        """Whether a promoted domain needs a process that applies its shutdown actions. In a cluster, the agent does."""
+        """Whether a domain without an engine needs a process for its shutdown actions. In a cluster, the agent acts."""
         return self.arbiter is ArbiterKind.PAIR
 
     @property

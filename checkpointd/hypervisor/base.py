@@ -469,7 +469,7 @@ class Hypervisor(Protocol):
 
     def keep_shutdown_actions(self, info: DomainInfo) -> None:
         """Ensure that the guest is still restarted or destroyed at its shutdown after this process has attached to it
-        and has exited or died. Call this before attach(), in place of handle_shutdown(). Raises HypervisorError.
+        and has exited or died. Call this before attach() or after detaching. Raises HypervisorError.
         """
         ...
 
@@ -493,9 +493,9 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason) -> None:
         """Destroy or restart a terminated domain according to its configuration, unless the toolstack does so. Call
-        this after detaching. `reason` is None if the domain is still running. May take minutes. Raises HypervisorError.
+        this after detaching. May take minutes. Raises HypervisorError.
         """
         ...
 

@@ -127,7 +127,10 @@ def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> Save
         else:
             ended = domain.ended()
     if options.after is not AfterSave.DESTROY:
-        hypervisor.handle_shutdown(info, ended)
+        if ended is None:
+            hypervisor.keep_shutdown_actions(info)
+        else:
+            hypervisor.handle_shutdown(info, ended)
     return saved
 
 

@@ -297,7 +297,7 @@ class EmbeddedHypervisor:
         last = read_last_domains(self.namespace).get(uuid)
         return last is not None and self._without_domain(uuid, last).end in CRASHES
 
-    def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason) -> None:
         """Do nothing: the guest's host has cleaned up, and has restarted the guest after a reboot."""
 
     def destroy(self, info: DomainInfo) -> None:

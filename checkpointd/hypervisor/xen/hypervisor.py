@@ -201,7 +201,7 @@ class XenHypervisor:
             monitor.start(self._run_dir, info.domid, info.uuid, as_backup=True)
         except OSError as error:
             raise HypervisorError(
-                f"Cannot start a monitor process for domain {info.domid}: {error}. The guest is unchanged. Check that "
+                f"Cannot start a monitor process for domain {info.domid}: {error}. The guest still runs. Check that "
                 f"{self._run_dir} is writable."
             ) from error
 
@@ -232,13 +232,12 @@ class XenHypervisor:
         ended = self.ended(uuid)
         return ended[1] is EndReason.CRASH if ended else self._last.has_crashed(uuid, name, since)
 
-    def handle_shutdown(self, info: DomainInfo, reason: EndReason | None) -> None:
-        if reason is not None:
-            self._last.ended(info.uuid, reason)
-            if "xl" not in info.config and self._has_no_configuration(info.domid):
-                info = replace(info, config={"xl": "{}"})  # each action defaults to `destroy`
+    def handle_shutdown(self, info: DomainInfo, reason: EndReason) -> None:
+        self._last.ended(info.uuid, reason)
+        if "xl" not in info.config and self._has_no_configuration(info.domid):
+            info = replace(info, config={"xl": "{}"})  # each action defaults to `destroy`
         applied = lifecycle.handle_shutdown(info, reason, lifecycle.XlToolstack(self._libs, self._run_dir))
-        if reason is not None and applied is lifecycle.ShutdownAction.DESTROY:
+        if applied is lifecycle.ShutdownAction.DESTROY:
             self._last.ended(info.uuid, reason, is_final=True)
 
     def destroy(self, info: DomainInfo) -> None:

@@ -212,11 +212,10 @@ def pair_poweroff(site: Site) -> None:
     in_parallel(lambda host: host.run("systemctl start xendomains; systemctl --no-block poweroff"), a, b)
     until(lambda: not (a.is_on or b.is_on), "the poweroff")
     in_parallel(Host.power_on, a, b)
-    for host in (a, b):
-        journal = host.run("journalctl --boot -1 --output short-monotonic --unit 'checkpointd*' --unit xendomains")
-        assert "timed out" not in journal
-    a.run(f"xl create {FILE}; systemctl restart {PRIMARY}")
-    site.protected_on(a, booted=True)
+    journal = "journalctl --boot -1 --output short-monotonic --unit 'checkpointd*' --unit xendomains"
+    assert "timed out" not in a.run(journal, r"web \(1\) to shut down\.*done") + b.run(journal)
+    a.run(f"xl create {FILE}")
+    site.served_by(a, booted=True)
 
 
 @step(after=pair_protect)

@@ -227,6 +227,14 @@ def purge(site: Site) -> None:
 
 
 @step(after=protect)
+def unprotected_reboot(site: Site) -> None:
+    """After `unprotect`, the guest can still reboot."""
+    site.a.checkpointd("unprotect web")
+    site.a.run("xl reboot web")
+    site.served_by(site.a, booted=True)
+
+
+@step(after=protect)
 def restore_etcd(site: Site) -> None:
     """A restore of etcd freezes the cluster until `cluster rebuild`."""
     a, b, c = site.hosts

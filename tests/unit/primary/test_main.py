@@ -178,6 +178,17 @@ def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
     assert terms == ([] if replicated else [3])
 
 
+@pytest.mark.parametrize("arbiter", ArbiterKind)
+def test_primary_of_a_pair_leaves_a_monitor_process_for_a_guest_that_still_runs(
+    tmp_path: Path, records: OwnershipStore, arbiter: ArbiterKind
+) -> None:
+    records.update(UUID, lambda old: replace(old, term=1, arbiter=arbiter))
+    hypervisor, protect = Mock(records=OwnershipStore), Mock(return_value=ExitStatus(0, Problem("stop-requested", "")))
+    with patch.multiple(main, choose_hypervisor=lambda *_: hypervisor, _find=lambda *_: guest("xen"), _protect=protect):
+        main.run_primary(Reloader(lambda _: PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path), {}))
+    assert hypervisor.keep_shutdown_actions.called == (arbiter is ArbiterKind.PAIR)
+
+
 def test_primary_protects_an_attached_disk_once_its_volume_is_open(tmp_path: Path) -> None:
     grown = replace(guest("xen"), disks={"xvdb": 1 << 20})
     hypervisor = Mock(records=OwnershipStore, find=Mock(return_value=grown))

@@ -35,7 +35,8 @@ log = logging.getLogger(__name__)
 # Runs a command as a separate unit. Processes that outlive it, such as a QEMU disk backend, belong to the guest and
 # must not be killed. It inherits nothing from this unit, so the settings that keep guest data private are repeated.
 _PROPERTIES: Final = ("KillMode=process", "MemorySwapMax=0", "LimitCORE=0:infinity", "CoredumpFilter=0", "UMask=0077")
-AS_UNIT: Final = ("systemd-run", "--quiet", "--pipe", "--wait", "--collect", *(f"--property={p}" for p in _PROPERTIES))
+START_UNIT: Final = ("systemd-run", "--quiet", "--collect", *(f"--property={p}" for p in _PROPERTIES))
+AS_UNIT: Final = (*START_UNIT, "--pipe", "--wait")
 # s; how long to wait for xl's monitor process or libvirt, which act as soon as xenstored reports the shutdown. Short,
 # because the guest is down in the meantime, but long enough for a busy dom0.
 MONITOR_TIMEOUT: Final = 3.0
@@ -127,7 +128,7 @@ class Toolstack(Protocol):
 
 def handle_shutdown(
     info: DomainInfo,
-    reason: EndReason | None,
+    reason: EndReason,
     toolstack: Toolstack,
     *,
     limit: float = MONITOR_TIMEOUT,
@@ -138,14 +139,6 @@ def handle_shutdown(
     if this call has applied it.
     """
     who = f"Domain {info.domid} ({info.name})"
-    if reason is None:
-        log.warning(
-            "%s is running without xl's monitor process, which exited at the first checkpoint. The domain will not be "
-            "restarted or destroyed when it shuts down. Protect it again, or run `xl destroy %d` and `xl create` after "
-            "its shutdown.",
-            who,
-            info.domid,
-        )
     if reason not in (EndReason.POWEROFF, EndReason.REBOOT, EndReason.CRASH):
         return None
     began = clock()

@@ -6,8 +6,8 @@ A promoted secondary VM has no such process: xl's would exit at the first rollba
 one follows the guest across reboots. It exits when the domain is gone, and when an engine attaches, which applies the
 shutdown actions from then on (lifecycle.py).
 
-`checkpointd check --estimate` attaches for only a few seconds, and its suspends may end the guest's monitor process. So
-it first starts a *backup*, which ignores that engine, and acts only on a shutdown that no other toolstack has handled.
+The suspends of an engine, or of `checkpointd check --estimate`, may end the guest's monitor process. So they start a
+*backup*, which ignores that engine, and acts only on a shutdown that no other toolstack has handled.
 """
 
 from __future__ import annotations
@@ -30,10 +30,12 @@ from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.toolstack.last_domain import LastDomains
 from checkpointd.hypervisor.xen.toolstack.lifecycle import (
     MONITOR_TIMEOUT,
+    START_UNIT,
     ShutdownAction,
     Toolstack,
     XlToolstack,
     decide,
+    runs_as_unit,
 )
 from checkpointd.util.domain_info import EndReason
 from checkpointd.util.errors import HypervisorError
@@ -42,6 +44,9 @@ from checkpointd.util.spawn import module_command, start_detached
 log = logging.getLogger(__name__)
 
 _MODULE: Final = "checkpointd.hypervisor.xen.toolstack.monitor"
+# xendomains waits for the domain's destruction while the host shuts down. Only a unit without default dependencies can
+# start and run then. It must also run xl directly (see runs_as_unit()), because D-Bus has stopped.
+_UNIT_OPTIONS: Final = ("--property=DefaultDependencies=no", "--property=UnsetEnvironment=INVOCATION_ID")
 
 
 class EndRecorder(Protocol):
@@ -55,9 +60,13 @@ def start(run_dir: Path, domid: int, uuid: str, *, as_backup: bool = False) -> N
     process. Raises OSError.
     """
     backup = ("--backup-for", str(os.getpid())) if as_backup else ()
-    start_detached(
-        module_command(_MODULE, str(run_dir), str(domid), uuid, *backup), run_dir / "xen" / f"{uuid}.monitor.log", {}
+    command, log_file = (
+        module_command(_MODULE, str(run_dir), str(domid), uuid, *backup),
+        run_dir / "xen" / f"{uuid}.monitor.log",
     )
+    if runs_as_unit():
+        command = (*START_UNIT, *_UNIT_OPTIONS, f"--property=StandardOutput=append:{log_file.absolute()}", *command)
+    start_detached(command, log_file, {})
 
 
 def follow(

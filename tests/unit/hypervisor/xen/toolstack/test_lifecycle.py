@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import subprocess
 import sys
 from dataclasses import dataclass, field
@@ -83,7 +82,7 @@ class FakeToolstack:
         self.done.append(("restart", domid, uuid, config))
         return domid + 1
 
-    def handle_shutdown(self, reason: EndReason | None, info: DomainInfo = INFO) -> list[tuple[object, ...]]:
+    def handle_shutdown(self, reason: EndReason, info: DomainInfo = INFO) -> list[tuple[object, ...]]:
         handle_shutdown(info, reason, self, limit=3, clock=lambda: self.now, sleep=self.sleep)
         return self.done
 
@@ -159,13 +158,6 @@ def test_preserve_action_keeps_domain_and_logs(caplog: pytest.LogCaptureFixture)
 def test_destroyed_or_moved_domain_needs_no_action(reason: EndReason, caplog: pytest.LogCaptureFixture) -> None:
     assert FakeToolstack(REBOOT).handle_shutdown(reason) == []
     assert caplog.text == ""
-
-
-def test_running_guest_without_monitor_process_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
-    assert FakeToolstack(REBOOT).handle_shutdown(None) == []
-    (record,) = caplog.records
-    assert record.levelno == logging.WARNING
-    assert "without xl's monitor process" in record.message
 
 
 # -------------------------------------------------------------------- how to act
