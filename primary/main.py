@@ -23,7 +23,7 @@ from checkpointd.ha import requests, start_gate
 from checkpointd.ha.handovers import HandoverFile
 from checkpointd.ha.owner.arbiter import FailedOver, SwitchedOver
 from checkpointd.ha.owner.factory import owner_arbiter
-from checkpointd.ha.ownership import Ownership, PeerAddress
+from checkpointd.ha.ownership import Copy, Ownership, PeerAddress
 from checkpointd.ha.store import DaemonLock, EpochAllocator, LockedError, OwnershipStore
 from checkpointd.hypervisor.base import Domain, DomainInfo, EndReason, Hypervisor, UnsafeOptions
 from checkpointd.hypervisor.factory import choose_hypervisor
@@ -90,6 +90,7 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
         obstacle = f"Cannot protect domain {info.domid} ({info.name}) in COLO mode. {problem}" if problem else None
         reloader.set_guest(records, info.uuid, obstacle)
         stop_markers.remove(options.run_dir, info.uuid)
+        stack.callback(_keep_shutdown_actions, hypervisor, records, info.uuid)
         context = new_context()
         stack.callback(context.term)
         unprotected = None
@@ -137,8 +138,6 @@ def run_primary(reloader: Reloader, on_progress: Callable[[int, int], None] | No
                 return status.exit_code
             if status.guest is not None:
                 hypervisor.handle_shutdown(info, status.guest)
-            elif action is NextAction.EXIT and first.needs_shutdown_monitor:
-                hypervisor.keep_shutdown_actions(info)
             if status.guest is EndReason.CRASH and _await_domain(
                 hypervisor, info.uuid, lambda: stop.requested, 0.0, other_than=info.domid
             ):
@@ -259,6 +258,16 @@ def _find(hypervisor: Hypervisor, options: PrimaryOptions, stopped: Callable[[],
     may_return = left or record.replicated or record.has_replica or record.crashed
     _await_domain(hypervisor, uuid, stopped, RECREATE_TIMEOUT if may_return else 0.0)
     return hypervisor.find(uuid=uuid)
+
+
+def _keep_shutdown_actions(hypervisor: Hypervisor, records: OwnershipStore, uuid: str) -> None:
+    """Leave a monitor process for a guest that this host still owns, however the primary exits."""
+    try:
+        record = records.load(uuid)
+        if record.needs_shutdown_monitor and record.copy is Copy.CURRENT:
+            hypervisor.keep_shutdown_actions(uuid)
+    except CheckpointdError as error:
+        log.error("%s", error)
 
 
 def _await_domain(

@@ -467,9 +467,10 @@ class Hypervisor(Protocol):
         """
         ...
 
-    def keep_shutdown_actions(self, info: DomainInfo) -> None:
+    def keep_shutdown_actions(self, uuid: str) -> None:
         """Ensure that the guest is still restarted or destroyed at its shutdown after this process has attached to it
-        and has exited or died. Call this before attach() or after detaching. Raises HypervisorError.
+        and has exited or died. Call this before attach() or after detaching. Does nothing if the guest has
+        no domain. Raises HypervisorError.
         """
         ...
 

@@ -126,7 +126,7 @@ def _sample_guest(hypervisor: Hypervisor, options: PrimaryOptions, facts: Domain
             f"The protection of {info.name} is starting or was interrupted. The guest was not sampled, because that "
             "would delay its primary. See `checkpointd status`."
         )
-    hypervisor.keep_shutdown_actions(info)
+    hypervisor.keep_shutdown_actions(info.uuid)
     # Ctrl-Z is ignored, because it could stop this process while the guest is suspended.
     with (
         exit_on_signal(),

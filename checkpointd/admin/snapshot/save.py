@@ -104,6 +104,7 @@ def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> Save
             "disks consistent with the file, or accept the risk with --unsafe-disk."
         )
     _check_target(options, info)
+    hypervisor.keep_shutdown_actions(info.uuid)
     with ExitStack() as stack:
         stack.enter_context(exit_on_signal())
         domain = hypervisor.attach(info.domid)
@@ -124,13 +125,6 @@ def run_save(options: SaveOptions, progress: Callable[[int, int], None]) -> Save
             unless_named.pop_all()
         if options.after is AfterSave.DESTROY:
             hypervisor.destroy(info)
-        else:
-            ended = domain.ended()
-    if options.after is not AfterSave.DESTROY:
-        if ended is None:
-            hypervisor.keep_shutdown_actions(info)
-        else:
-            hypervisor.handle_shutdown(info, ended)
     return saved
 
 

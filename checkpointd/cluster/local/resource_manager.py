@@ -551,9 +551,7 @@ class LocalHost:
             case a.Unmanage():
                 if self.records.load(uuid).arbiter is ArbiterKind.CLUSTER:
                     self._services.kill(Service(uuid))  # there is no engine, but its options may be left
-                    for info in self.hypervisor.domains():
-                        if info.uuid == uuid:
-                            self.hypervisor.keep_shutdown_actions(info)
+                    self.hypervisor.keep_shutdown_actions(uuid)
                 permits.unmanage(self.records, self._run_dir, uuid)
             case a.StartEngine(spec=spec):
                 self._start_engine(uuid, spec)

@@ -271,7 +271,7 @@ class EmbeddedHypervisor:
         """Attach an engine. `output_limit` has no effect, because the guest's host buffers the output."""
         return EmbeddedDomain(self.find(domid=domid))
 
-    def keep_shutdown_actions(self, info: DomainInfo) -> None:
+    def keep_shutdown_actions(self, uuid: str) -> None:
         """Do nothing: the guest's host applies them."""
 
     def written_bytes(self, info: DomainInfo) -> int:

@@ -196,13 +196,16 @@ class XenHypervisor:
             lock.close()
             raise
 
-    def keep_shutdown_actions(self, info: DomainInfo) -> None:
+    def keep_shutdown_actions(self, uuid: str) -> None:
+        ended = self.ended(uuid)
+        found = [ended[0]] if ended else [each for each in self.domains() if each.uuid == uuid and not _is_shell(each)]
         try:
-            monitor.start(self._run_dir, info.domid, info.uuid, as_backup=True)
+            for info in found:
+                monitor.start(self._run_dir, info.domid, uuid, as_backup=True)
         except OSError as error:
             raise HypervisorError(
-                f"Cannot start a monitor process for domain {info.domid}: {error}. The guest still runs. Check that "
-                f"{self._run_dir} is writable."
+                f"Cannot start a monitor process for {uuid}: {error}. The guest may stay down after a reboot. Check "
+                f"that {self._run_dir} is writable."
             ) from error
 
     def written_bytes(self, info: DomainInfo) -> int:

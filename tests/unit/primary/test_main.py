@@ -96,6 +96,9 @@ class Toolstack:
     def ended(self, uuid: str) -> tuple[DomainInfo, EndReason] | None:
         return (guest("xen"), self.reason) if self.reason else None
 
+    def keep_shutdown_actions(self, uuid: str) -> None:
+        pass
+
     def handle_shutdown(self, info: DomainInfo, reason: EndReason) -> None:
         self.settled.append((info.domid, reason))
 
@@ -178,15 +181,21 @@ def test_later_term_without_replica_unblocks_output_although_no_engine_follows(
     assert terms == ([] if replicated else [3])
 
 
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("copy", [Copy.CURRENT, Copy.STALE])
 @pytest.mark.parametrize("arbiter", ArbiterKind)
-def test_primary_of_a_pair_leaves_a_monitor_process_for_a_guest_that_still_runs(
-    tmp_path: Path, records: OwnershipStore, arbiter: ArbiterKind
+def test_primary_leaves_a_monitor_process_only_for_the_owner_of_a_pair(
+    tmp_path: Path, records: OwnershipStore, arbiter: ArbiterKind, copy: Copy, *, fails: bool
 ) -> None:
-    records.update(UUID, lambda old: replace(old, term=1, arbiter=arbiter))
-    hypervisor, protect = Mock(records=OwnershipStore), Mock(return_value=ExitStatus(0, Problem("stop-requested", "")))
-    with patch.multiple(main, choose_hypervisor=lambda *_: hypervisor, _find=lambda *_: guest("xen"), _protect=protect):
+    records.update(UUID, lambda old: replace(old, term=1, arbiter=arbiter, copy=copy))
+    result = HypervisorError("It cannot be attached.") if fails else ExitStatus(0, Problem("stop-requested", ""))
+    hypervisor, protect = Mock(records=OwnershipStore), Mock(side_effect=[result])
+    with (
+        patch.multiple(main, choose_hypervisor=lambda *_: hypervisor, _find=lambda *_: guest("xen"), _protect=protect),
+        pytest.raises(HypervisorError) if fails else nullcontext(),
+    ):
         main.run_primary(Reloader(lambda _: PrimaryOptions(uuid=UUID, state_dir=tmp_path, run_dir=tmp_path), {}))
-    assert hypervisor.keep_shutdown_actions.called == (arbiter is ArbiterKind.PAIR)
+    assert hypervisor.keep_shutdown_actions.called == ((arbiter, copy) == (ArbiterKind.PAIR, Copy.CURRENT))
 
 
 def test_primary_protects_an_attached_disk_once_its_volume_is_open(tmp_path: Path) -> None:

@@ -47,6 +47,8 @@ _MODULE: Final = "checkpointd.hypervisor.xen.toolstack.monitor"
 # xendomains waits for the domain's destruction while the host shuts down. Only a unit without default dependencies can
 # start and run then. It must also run xl directly (see runs_as_unit()), because D-Bus has stopped.
 _UNIT_OPTIONS: Final = ("--property=DefaultDependencies=no", "--property=UnsetEnvironment=INVOCATION_ID")
+# s for which a backup waits. An agent may have adopted the guest again, and acts only after MONITOR_TIMEOUT.
+BACKUP_DELAY: Final = 3 * MONITOR_TIMEOUT
 
 
 class EndRecorder(Protocol):
@@ -56,9 +58,7 @@ class EndRecorder(Protocol):
 
 
 def start(run_dir: Path, domid: int, uuid: str, *, as_backup: bool = False) -> None:
-    """Start the monitor process of a domain. It exits if the domain already has one, unless it is the backup for this
-    process. Raises OSError.
-    """
+    """Start the monitor process of a domain. It waits until the guest has no other one. Raises OSError."""
     backup = ("--backup-for", str(os.getpid())) if as_backup else ()
     command, log_file = (
         module_command(_MODULE, str(run_dir), str(domid), uuid, *backup),
@@ -124,18 +124,21 @@ def main() -> int:
             state = engine_state.load(args.run_dir, domid) if exists else None
             return exists and (state is None or state.engine.pid == args.backup_for)
 
-        with closing(Xenstore(libs)) as store, (args.run_dir / "xen" / f"{args.domid}.monitor").open("ab") as lock:
+        path = args.run_dir / "xen" / f"{args.uuid}.monitor"
+        with closing(Xenstore(libs)) as store, path.open("ab") as lock:
 
             def wait() -> None:
                 select.select([store], [], [])
                 store.fired()
 
-            fcntl.flock(lock, fcntl.LOCK_EX | (0 if args.backup_for else fcntl.LOCK_NB))
+            with path.with_suffix(".next-monitor").open("ab") as queue:
+                fcntl.flock(queue, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                fcntl.flock(lock, fcntl.LOCK_EX)
             store.watch("@releaseDomain", "monitor")  # it also fires at each checkpoint of an engine
             on_end = partial(LastDomains(args.run_dir / "xen").ended, args.uuid)
-            defer = partial(time.sleep, MONITOR_TIMEOUT) if args.backup_for else None
+            defer = partial(time.sleep, BACKUP_DELAY) if args.backup_for else None
             follow(args.domid, args.uuid, XlToolstack(libs, args.run_dir), is_ours, wait, on_end, defer=defer)
-    except BlockingIOError:  # started twice, by a promotion that was retried
+    except BlockingIOError:  # another one is already waiting; a primary that keeps failing would add one each time
         pass
     except (HypervisorError, OSError) as error:
         log.error("The guest's shutdown actions are not applied. %s", error)
