@@ -125,11 +125,14 @@ def pair_fence_fails(site: Site) -> None:
 
 @step(after=pair_protect)
 def pair_standalone(site: Site) -> None:
-    """Without the secondary, output is blocked until `standalone --force`, and flows after the primary has stopped."""
+    """Without the secondary, output is blocked until `standalone --force`. Without the primary, the guest reboots."""
     with site.a.logs("-> disconnected"):
         site.cut_power(site.b)
     check_output_blocked(site)
     site.a.checkpointd(f"standalone web --force; systemctl stop {PRIMARY}")
+    site.served_by(site.a)
+    site.a.run("xl reboot web")
+    site.served_by(site.a, booted=True)
 
 
 @step(after=pair_protect)
