@@ -125,7 +125,7 @@ REVIEWED = {
         "hypervisor.xen.shell.promotion": "unlink",
         "hypervisor.xen.toolstack.last_domain": "replace unlink write_bytes",
         "hypervisor.xen.toolstack.lifecycle": "unlink write_text",
-        "hypervisor.xen.toolstack.monitor": "open",
+        "hypervisor.xen.toolstack.monitor": "open open",
         "primary.slot_table": "O_RDWR pwrite",
         "secondary.disk.baselines": "put remove",
         "secondary.disk.stamps": "put remove",
