@@ -60,10 +60,8 @@ class EndRecorder(Protocol):
 def start(run_dir: Path, domid: int, uuid: str, *, as_backup: bool = False) -> None:
     """Start the monitor process of a domain. It waits until the guest has no other one. Raises OSError."""
     backup = ("--backup-for", str(os.getpid())) if as_backup else ()
-    command, log_file = (
-        module_command(_MODULE, str(run_dir), str(domid), uuid, *backup),
-        run_dir / "xen" / f"{uuid}.monitor.log",
-    )
+    command = module_command(_MODULE, str(run_dir), str(domid), uuid, *backup)
+    log_file = run_dir / "xen" / f"{uuid}.monitor.log"
     if runs_as_unit():
         command = (*START_UNIT, *_UNIT_OPTIONS, f"--property=StandardOutput=append:{log_file.absolute()}", *command)
     start_detached(command, log_file, {})
