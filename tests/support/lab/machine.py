@@ -132,7 +132,7 @@ class Machine:
             self.create_disk("system", made / "dom0.img")
         if not self.disk("storage").exists():
             self.create_disk("storage")
-        for suffix in ("serial", "monitor", "pid", "ssh"):
+        for suffix in ("serial", "monitor", "pid", "ssh", "incoming"):
             self._file(suffix).unlink(missing_ok=True)
         run(
             *_emulator(self.place, virtual_time=config.virtual_time),
@@ -275,7 +275,12 @@ class Machine:
         """Move the disks of a host that is paused or off to `directory`, with its memory. It is then off."""
         if self.record:
             self.monitor("migrate_set_parameter max-bandwidth 1T")
-            self.monitor(f'migrate "exec:zstd -q --fast -o {directory / self.name}.memory"', SNAPSHOT_LIMIT)
+            self._file("outgoing").unlink(missing_ok=True)
+            with socket.create_server(str(self._file("outgoing")), family=socket.AF_UNIX) as listener:
+                listener.settimeout(MONITOR_LIMIT)
+                self.monitor(f"migrate -d unix:{self._file('outgoing')}")
+                with listener.accept()[0] as stream:
+                    _zstd("--fast", "-o", directory / f"{self.name}.memory", stdin=stream)
             if "status: completed" not in (status := self.monitor("info migrate")):
                 raise LabError(f"host {self.name} was not saved: {status}")
             self.pull_plug()
@@ -290,7 +295,10 @@ class Machine:
             if (saved := directory / self.disk(name).name).exists():
                 self.create_disk(name, saved)
         if (memory := directory / f"{self.name}.memory").exists():
-            self.power_on(suite, made, config, "-S", "-incoming", f"exec:zstd -qdc {memory}")
+            self.power_on(suite, made, config, "-S", "-incoming", f"unix:{self._file('incoming')}")
+            with socket.socket(socket.AF_UNIX) as stream:
+                stream.connect(str(self._file("incoming")))
+                _zstd("-dc", memory, stdout=stream)
             deadline = time.monotonic() + SNAPSHOT_LIMIT
             while "inmigrate" in self.monitor("info status", SNAPSHOT_LIMIT):
                 if time.monotonic() > deadline:
@@ -431,6 +439,21 @@ def suite_of(machine: Machine) -> str:
     record = Record.last(machine.place.run, machine.name)
     assert record, machine.name
     return str(record.facts["suite"])
+
+
+def _zstd(*arguments: str | Path, stdin: socket.socket | None = None, stdout: socket.socket | None = None) -> None:
+    """Compress or decompress a snapshot. With an `exec:` address, QEMU would run zstd itself, and lose its errors."""
+    result = subprocess.run(
+        ["zstd", "-q", *arguments],
+        stdin=stdin.fileno() if stdin else subprocess.DEVNULL,
+        stdout=stdout.fileno() if stdout else subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        text=True,
+        timeout=SNAPSHOT_LIMIT,
+        check=False,
+    )
+    if result.returncode:
+        raise LabError(f"zstd has exited with code {result.returncode}: {result.stderr}")
 
 
 def down(place: Place) -> None:
