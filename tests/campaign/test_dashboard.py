@@ -75,12 +75,12 @@ def test_dashboard_of_pair_has_data_and_follows_reboot_and_failover(
 def _reboot(hosts: ScrapedPair, guest: str) -> None:
     """Reboot the guest, and check that it keeps its Prometheus series despite the new domid and engine."""
 
-    def protected() -> dict[str, float]:
+    def protected() -> dict[frozenset[tuple[str, str]], float]:
         found = hosts.prometheus.query('checkpointd_protected_timestamp_seconds{role="primary"}')
-        return {f"{sorted(one['metric'].items())}": float(one["value"][1]) for one in found}
+        return {frozenset(one["metric"].items()): float(one["value"][1]) for one in found}
 
     before = protected()
-    (series,) = (name for name in before if guest in name)
+    (series,) = (labels for labels in before if ("domain", guest) in labels)
     with closing(UdpTransport(hosts.addresses[guest])) as transport:
         transport.send(b"operator 1 reboot")  # sent once: a retransmission would reboot the guest again
     until(lambda: protected().get(series, 0) > before[series], "protection after the reboot")
