@@ -38,7 +38,7 @@ from checkpointd.hypervisor.xen.hypervisor import XenHypervisor
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.cleanup import XenDomainOps
 from checkpointd.hypervisor.xen.restore.orphans import IncomingFiles
-from checkpointd.hypervisor.xen.toolstack import lifecycle, requirements, xl, xl_log
+from checkpointd.hypervisor.xen.toolstack import lifecycle, monitor, requirements, xl, xl_log
 from checkpointd.hypervisor.xen.toolstack.last_domain import RECREATE_TIMEOUT, LastDomains
 from checkpointd.primary import main as primary_main
 from checkpointd.util import codec
@@ -93,6 +93,23 @@ def settled(hypervisor: XenHypervisor, clock: SimpleNamespace) -> LocalGuest | N
     assert state(hypervisor) is DomainState.UNKNOWN
     clock.now += 1
     return hypervisor.guests().get(UUID)
+
+
+@pytest.mark.parametrize("reason", [None, SUSPEND, REBOOT, POWEROFF])
+def test_backup_monitor_is_started_for_a_domain_in_any_state(
+    dom0: Dom0, hypervisor: XenHypervisor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: int | None
+) -> None:
+    monkeypatch.setattr(monitor, "start", start := Mock())
+    if reason is not None:
+        dom0.stop(reason)
+    hypervisor.keep_shutdown_actions(UUID)
+    start.assert_called_once_with(tmp_path, DOMID, UUID, as_backup=True)
+
+    start.side_effect = PermissionError("denied")
+    with pytest.raises(HypervisorError, match="may stay down after a reboot"):
+        hypervisor.keep_shutdown_actions(UUID)
+    dom0.guest.gone = True
+    hypervisor.keep_shutdown_actions(UUID)
 
 
 @pytest.mark.parametrize(
@@ -596,10 +613,10 @@ def test_requirements_are_those_of_the_running_qemu_after_an_upgrade(
     monkeypatch.setattr(inspection, "inspect_domain", lambda *_, **__: Mock(cpu=CpuPolicy()))
     monkeypatch.setattr(hypervisors, "EMULATORS", bytes(short_tmp_path))
     info, path = replace(info_of(), config={"xl": virtio_config(changes)}), short_tmp_path / f"qmp-libxl-{DOMID}"
-    with socket.create_server(str(path), family=socket.AF_UNIX) as monitor, ThreadPoolExecutor() as threads:
+    with socket.create_server(str(path), family=socket.AF_UNIX) as qmp, ThreadPoolExecutor() as threads:
         result = threads.submit(hypervisor.with_requirements, info)
-        monitor.settimeout(TIMEOUT)
-        with monitor.accept()[0] as client:
+        qmp.settimeout(TIMEOUT)
+        with qmp.accept()[0] as client:
             client.sendall(greeting)
         assert (result.result().emulator, result.result().needs_same_series) == (version, same_series)
 
