@@ -26,6 +26,7 @@ from deploy.demos import embedded
 from deploy.demos.proof import prove_guest
 from tests.support.chaos.kill_plans import MACHINE, Phase, Plan
 from tests.support.chaos.kills import Report, Scenario
+from tests.support.harness.files import find_files
 from tests.support.harness.processes import TIMEOUT, send_signal, until, wait_exited
 from tests.support.oracles.resources import value_of
 from tests.support.rigs.installation import Installation, wait_failover
@@ -188,7 +189,7 @@ def test_daemons_fail_over_exactly_after_epochs_that_exceed_the_journal(short_tm
         on.start_secondary("--disk-journal", "1MiB")
         primary = on.start_primary()
         primary.state("protected")
-        (spill,), changes = short_tmp_path.rglob("*.spill"), set()
+        (spill,), changes = find_files(short_tmp_path, "*.spill"), set()
 
         def has_spilled() -> bool:
             changes.add(spill.stat().st_mtime_ns)

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
+from tests.support.harness.files import find_files
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.disk_counter import count_on
 
@@ -83,4 +84,4 @@ def test_cluster_start_keeps_the_owner_and_resyncs_incrementally(hosts: list[Clu
     alpha.power_on()
     assert [changes(beta, "cluster start") for _ in range(2)] == [True, False]
     assert count_on(alpha) == 2
-    assert any("the change logs show" in log.read_text() for log in alpha.directory.rglob("primary*.log"))
+    assert any("the change logs show" in log.read_text() for log in find_files(alpha.directory, "primary*.log"))

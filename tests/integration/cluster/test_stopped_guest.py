@@ -12,6 +12,7 @@ import pytest
 
 from deploy.demos.cluster_rig import ClusterHost, ClusterRig
 from tests.support.harness import timeouts
+from tests.support.harness.files import find_files
 from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.disk_counter import count_on
@@ -64,7 +65,7 @@ def test_drained_guest_starts_without_its_owner_which_then_resyncs_incrementally
         beta.power_on()
         assert "web runs on gamma" in start.result()
     gamma.run("status", "--wait", "protected")
-    logs = [*gamma.directory.rglob("primary*.log")]
+    logs = find_files(gamma.directory, "primary*.log")
     until(lambda: any("the change logs show" in log.read_text() for log in logs), "the size of the resync")
 
 

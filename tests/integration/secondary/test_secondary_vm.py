@@ -33,6 +33,7 @@ from checkpointd.wire.sockets import Endpoint
 from tests.support.chaos.internal_errors import fail_at_instruction, recover_quickly
 from tests.support.fakes.disk_writes import zeroed
 from tests.support.fakes.xl_guest import STATIC
+from tests.support.harness.files import find_files
 from tests.support.harness.processes import until
 from tests.support.rigs.bulk import BlockingLink
 from tests.support.rigs.secondary import INFO, LIMIT_S, OTHER, SecondaryLab, lab_in
@@ -378,7 +379,7 @@ def test_forced_failover_after_vm_has_ended_boots_guest_with_its_writes(
 
 def test_acked_write_reaches_storage_without_checkpoint_or_failover(pair: Pair) -> None:
     pair.ack_output()
-    (log,) = pair.lab.directory.rglob("*.overlay")
+    (log,) = find_files(pair.lab.directory, "*.overlay")
     until(lambda: b"confirmed" in log.read_bytes(), "the record")
     assert pair.disk == b""
 
@@ -400,14 +401,14 @@ def test_acked_write_reaches_storage_when_periodic_syncs_end(
         pair.engine.control.send(m.Invalidate("stopped"))
     else:
         pair.secondary.close()
-    (log,) = pair.lab.directory.rglob("*.overlay")
+    (log,) = find_files(pair.lab.directory, "*.overlay")
     until(lambda: b"confirmed" in log.read_bytes(), "the record")
 
 
 @pytest.mark.parametrize("replaced", [False, True])
 def test_unwritable_journal_directory_is_reported_before_the_failover(pair: Pair, replaced: bool) -> None:
     readiness = pair.secondary.service._readiness
-    directory = next(pair.lab.directory.rglob("*.journal")).parent
+    directory = find_files(pair.lab.directory, "*.journal")[0].parent
     assert readiness.problem(GUEST) is None
     directory.rename(pair.lab.directory / "moved")
     if replaced:

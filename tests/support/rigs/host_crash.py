@@ -6,11 +6,12 @@ from dataclasses import replace
 from pathlib import Path
 
 from checkpointd.devices.block.tracking.change_log import ChangeLog
+from tests.support.harness.files import find_files
 
 
 def change_logs(directory: Path) -> list[ChangeLog]:
     """Return the change logs of all guests and namespaces below a directory."""
-    return [ChangeLog(path.parents[1], *path.stem.split(".")) for path in directory.rglob("*.changes")]
+    return [ChangeLog(path.parents[1], *path.stem.split(".")) for path in find_files(directory, "*.changes")]
 
 
 def is_in_sync(directory: Path) -> bool:

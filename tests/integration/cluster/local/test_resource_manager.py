@@ -45,6 +45,7 @@ from deploy.demos import embedded, inputlog
 from deploy.demos.kv import KvClient, UdpTransport
 from deploy.demos.ports import free_port
 from tests.support.fakes.local_host import POLL
+from tests.support.harness.files import find_files
 from tests.support.harness.processes import TIMEOUT, send_signal, state_of, stop_process, until
 from tests.support.rigs.cluster_clocks import use_skipping_clocks
 from tests.support.rigs.consent import overwriting
@@ -285,7 +286,7 @@ def test_guest_boots_after_power_failure_only_in_a_new_term(site: Site) -> None:
     kill(host.guest_pid())
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, EndReason.HOST_LOST, True)
     embedded.erase_volatile(host.run_dir)
-    assert {path.suffix for path in host.run_dir.rglob("*") if not path.is_dir()} == {".disk", ".inputs"}
+    assert {path.suffix for path in find_files(host.run_dir)} == {".disk", ".inputs"}
     assert "is not started" in str(host.local.execute(a.BootGuest(UUID, site.spec)))
     assert (host.guest.domain, host.guest.end, host.guest.permitted) == (DomainState.ABSENT, None, False)
 
@@ -426,7 +427,7 @@ def test_prepare_standby_refuses_without_a_trace_and_checks_once(site: Site, mon
         assert problem is not None
         assert problem.code == code
         assert not local.records.uuids()
-        assert not [path for path in site.b.run_dir.rglob("*") if path.is_file()]
+        assert not [path for path in find_files(site.b.run_dir) if path.is_file()]
     assert local.prepare_standby(site.spec, site.a.host) is None
     with monkeypatch.context() as patched:
         checks: list[object] = []

@@ -23,6 +23,7 @@ from deploy.demos.cluster_rig import wait_ready
 from deploy.demos.etcd import EtcdCluster
 from deploy.demos.rig import Daemon
 from tests.support.fakes.dom0 import SUSPEND, UUID
+from tests.support.harness.files import find_files
 from tests.support.harness.processes import until
 from tests.support.rigs.cluster_clocks import clock_of, time_out_owner
 from tests.support.rigs.daemon_clocks import expire, wait_for_last_messages
@@ -63,7 +64,7 @@ def hosts(request: pytest.FixtureRequest, short_tmp_path: Path) -> Iterator[Host
     with XenHost(short_tmp_path / "a", request.param, 1) as a, XenHost(short_tmp_path / "b", request.param, 50) as b:
         a.boot()
         yield a, b
-        for log in sorted(short_tmp_path.glob("?/*/**/*.log")):
+        for log in find_files(short_tmp_path, "*.log"):
             print(f"--- {log}\n{log.read_text()}")  # noqa: T201 (pytest shows this after a failure)
 
 

@@ -34,6 +34,7 @@ from deploy.demos.rig import Daemon, RigError
 from tests.support.chaos.operators.deployment import Deployment, Guest, GuestProcess
 from tests.support.chaos.operators.instrumentation import NEXT_PRIMARY
 from tests.support.chaos.operators.ledger import Ledger
+from tests.support.harness.files import find_files
 from tests.support.harness.processes import becomes_true, command_line, send_signal
 from tests.support.oracles import volumes
 from tests.support.oracles.boots import replica_since
@@ -109,7 +110,7 @@ def name_in(region: int, key: int) -> str:
 
 def files_in(directory: Path) -> list[Path]:
     """Return the regular files below a directory, relative to it."""
-    return sorted(path.relative_to(directory) for path in directory.rglob("*") if path.is_file())
+    return sorted(path.relative_to(directory) for path in find_files(directory) if path.is_file())
 
 
 def restore(path: Path, content: bytes, *, in_place: bool) -> None:
@@ -478,8 +479,8 @@ class Site(Deployment, ABC):
         return code, text
 
     def _recorded_commands(self, host: Machine) -> list[bytes]:
-        with suppress(OSError):  # a daemon has removed a directory meanwhile
-            return [path.read_bytes() for path in host.state_dir.rglob("commands.jsonl")]
+        with suppress(OSError):  # a daemon has removed a file meanwhile
+            return [path.read_bytes() for path in find_files(host.state_dir, "commands.jsonl")]
         return []
 
     def start_guest(self, host: Machine, name: str, namespace: str, port: int, *, disk: bool = True) -> Daemon:
