@@ -40,6 +40,8 @@ echo kernel: xen $((($(xl info total_memory) - $(xl info free_memory)) * 1024))
 """
 # KiB, and mappings: a heap that shrinks can split one, while a leak adds one per checkpoint. Nothing else may grow.
 GROWTH_MAX = {"VmData:": 1024, "RssAnon:": 1024, "kernel:": 4096, "mappings:": 4}
+SENT = "uncompressed_bytes_total"  # counts from the start of the primary
+RESENT_MAX = 64 << 20  # bytes: a quarter of the guest's memory
 
 
 def metric(host: Host, series: str) -> float:
@@ -114,20 +116,27 @@ def fail_over_while_throttled(site: Site) -> None:
     site.guest("touch /run/stop; until [ -s /run/busy ]; do sleep 0.2; done; cat /run/busy", "^intact")
 
 
+def check_resent(site: Site, size: float) -> None:
+    """Record the bytes of a sync with retained memory, and of the epochs around it."""
+    assert size < RESENT_MAX, size
+    site.notes.append(f"{size / 2**20:.0f} MiB of memory and disk resent")
+
+
 def switch_over_with_retained_memory(site: Site) -> None:
     with site.a.logs(r"The replica starts with 2\d\d MiB of retained memory", limit=60):
         site.b.checkpointd("switchover web", "(?s)now runs on b.*is protected by a")
     site.served_by(site.b)
-    site.notes.append(f"{metric(site.b, 'uncompressed_bytes_total') / 2**20:.0f} MiB of memory and disk resent")
+    check_resent(site, metric(site.b, SENT))
 
 
 def restart_secondary(site: Site) -> None:
     """Restart b's secondary. The full sync must send a small part of the memory, which then takes over."""
     a, b = site.a, site.b
+    sent_before = metric(a, SENT)
     with a.logs("syncing -> protected"), b.logs(r"The replica starts with 2\d\d MiB of retained memory"):
         b.run("systemctl restart checkpointd-secondary")
     site.protected_on(a)
-    site.notes.append(f"{metric(a, 'uncompressed_bytes_total') / 2**20:.0f} MiB of memory and disk resent")
+    check_resent(site, metric(a, SENT) - sent_before)
     assert b.run("xl list").count("web") == 1
     fail_over(site, a, b)
 
