@@ -50,6 +50,11 @@ WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 4.0}
 THINK_TIME = 0.02  # s between a reply and the next request, so that an unprotected guest has time for its workload
 WORKLOAD_PORT = 7000
 WORKLOAD_SERVER = f"setsid busybox nc -ll -p {WORKLOAD_PORT} -e /usr/local/bin/workload </dev/null >/dev/console 2>&1 &"
+# Linux derives both limits from the memory, which leaves about 500 threads to the database's user.
+ALLOW_THREADS = """
+echo 4096 >/proc/sys/kernel/threads-max
+prlimit --nproc=4096 --pid="$(head -n 1 /var/lib/postgresql/15/main/postmaster.pid)"
+"""
 PACKAGES = "postgresql-15,nginx-light,openssh-server,busybox-static,nodejs,xz-utils"
 DISK_BYTES = 704 << 20  # half is free, for pgbench's tables and WAL, or for the file copy
 WINDOW_LIMIT = 1200.0  # s of the wall clock, for one window on a busy machine
@@ -117,7 +122,7 @@ class Hosts:
                 secondary = pool.submit(_start_secondary, rig)
                 guest = database.boot(rig, rig.a, plan.GUESTS[kind])
                 interrupts = stack.enter_context(_crash_watch(guest))
-                script = WORKLOAD_SERVER if kind == BUSY else clients.PREPARE.read_text()
+                script = WORKLOAD_SERVER if kind == BUSY else clients.PREPARE.read_text() + ALLOW_THREADS
                 with self.wire.start(*database.ssh(self.a.place), script) as prepare:
                     interrupts.append(prepare.kill)
                     output = prepare.communicate()[0]
@@ -233,10 +238,10 @@ class Bench:
             return self._measure_workload(case)
         if case.load != plan.THREADS:
             return self._measure_database(case)
-        # The program replies once it has all threads, and exits at the end of its input.
-        self._shell("({ echo; sleep 1d; } | /usr/local/bin/threads &) | head -n 1")
+        # The program replies once it has all threads. Each command fails unless the program is running.
+        self._shell("({ echo; sleep 1d; } | /usr/local/bin/threads &) | read -r reply")
         trial = self._measure_database(case)
-        self._shell("/bin/busybox killall sleep")
+        self._shell("/bin/busybox killall threads sleep")
         return trial
 
     def _measure_workload(self, case: Case) -> WorkloadTrial:
