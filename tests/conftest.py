@@ -91,7 +91,8 @@ def short_tmp_path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Like `tmp_path`, without the test's name: the path of a Unix socket is limited to 107 bytes."""
     directory = tmp_path_factory.mktemp("t")
     yield directory
-    shutil.rmtree(directory)
+    if "IN_BOX" not in os.environ:  # in_box() deletes it, but keeps the hosts' logs after a failure
+        shutil.rmtree(directory)
 
 
 @pytest.fixture

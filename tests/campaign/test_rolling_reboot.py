@@ -16,6 +16,8 @@ from tests.support.rigs.namespace_cluster import in_box
 SYNC_RATE, DATA = "1MiB", "32MiB"  # a full copy of one disk takes 32 s
 INTERVAL = "--interval=1s"  # three hosts share the CPUs of one machine
 DISKS = ("2TiB", *["64MiB"] * 5)
+# For each host. One can hold all six disks, and the input log of each guest is as large as its data: about 450 MiB.
+VOLUMES = "1g"
 
 
 def reboot_each(cluster: MaintainedCluster) -> None:
@@ -69,6 +71,8 @@ def measure(cluster: MaintainedCluster, procedure: str) -> list[str]:
 @in_box(TEST_TIMEOUTS="product")
 def test_rolling_reboot_serves_every_client_and_loses_no_memory(short_tmp_path: Path) -> None:
     with Run("rolling-reboot") as run, MaintainedCluster(short_tmp_path) as cluster:
+        for host in cluster.hosts:
+            host.resize_volumes(VOLUMES)
         for (owner, standby), size in zip(itertools.permutations(cluster.hosts, 2), DISKS, strict=True):
             cluster.add_guest(
                 owner, "--standby", standby.name, "--no-wait", INTERVAL, disk=("--disk", size, "--disk-data", DATA)

@@ -100,6 +100,10 @@ class Machine(Rig):
             path.mkdir(mode=0o700, exist_ok=True)
             run("mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", str(path))
 
+    def resize_volumes(self, size: str) -> None:
+        """Give the file system of the guests' volumes another size than VOLUMES."""
+        run("mount", "-o", f"remount,size={size}", str(self.volumes))
+
     # ------------------------------------------------------------ power
 
     @property

@@ -89,4 +89,4 @@ class MaintainedCluster(Cluster):
             self.guests
         )
         causes = {record.cause for records in self.records().values() for record in records}
-        assert causes <= {Cause.PROTECT, Cause.STANDBY, Cause.SWITCHOVER}
+        assert causes <= {Cause.PROTECT, Cause.STANDBY, Cause.SWITCHOVER}, causes
