@@ -236,7 +236,8 @@ class StorageCampaign:
             except ViolationError as error:
                 violations.append(f"{error} (operation {self._counts.total()})")
                 self._log(f"VIOLATION: {violations[-1]}")
-                if self._counts.total() == done or (self._plant and str(error).startswith("lost write")):
+                # The planted bug also causes other violations, even in the first operation of a round.
+                if str(error).startswith("lost write") if self._plant else self._counts.total() == done:
                     break
         started = [each for host in self.site.machines for each in host.history]
         succeeded = [each for each in started if each.code == 0 or each.is_ready()]
