@@ -11,7 +11,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import IO
 
@@ -61,6 +61,8 @@ class HostConfig:
     pvh_dom0: bool = False
     xen_options: str = ""
     virtual_time: bool = False  # each instruction takes 1 ns of the host's clock (docs/design/lab.md)
+    # Whether the host's clock runs at IDLE_RATE even without virtual time. A snapshot does not depend on that.
+    slow_clock: bool = field(default=False, repr=False)
 
     @property
     def xen_line(self) -> str:
@@ -135,7 +137,7 @@ class Machine:
         for suffix in ("serial", "monitor", "pid", "ssh", "incoming"):
             self._file(suffix).unlink(missing_ok=True)
         run(
-            *_emulator(self.place, virtual_time=config.virtual_time),
+            *_emulator(self.place, config),
             *("-daemonize", "-pidfile", self._file("pid"), "-nodefaults", "-display", "none", "-no-reboot"),
             *("-monitor", f"unix:{self._file('monitor')},server=on,wait=off", "-serial", f"file:{self.serial}"),
             *("-D", self._file("log")),
@@ -384,14 +386,14 @@ class Machine:
         return record
 
 
-def _emulator(place: Place, *, virtual_time: bool) -> list[str]:
+def _emulator(place: Place, config: HostConfig) -> list[str]:
     """Return the start of QEMU's command line. TCG behaves identically on every machine."""
-    rate = (IDLE_RATE if virtual_time else 1) / SLOWDOWN
+    rate = (IDLE_RATE if config.virtual_time or config.slow_clock else 1) / SLOWDOWN
     clock = ["env", f"LD_PRELOAD={requirements.FAKETIME}", f"FAKETIME=+0 x{rate}"] if rate != 1 else []
     if not (program := emulator.patched(place)):
         sys.stderr.write("[lab] this build of QEMU cannot be patched, and may crash guests (docs/design/lab.md)\n")
     command = [*clock, str(program or emulator.PROGRAM), "-accel"]
-    if virtual_time:
+    if config.virtual_time:
         return [*command, f"tcg,thread=single,tb-size={TRANSLATED}", "-icount", "shift=0,sleep=on"]
     return [*command, f"tcg,thread=multi,tb-size={TRANSLATED}"]
 

@@ -10,9 +10,7 @@ from pathlib import Path
 from tests.support import ROOT
 from tests.support.docs.report import Origin, attributed_table
 from tests.support.tour.plan import Step
-
-FILE = ROOT / "docs/reports/tour.json"
-SECTION = "tour"  # of docs/reports/lab.md
+from tests.support.tour.site import tour_name
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -24,15 +22,25 @@ class Result:
     notes: list[str]
 
 
-def load(file: Path = FILE) -> dict[str, Result]:
+def file_of(cpus: int) -> Path:
+    return ROOT / f"docs/reports/{tour_name(cpus)}.json"
+
+
+def load(file: Path) -> dict[str, Result]:
     return {name: Result(**fields) for name, fields in json.loads(file.read_text()).items()}
 
 
-def store(results: Mapping[str, Result], steps: Sequence[Step], file: Path = FILE) -> None:
+def store(results: Mapping[str, Result], steps: Sequence[Step], file: Path) -> None:
     """Replace the file atomically, with one line for each result of these steps."""
     lines = [f'"{each.name}": {json.dumps(asdict(results[each.name]))}' for each in steps if each.name in results]
     (new := file.with_suffix(".new")).write_text("{\n" + ",\n".join(lines) + "\n}\n")
     new.rename(file)
+
+
+def section(cpus: int, steps: Sequence[Step]) -> str:
+    """Return the report's table. Only the default hosts are meant to run every step, so others omit the rest."""
+    results = load(file_of(cpus))
+    return table(results, [each for each in steps if cpus == 1 or each.name in results])
 
 
 def table(results: Mapping[str, Result], steps: Sequence[Step]) -> str:

@@ -15,16 +15,16 @@ from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
+from pathlib import Path
 
 from tests.support.docs import report
 from tests.support.lab import image, machine, requirements
 from tests.support.lab.paths import ROOT, LabError, Place
 from tests.support.tour import debian, execution, package, plan, results
 from tests.support.tour.plan import Step
-from tests.support.tour.site import SUITE, Build, log
+from tests.support.tour.site import HOST_CONFIGS, SUITE, Build, log, tour_name
 from tests.support.tour.snapshots import Snapshots
 
-LOGS = ROOT / ".state/tour"
 TAIL = 25  # lines of each log that are printed after a failure; CI keeps no files
 LINE = 300  # characters of each
 
@@ -36,6 +36,8 @@ def parser() -> argparse.ArgumentParser:
     text = "names or shell patterns (default: each step without a result for the present sources)"
     top.add_argument("steps", nargs="*", metavar="STEP", help=text)
     top.add_argument("--jobs", type=int, default=2, help="steps at a time, of 5 GiB each (default: %(default)s)")
+    text = "processors of each host, and vCPUs of the guest; each has its own results (default: %(default)s)"
+    top.add_argument("--cpus", type=int, choices=HOST_CONFIGS, default=1, help=text)
     top.add_argument("--fresh", action="store_true", help="first delete the snapshots")
     only = top.add_mutually_exclusive_group()
     only.add_argument("--list", action="store_true", help="print the steps and their results, and update the report")
@@ -46,26 +48,30 @@ def parser() -> argparse.ArgumentParser:
     return top
 
 
-def place_of(step: str) -> Place:
-    return Place.open(run=f"tour/{step}")
+def place_of(step: str, build: Build) -> Place:
+    return Place.open(run=f"{tour_name(build.cpus)}/{step}")
 
 
-def record(place: Place, new: dict[str, results.Result]) -> str:
+def logs_of(step: str, build: Build) -> Path:
+    return ROOT / ".state" / tour_name(build.cpus) / step
+
+
+def record(place: Place, cpus: int, new: dict[str, results.Result]) -> str:
     """Store these results, and return the updated table."""
     with place.locked("results"):
-        known, steps = results.load() | new, plan.all_steps()
-        results.store(known, steps)
-        report.write_section(report.LAB, results.SECTION, table := results.table(known, steps))
+        file, steps = results.file_of(cpus), plan.all_steps()
+        results.store(results.load(file) | new, steps, file)
+        report.write_section(report.LAB, tour_name(cpus), table := results.section(cpus, steps))
     return table
 
 
 def run_step(name: str, build: Build, commit: str) -> None:
     """The body of a step's process. An interrupted step has no result."""
     os.setsid()  # Ctrl-C would fail its commands
-    steps, logs, began = plan.all_steps(), LOGS / name, time.monotonic()
+    steps, logs, began = plan.all_steps(), logs_of(name, build), time.monotonic()
     (step,) = plan.select(steps, [name])
-    place = place_of(name)
-    with place.locked(f"step-{name}"):
+    place = place_of(name, build)
+    with place.locked(f"step-{name}-{build.cpus}"):
         shutil.rmtree(logs, ignore_errors=True)
         logs.mkdir(parents=True)
         with (logs / "transcript.log").open("w") as file:
@@ -79,7 +85,7 @@ def run_step(name: str, build: Build, commit: str) -> None:
             notes, passed = [], False
     seconds = round(time.monotonic() - began)
     result = results.Result(passed=passed, commit=commit, package=build.package.name, seconds=seconds, notes=notes)
-    record(place, {name: result})
+    record(place, build.cpus, {name: result})
     sys.exit(not passed)
 
 
@@ -91,7 +97,7 @@ def run_steps(chosen: Sequence[Step], build: Build, snapshots: Snapshots, jobs: 
     try:
         while True:
             while len(running) < jobs and (step := plan.next_step(waiting, running, snapshots)):
-                log(f"{step.name}: started; logs in {os.path.relpath(LOGS / step.name)}")
+                log(f"{step.name}: started; logs in {os.path.relpath(logs_of(step.name, build))}")
                 waiting.remove(step)
                 process = multiprocessing.get_context("spawn").Process(target=run_step, args=(step.name, build, commit))
                 process.start()
@@ -101,22 +107,23 @@ def run_steps(chosen: Sequence[Step], build: Build, snapshots: Snapshots, jobs: 
             ended = wait([each.sentinel for each in running.values()])
             for step in [step for step, each in running.items() if each.sentinel in ended]:
                 running[step].join()
-                outcomes[print_outcome(step, passed=running.pop(step).exitcode == 0)] += 1
+                outcomes[print_outcome(step, build, passed=running.pop(step).exitcode == 0)] += 1
     finally:
         for step, each in running.items():
             each.kill()
             each.join()
-            machine.down(place_of(step.name))
+            machine.down(place_of(step.name, build))
     for step in waiting:
         log(f"{step.name}: not run, because an earlier step has left no snapshot")
         outcomes["not run"] += 1
     return outcomes
 
 
-def print_outcome(step: Step, *, passed: bool) -> str:
+def print_outcome(step: Step, build: Build, *, passed: bool) -> str:
     outcome = "passed" if passed else "failed"
     if not passed:
-        for file in [*(LOGS / step.name).glob("*-journal.log"), *(LOGS / step.name).glob("transcript.log")]:
+        logs = logs_of(step.name, build)
+        for file in [*logs.glob("*-journal.log"), *logs.glob("transcript.log")]:
             lines = file.read_text(errors="replace").splitlines()[-TAIL:]
             sys.stdout.writelines(f"    {file.stem}: {line[:LINE]}\n" for line in lines)
     log(f"{step.name}: {outcome}")
@@ -127,12 +134,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments, place, steps, began = parser().parse_args(argv), Place.open(), plan.all_steps(), time.monotonic()
     chosen = plan.select(steps, arguments.steps)
     if arguments.list:
-        sys.stdout.write(record(place, {}))
+        sys.stdout.write(record(place, arguments.cpus, {}))
         return 0
     if reason := requirements.unsupported_reason():
         raise LabError(reason)
     requirements.install()
-    build = Build(image.ensure(place, SUITE, log), debian.ensure(place, log), package.ensure(place, log))
+    images = image.ensure(place, SUITE, log), debian.ensure(place, log)
+    build = Build(*images, package.ensure(place, log), arguments.cpus)
     snapshots = Snapshots(place, build)
     if arguments.fresh:
         snapshots.delete_all()
@@ -145,7 +153,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             log("Use `deploy/lab ssh a`. Ctrl-C deletes these hosts.")
             signal.pause()
         return 0
-    known = {} if chosen or arguments.fresh else results.load()
+    known = {} if chosen or arguments.fresh else results.load(results.file_of(build.cpus))
     done = {name: result for name, result in known.items() if result.package == build.package.name}
     outcomes = run_steps(chosen or [each for each in steps if each.name not in done], build, snapshots, arguments.jobs)
     outcomes.update("passed" if result.passed else "failed" for result in done.values())

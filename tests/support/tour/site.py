@@ -1,4 +1,4 @@
-"""What a step operates on: three Xen hosts in virtual time, the guest `web`, and its client."""
+"""What a step operates on: three Xen hosts, the guest `web`, and its client."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,12 +26,19 @@ from tests.support.tour import client, package
 SUITE = SUITES["bookworm"]
 # There is enough memory for two copies of the guest, and for COLO. The emulator does not speculate.
 HOST = HostConfig(virtual_time=True, memory=2304, dom0_memory=1536, xen_options="spec-ctrl=no")
+# By the number of processors. In virtual time they would take turns, so two run by a slow clock instead.
+HOST_CONFIGS = {1: HOST, 2: replace(HOST, cpus=2, virtual_time=False, slow_clock=True)}
 LIMIT = 1800.0  # s of the wall clock for each command or wait; a second of a busy host takes up to a minute
 POLL = 1.0  # s
 # The client's TCP runs in real time, so an outage seems ten times as long to it.
 CLIENT_TCP = {"retries2": 50, "thin_linear_timeouts": 1, "keepalive_time": 20, "keepalive_intvl": 20}
 CLIENT_TCP |= {"keepalive_probes": 127}
 CONNECT_LIMIT = 20.0  # s for each attempt
+
+
+def tour_name(cpus: int) -> str:
+    """Return the name of the directories, the results and the report's section for hosts with so many processors."""
+    return "tour" if cpus == 1 else f"tour-{cpus}-cpus"
 
 
 def log(text: str) -> None:
@@ -74,11 +81,16 @@ def _execute(prompt: str, script: str, process: subprocess.Popen[str], expect: s
 
 @dataclass(frozen=True, slots=True)
 class Build:
-    """The directories of image.ensure(), debian.ensure() and package.ensure()."""
+    """The directories of image.ensure(), debian.ensure() and package.ensure(), and the processors of each host."""
 
     host: Path
     guest: Path
     package: Path
+    cpus: int
+
+    @property
+    def config(self) -> HostConfig:
+        return HOST_CONFIGS[self.cpus]
 
 
 class Host(Closing):
@@ -146,7 +158,7 @@ class Host(Closing):
     def power_on(self) -> None:
         """Boot the host, and wait for that."""
         log(f"{self.name}: power on")
-        self.machine.power_on(SUITE, self._build.host, HOST)
+        self.machine.power_on(SUITE, self._build.host, self._build.config)
         self.machine.wait_up(LIMIT)
         self.attach("--boot --lines=all")
         if self.update():  # it was off in the snapshot

@@ -13,7 +13,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.support.lab.paths import Place, digest
-from tests.support.tour.site import HOST, SUITE, Build, Site, in_parallel
+from tests.support.tour.site import SUITE, Build, Site, in_parallel
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,10 +27,10 @@ class Facts:
 
 
 class Snapshots:
-    """The snapshots that are based on the images of `build`, with any package."""
+    """The snapshots that are based on the images and the hosts of `build`, with any package."""
 
     def __init__(self, place: Place, build: Build) -> None:
-        self._path = place.path / "snapshots" / digest([], build.host.name, build.guest.name, repr(HOST))
+        self._path = place.path / "snapshots" / digest([], build.host.name, build.guest.name, repr(build.config))
 
     def __contains__(self, name: object) -> bool:
         return (self._path / str(name)).exists()
@@ -56,7 +56,9 @@ class Snapshots:
     def restore(self, name: str, site: Site) -> None:
         """Let the hosts of a new site continue from the snapshot."""
         directory, facts = (self._path / name).resolve(), self.facts(name)
-        in_parallel(lambda host: host.machine.restore(directory, SUITE, site.build.host, HOST), *site.hosts)
+        in_parallel(
+            lambda host: host.machine.restore(directory, SUITE, site.build.host, site.build.config), *site.hosts
+        )
         for host in site.hosts:
             if host.name in facts.packages:
                 host.package = Path(facts.packages[host.name])
@@ -66,5 +68,5 @@ class Snapshots:
                 host.machine.monitor("cont")
 
     def delete_all(self) -> None:
-        """Also delete the snapshots of other images."""
+        """Also delete the snapshots of other images and hosts."""
         shutil.rmtree(self._path.parent, ignore_errors=True)

@@ -46,6 +46,11 @@ def install_package(site: Site, host: Host) -> None:
     host.package = site.build.package
 
 
+def write_configuration(site: Site, config: str) -> None:
+    """Write the guest's file on host a, with at least one vCPU for each processor."""
+    site.a.write(FILE, config.replace("vcpus = 1", f"vcpus = {site.build.cpus}"))
+
+
 def join(host: Host, bundle: str, options: str = "") -> None:
     addresses = f"{host.address},{SECOND_LINK_NET}.{HOSTS[host.name]}"
     host.checkpointd(f"cluster join --etcd {URLS} --certificates {bundle} --address {addresses} {options}", "joined")
@@ -65,7 +70,7 @@ def boot(site: Site) -> None:
 
     def boot_guest(host: Host) -> None:
         host.run(f"lvcreate --name web --size {debian.SIZE}b --zero n --wipesignatures n vg")
-        host.write(FILE, PVH)
+        write_configuration(site, PVH)
         host.run(f"xl create {FILE}")
         site.served_by(host)
 

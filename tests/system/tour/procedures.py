@@ -12,7 +12,7 @@ from tests.support.lab.guests import ADDRESS
 from tests.support.lab.switch import REMOTE_NET
 from tests.support.tour import debian
 from tests.support.tour.site import LIMIT, Host, Site, until
-from tests.system.tour.installation import FILE, VOLUME
+from tests.system.tour.installation import FILE, VOLUME, write_configuration
 
 # Rewrites 64 MiB with new random data, so that neither compression nor deltas reduce it, and verifies the last pass.
 BUSY = """
@@ -69,7 +69,7 @@ def estimate(site: Site, kind: str) -> None:
 
 def reconfigure(site: Site, config: str, options: str = "") -> None:
     """Restart the guest on host a with another configuration."""
-    site.a.write(FILE, config)
+    write_configuration(site, config)
     site.a.checkpointd(f"configure web {FILE} --restart {options}", "is protected by b")
     site.served_by(site.a, booted=True)
 

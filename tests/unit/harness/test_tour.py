@@ -19,6 +19,7 @@ from tests.support.harness.processes import TIMEOUT
 from tests.support.lab.paths import LabError
 from tests.support.tour import plan, results
 from tests.support.tour.client import Client
+from tests.support.tour.site import HOST_CONFIGS, tour_name
 
 STEPS = plan.all_steps()
 # The commands that no step passes to Host.checkpointd(), with the reason.
@@ -88,9 +89,10 @@ def test_each_feature_of_the_readme_has_a_step() -> None:
     assert [each for each in features if not any(promise in each for promise in PROMISES)] == []
 
 
-def test_table_of_the_report_is_generated_from_the_results() -> None:
-    table = results.table(results.load(), STEPS)
-    assert report.read_section(report.LAB, results.SECTION) == table, "Run `deploy/lab tour --list`."
+@pytest.mark.parametrize("cpus", HOST_CONFIGS)
+def test_table_of_the_report_is_generated_from_the_results(cpus: int) -> None:
+    table = results.section(cpus, STEPS)
+    assert report.read_section(report.LAB, tour_name(cpus)) == table, f"Run `deploy/lab tour --cpus {cpus} --list`."
 
 
 def test_failed_and_missing_results_are_not_shown_as_passed(tmp_path: Path) -> None:
