@@ -47,6 +47,7 @@ BURST_NS = 250_000_000  # of cost beyond --max-overhead: 20 checkpoints of 12 ms
 # The guest's own CPU time and the cost of its checkpoints may add up to this share. Beyond it the guest is saturated,
 # and further checkpoints would lower its throughput. The rest covers work that is not measured, such as the backends'.
 SATURATION = 0.9
+SATURATED_PAUSES = 0.05  # the share of its time that even a saturated guest may spend in pauses; a job hardly notices
 SATURATION_BURST_NS = 50_000_000  # of CPU time, so that one expensive request, such as a key exchange, delays nothing
 # COLO with --interval: after an idle period, this many checkpoints may follow the first without delay. A new connection
 # diverges in up to four round trips (TCP, TLS, the request), each of which would otherwise take an interval.
@@ -233,8 +234,7 @@ class Scheduler:
 
     def start(self, now: int) -> None:
         """Record the start of an attempt, and schedule the next one."""
-        base = self.policy.ns
-        self._has_output = self._first_output != NEVER
+        base, self._has_output = self.policy.ns, self._first_output != NEVER
         self.early[Trigger.OUTPUT_WAITS] += self._has_output and now < self._interval_start + self.interval_ns
         self._length_ns, self._started = now - self._started, now
         self._interval_start = self.next_start if 0 <= now - self.next_start <= JITTER_TOLERANCE * base else now
@@ -261,9 +261,9 @@ class Scheduler:
         if self.share is not None:
             cost = pause_ns + self._engine_cpu_ns
             self._budget.charge(cost, self.share, self._started)
-            self._spare_cpu.charge(cost + self._guest_cpu_ns, SATURATION, self._started)
-            diverges = self._in_colo and self._length_ns < self.policy.ns
-            if self._has_output or diverges:
+            load = min(cost + self._guest_cpu_ns, round(pause_ns * SATURATION / SATURATED_PAUSES))
+            self._spare_cpu.charge(load, SATURATION, self._started)
+            if self._has_output or (self._in_colo and self._length_ns < self.policy.ns):  # or it has diverged
                 self.spent_ns += cost
         self._engine_cpu_ns = self._guest_cpu_ns = 0
         self._plan(now)

@@ -37,12 +37,15 @@ class Load:
     batch: bool = False  # a job in the guest uses all remaining CPU time
     pause: float = 9 * MS  # the guest needs a quarter more to resume
     engine: float = 13 * MS  # CPU time per checkpoint, plus a third of the guest's for the requests
-    round_trip: float = 0.3 * MS  # to the secondary, which needs a third of the engine's time
+    round_trip: float = 0.3 * MS  # to the secondary and its journal; it also needs a third of the engine's time
     idle_vcpus: int = 0
     shared_cpu: bool = False  # the guest waits while the engine runs
 
 
 SERVER = Load(service=0.5 * MS, pause=3 * MS, engine=4 * MS)
+# With the light epochs of a virtio guest. A durable ack takes about 2.4 ms on the server, and 6 ms in the lab.
+LIGHT_SERVER = Load(service=0.4 * MS, pause=0.4 * MS, engine=1.2 * MS, round_trip=0.6 * MS)
+LIGHT_LAB = Load(pause=2.2 * MS, engine=3.5 * MS, shared_cpu=True)
 
 
 def random_load(random: Random) -> Load:
@@ -175,10 +178,15 @@ def test_default_is_not_slower_if_one_of_several_vcpus_is_saturated(load: Load) 
 
 
 def assert_not_slower(load: Load) -> None:
+    """A saturated guest may also lose the time of the further checkpoints with which its pauses take 5 %."""
     (default,), (fixed,) = host(DEFAULT, load), host(FIXED, load)
-    assert default.speed >= 0.95 * fixed.speed, load
+    further = 0.05 * DURATION / load.pause - len(fixed.pauses)
+    lost = further * (1.25 * load.pause + load.shared_cpu * load.engine) / (DURATION - fixed.stalled_ns)
+    is_saturated = load.batch or load.clients * fixed.speed * load.service / S + fixed.stalled_ns / DURATION >= 0.9
+    least = min(0.95, 0.98 - lost) if is_saturated else 0.95
+    assert default.speed >= least * fixed.speed, load
     if load.batch:
-        assert DURATION - default.stalled_ns >= 0.95 * (DURATION - fixed.stalled_ns), load
+        assert DURATION - default.stalled_ns >= least * (DURATION - fixed.stalled_ns), load
 
 
 @pytest.mark.parametrize("clients", [4, 32])
@@ -245,6 +253,13 @@ def test_waiting_clients_need_one_checkpoint_per_round_trip(load: Load, latency_
     (guest,) = host(DEFAULT, load)
     assert fmean(guest.latencies) <= latency_ms * MS
     assert len(guest.pauses) <= 1.2 * len(guest.latencies) / load.clients
+
+
+@pytest.mark.parametrize("idle_vcpus", [0, 3])
+def test_client_beside_a_cpu_bound_job_waits_10_ms_if_pauses_are_short(idle_vcpus: int) -> None:
+    (guest,) = host(DEFAULT, replace(LIGHT_SERVER, clients=1, batch=True, idle_vcpus=idle_vcpus))
+    assert fmean(guest.latencies) <= 10 * MS
+    assert guest.stalled_ns <= 0.07 * DURATION
 
 
 def test_idle_guest_gets_one_checkpoint_a_second_and_uses_no_budget() -> None:
