@@ -25,7 +25,7 @@ METHODS = UNPROTECTED, DEFAULT, FIXED, COLO = "unprotected", "default", "100 ms"
 SUSPEND_ONLY, XL_REMUS = "suspend only", "xl remus"  # baselines at 100 ms; neither buffers output or replicates disks
 IDLE, INSIDE = "idle", "pgbench inside"
 TRANSACTION, STATEMENTS, HTTPS, SSH, DOWNLOAD = "one request", "by statement", "HTTPS", "SSH login", "download"
-THREADS = "one request, 1,000 idle threads"
+THREADS, JOB = "one request, 1,000 idle threads", "one request, beside a CPU-bound job"
 # The numbers of clients, by load. Loads that open connections come last, because they make COLO fall back to Remus.
 CLIENTS = {
     IDLE: (0,),
@@ -37,7 +37,7 @@ CLIENTS = {
 LOADS = [(load, clients) for load, counts in CLIENTS.items() for clients in counts]
 COST_LOADS = [(IDLE, 0), (INSIDE, 4), (TRANSACTION, 4)]  # for which the cost of a checkpoint is reported
 # For which the two recommended types of guest are compared.
-TYPE_LOADS = [(TRANSACTION, 1), (THREADS, 1), (TRANSACTION, 4), (STATEMENTS, 1), (INSIDE, 4)]
+TYPE_LOADS = [(TRANSACTION, 1), (THREADS, 1), (JOB, 1), (TRANSACTION, 4), (STATEMENTS, 1), (INSIDE, 4)]
 # The programs of the script `workload`, each with the unit of its rate, and the work that makes one such unit.
 WORKLOADS = {
     "xz": ("KiB/s", 1 << 10),

@@ -50,6 +50,12 @@ WORKLOAD_WINDOWS = {UNPROTECTED: 1.5, DEFAULT: 4.0}
 THINK_TIME = 0.02  # s between a reply and the next request, so that an unprotected guest has time for its workload
 WORKLOAD_PORT = 7000
 WORKLOAD_SERVER = f"setsid busybox nc -ll -p {WORKLOAD_PORT} -e /usr/local/bin/workload </dev/null >/dev/console 2>&1 &"
+# By load: the command that starts programs beside the database, and their names.
+BACKGROUND = {
+    # The program replies once it has all threads.
+    plan.THREADS: ("({ echo; sleep 1d; } | /usr/local/bin/threads &) | read -r reply", "threads sleep"),
+    plan.JOB: ("/usr/bin/sha256sum /dev/zero &", "sha256sum"),  # changes few pages, unlike plan.WORKLOADS
+}
 # Linux derives both limits from the memory, which leaves about 500 threads to the database's user.
 ALLOW_THREADS = """
 echo 4096 >/proc/sys/kernel/threads-max
@@ -236,12 +242,12 @@ class Bench:
         """Run a load under the current method, and measure it."""
         if case.guest == BUSY:
             return self._measure_workload(case)
-        if case.load != plan.THREADS:
+        if case.load not in BACKGROUND:
             return self._measure_database(case)
-        # The program replies once it has all threads. Each command fails unless the program is running.
-        self._shell("({ echo; sleep 1d; } | /usr/local/bin/threads &) | read -r reply")
+        start, programs = BACKGROUND[case.load]
+        self._shell(start)
         trial = self._measure_database(case)
-        self._shell("/bin/busybox killall threads sleep")
+        self._shell(f"/bin/busybox killall {programs}")  # fails unless they are running
         return trial
 
     def _measure_workload(self, case: Case) -> WorkloadTrial:
@@ -294,8 +300,7 @@ class Bench:
     def _clients_outside(self, case: Case) -> Iterator[clients.Clients | None]:
         url = f"postgresql://postgres@{ADDRESS}/postgres?sslmode=disable"
         scripts = {
-            plan.TRANSACTION: clients.pgbench("transaction", url, case.clients),
-            plan.THREADS: clients.pgbench("transaction", url, case.clients),
+            **dict.fromkeys((plan.TRANSACTION, *BACKGROUND), clients.pgbench("transaction", url, case.clients)),
             plan.STATEMENTS: clients.pgbench("statements", url, case.clients),
             plan.HTTPS: clients.https(f"https://{ADDRESS}/10kB", case.clients),
             plan.SSH: clients.repeated(shlex.join([*database.ssh(self.rig.a.place), "true"])),
