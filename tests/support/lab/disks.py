@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tests.support.lab.console import Console, Line
 
-REPORTS = 5  # progress reports to wait for; the guest prints one per second
+REPORTS = 5  # progress reports to wait for; the guest prints one per Guest.period
 _PROGRESS = re.compile(r"^stored \d+ written (\d+)")
 
 

@@ -74,6 +74,7 @@ class Guest:
     persistent_grants: bool = False  # of the disk; a guest with them cannot be protected
     store: bool = False  # a replicated disk, which the guest writes to and checks (store.c)
     requests: int = 200  # maximum per second on that disk; on a slow machine this saturates an emulated host
+    period: int = 1  # s between two flushes of that disk, and their reports
     shim: bool = False  # a PV guest in Xen's PV shim
     hvm: bool = False  # with firmware and emulated devices; it boots from a disk
     pv_drivers: bool = True  # of an HVM guest; without them it uses the emulated disks, NIC and serial port
@@ -112,7 +113,7 @@ class Guest:
         if self.disk:
             line += f" disk={DISK} persistent={int(self.persistent_grants)}"
         if self.store:
-            line += f" store={'xvdb' if self.hvm else DISK} requests={self.requests}"
+            line += f" store={'xvdb' if self.hvm else DISK} requests={self.requests} period={self.period}"
         return line
 
     def _pvh_config(self) -> list[str]:

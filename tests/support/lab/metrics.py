@@ -11,12 +11,12 @@ from tests.support.lab.rig import Rig, RunningGuest
 
 
 def scrape(host: Machine, port: int = SECONDARY_METRICS_PORT) -> dict[str, float]:
-    """Return the samples of a daemon with one guest, by NAME, NAME:RESULT or NAME:KIND without the prefix."""
+    """Return the samples of a daemon with one guest, by NAME without the prefix, or NAME:RESULT, :KIND or :CAUSE."""
     # Not Python, whose imports take seconds under emulation.
     script = rf"exec 3<>/dev/tcp/127.0.0.1/{port} && printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3 && cat <&3"
     text = host.ssh(f"bash -c {shlex.quote(script)}").out
     return {
-        ":".join([name, *re.findall(r'\b(?:result|kind)="(.*?)"', labels)]): float(value)
+        ":".join([name, *re.findall(r'\b(?:result|kind|cause)="(.*?)"', labels)]): float(value)
         for name, labels, value in re.findall(r"^checkpointd_(\w+)(.*) (\S+)$", text, re.MULTILINE)
     }
 

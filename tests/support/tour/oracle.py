@@ -13,7 +13,10 @@ from tests.support.tour import client, debian
 from tests.support.tour.site import Host, Site, in_parallel
 
 # A full sync repairs a wrong replica, and systemd restarts a daemon, so only the journal shows these faults.
-FAULTS = re.compile(r".*(?:Traceback|[Ii]nternal error|audited pages differ|Cannot apply epoch|segfault|kernel: BUG).*")
+FAULTS = re.compile(
+    r".*(?:Traceback|[Ii]nternal error|audited pages differ|[Ll]ight epochs have ended|Cannot apply epoch|segfault"
+    r"|kernel: BUG).*"
+)
 CHECK_INDEXES = "SELECT bt_index_check(indexrelid, true) FROM pg_index WHERE indrelid = 'commits'::regclass"
 CORRECTED = 1  # exit code of e2fsck
 

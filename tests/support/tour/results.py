@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 from tests.support import ROOT
@@ -20,6 +20,14 @@ class Result:
     package: str  # identifies the product's sources
     seconds: int  # of the wall clock
     notes: list[str]
+    runs: int = 1  # with this commit and package. The other fields describe the last one
+    failures: int = 0  # among the earlier runs
+
+    def after(self, earlier: Result | None) -> Result:
+        """Return this result of one run, with the counts of the earlier runs of the same code."""
+        if not earlier or (earlier.commit, earlier.package) != (self.commit, self.package):
+            return self
+        return replace(self, runs=earlier.runs + 1, failures=earlier.failures + (not earlier.passed))
 
 
 def file_of(cpus: int) -> Path:
@@ -50,6 +58,8 @@ def table(results: Mapping[str, Result], steps: Sequence[Step]) -> str:
         cells = {"step": f"`{each.name}`", "claim": each.claim, "result": "**not run**"}
         if result := results.get(each.name):
             words = ["passed", *result.notes] if result.passed else ["**failed**", each.defect]
+            if result.runs > 1:
+                words.append(f"{result.runs - result.failures - (not result.passed)} of {result.runs} runs have passed")
             cells |= {"result": "; ".join(filter(None, words)), "minutes": f"{result.seconds / 60:.0f}"}
         rows.append(Origin(result.commit, result.package, cells=cells) if result else Origin("", "", cells=cells))
     passed = sum(results[each.name].passed for each in steps if each.name in results)

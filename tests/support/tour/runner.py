@@ -60,7 +60,8 @@ def record(place: Place, cpus: int, new: dict[str, results.Result]) -> str:
     """Store these results, and return the updated table."""
     with place.locked("results"):
         file, steps = results.file_of(cpus), plan.all_steps()
-        results.store(results.load(file) | new, steps, file)
+        known = results.load(file)
+        results.store(known | {name: result.after(known.get(name)) for name, result in new.items()}, steps, file)
         report.write_section(report.LAB, tour_name(cpus), table := results.section(cpus, steps))
     return table
 

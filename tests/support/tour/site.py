@@ -223,9 +223,12 @@ class Site(Closing):
 
     def guest(self, script: str, expect: str = "") -> str:
         """Like Host.run(), in the guest."""
+        return _execute("web", script, self.start_in_guest(script), expect, 0)
+
+    def start_in_guest(self, script: str) -> subprocess.Popen[str]:
+        """Return the process of ssh, with pipes for the script's input and its merged output."""
         ssh, *options = database.ssh(self.place)
-        process = self.wire.start(ssh, "-oKexAlgorithms=curve25519-sha256", *options, f"set -e; {script}")
-        return _execute("web", script, process, expect, 0)
+        return self.wire.start(ssh, "-oKexAlgorithms=curve25519-sha256", *options, f"set -e; {script}")
 
     def served_by(self, host: Host, *, booted: bool = False, limit: float = LIMIT) -> None:
         """Wait until this host confirms a new commit. The client must still have its connection, unless the guest has

@@ -6,6 +6,7 @@ import re
 import secrets
 import shlex
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, nullcontext
 
 from checkpointd.util.errors import DrillAbortedError
 from tests.support.lab.guests import ADDRESS
@@ -44,11 +45,18 @@ SENT = "uncompressed_bytes_total"  # counts from the start of the primary
 RESENT_MAX = 64 << 20  # bytes: a quarter of the guest's memory
 
 
-def metric(host: Host, series: str) -> float:
-    """Return the sum of the agent's samples that match `series`, a pattern without the prefix. There must be one."""
+def samples(host: Host, series: str) -> list[tuple[str, float]]:
+    """Return the name and value of the agent's samples that match `series`, a pattern. There must be one. Both the
+    names and the pattern are without the prefix.
+    """
     request = r"exec 3<>/dev/tcp/127.0.0.1/10948; printf 'GET /metrics HTTP/1.0\r\n\r\n' >&3"
     lines = host.run(f"{request}; grep {shlex.quote(f'^checkpointd_{series}')} <&3").splitlines()
-    return sum(float(line.split()[-1]) for line in lines)
+    return [(re.findall(r"checkpointd_(\w+)", line)[0], float(line.split()[-1])) for line in lines]
+
+
+def metric(host: Host, series: str) -> float:
+    """Return the sum of samples()."""
+    return sum(value for _, value in samples(host, series))
 
 
 def check_replica(site: Site, standby: Host) -> None:
@@ -105,9 +113,9 @@ def fail_over_during_drill(site: Site) -> None:
     assert "drill" not in site.b.run("xl list")
 
 
-def fail_over_while_throttled(site: Site) -> None:
-    """The guest must stay protected, and afterwards find its memory intact."""
-    with site.a.stays_protected():
+def fail_over_while_throttled(site: Site, check: AbstractContextManager[None] | None = None) -> None:
+    """The guest must stay protected, and afterwards find its memory intact. `check` spans the time of the load."""
+    with site.a.stays_protected(), check or nullcontext():
         site.guest(BUSY)
         until(lambda: site.client.wait(1, LIMIT) and metric(site.a, "throttle_ratio"), "the throttle")
         site.served_by(site.a)
@@ -130,7 +138,7 @@ def switch_over_with_retained_memory(site: Site) -> None:
 
 
 def restart_secondary(site: Site) -> None:
-    """Restart b's secondary. The full sync must send a small part of the memory, which then takes over."""
+    """Restart b's secondary. The full sync must send a small part of the memory."""
     a, b = site.a, site.b
     sent_before = metric(a, SENT)
     with a.logs("syncing -> protected"), b.logs(r"The replica starts with 2\d\d MiB of retained memory"):
@@ -138,7 +146,6 @@ def restart_secondary(site: Site) -> None:
     site.protected_on(a)
     check_resent(site, metric(a, SENT) - sent_before)
     assert b.run("xl list").count("web") == 1
-    fail_over(site, a, b)
 
 
 def grow_disk(site: Site, device: str) -> None:

@@ -102,6 +102,7 @@ def switchover(site: Site) -> None:
 def restart_secondary(site: Site) -> None:
     """A restart of the secondary retains the replica's pages. That replica then takes over."""
     procedures.restart_secondary(site)
+    fail_over(site, site.a, site.b)
 
 
 @step(after=protect)

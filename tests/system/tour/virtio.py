@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import random
 import re
 import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.docs.examples import code_block
 from tests.support.lab.guests import ADDRESS
 from tests.support.lab.requirements import compile_static
 from tests.support.tour.plan import step
-from tests.support.tour.site import Host, Site, in_parallel
+from tests.support.tour.site import LIMIT, Host, Site, in_parallel, until
+from tests.support.tour.transfer import Transfer
 from tests.system.tour import procedures
 from tests.system.tour.installation import PVH
 from tests.system.tour.procedures import fail_over, reconfigure
@@ -22,6 +28,11 @@ CLOCK_ERROR = 0.2  # s; a reading may wait for a checkpoint and for the processo
 QEMU = "/usr/libexec/xen-qemu-system-i386"
 THRESHOLDS = "/usr/lib/python3/dist-packages/checkpointd/hypervisor/xen/devices/device_model.py"
 LOW_MEMORY = 350 << 10  # KiB that dom0 has left; between the limits of the renewal and of the warning
+LIGHT, FULL = "light_epochs_total", "full_epochs_total"
+AUDITS, MISMATCHES = "light_epoch_audits_total", "light_epoch_mismatches_total"
+COMMITS = 10  # each needs an epoch, so that the periodic full one is a minority
+CHUNKS = 4  # of a transfer, before a failover and after it
+RANDOM_DELAY = 10.0  # s at most; longer than a chunk, and than many epochs
 
 
 def from_guide(text: str) -> str:
@@ -37,6 +48,46 @@ VIRTIO = without(PVH, "type", "kernel", "ramdisk", "extra", "vif", "disk").repla
 VIRTIO += from_guide('type = "hvm"').replace("xenbr0", "guests")
 
 
+def count_epochs(host: Host) -> Counter[str]:
+    """Return the counters of this host's primary. None of its audits may have failed."""
+    counts: Counter[str] = Counter()
+    for name, value in procedures.samples(host, r"\(light\|full\)_epoch"):
+        counts[name] += int(value)
+    assert counts.get(MISMATCHES) == 0, counts
+    return counts
+
+
+@contextmanager
+def mostly_light(site: Site, owner: Host) -> Iterator[None]:
+    """Most epochs during the block must be light ones."""
+    before = count_epochs(owner)
+    yield
+    counts = count_epochs(owner) - before
+    assert counts[LIGHT] > counts[FULL], counts
+    site.notes.append(f"{counts[LIGHT]} of {counts[LIGHT] + counts[FULL]} epochs light")
+
+
+def check_light_epochs(site: Site, owner: Host) -> None:
+    """Commits must mostly cause light epochs."""
+    pause, site.client.pause = site.client.pause, 0
+    with mostly_light(site, owner):
+        assert site.client.wait(COMMITS, LIMIT)
+    site.client.pause = pause
+
+
+def restart(site: Site, config: str) -> None:
+    """Restart the guest with this configuration. It must get light epochs, and pass their audit."""
+    reconfigure(site, config)
+    if site.build.cpus > 1:
+        start_second_vcpu(site)
+    check_light_epochs(site, site.a)
+    until(lambda: site.client.wait(2, LIMIT) and count_epochs(site.a)[AUDITS], "an audit of the light epochs")
+
+
+def start_second_vcpu(site: Site) -> None:
+    site.guest("echo 1 >/sys/devices/system/cpu/cpu1/online; cat /sys/devices/system/cpu/online", "0-1")
+
+
 @step(after=protect)
 def virtio_prepare(site: Site) -> None:
     """The guide's commands, as printed, install GRUB and the drivers in the protected guest."""
@@ -48,8 +99,8 @@ def virtio_prepare(site: Site) -> None:
 
 @step(after=virtio_prepare)
 def virtio_convert(site: Site) -> None:
-    """`configure` restarts it as a virtio guest, which boots with GRUB."""
-    reconfigure(site, VIRTIO)
+    """`configure` restarts it as a virtio guest, which boots with GRUB. Its light epochs pass an audit."""
+    restart(site, VIRTIO)
     site.a.checkpointd("check web", r"HVM with virtio devices\.\s+Xen\s+stops\s+it")
     site.guest("cat /proc/cmdline; findmnt /", "(?s)BOOT_IMAGE.*xen_nopv.*/dev/sda1")
 
@@ -68,7 +119,7 @@ def virtio_failover(site: Site) -> None:
         site.a.machine.put("/root", program)
     site.a.run(f"scp observer {ADDRESS}:")
     site.guest("systemd-run --property TasksMax=infinity /root/observer 7001; sleep 1")
-    with site.a.stays_protected():
+    with site.a.stays_protected(), mostly_light(site, site.a):
         before = observe(site.a)
         site.guest("dmesg --clear; fsfreeze -f /; sleep 6; fsfreeze -u /; dmesg", r"\A\Z")
         dom0, monotonic, realtime, *effects = (new - old for old, new in zip(before, observe(site.a), strict=True))
@@ -81,10 +132,27 @@ def virtio_failover(site: Site) -> None:
 
 
 @step(after=virtio_convert)
+def virtio_transfer(site: Site) -> None:
+    """The guest fails over at a random instant, while it commits, and data flows through ssh to its disk and back."""
+    site.client.pause = 0
+    with Transfer(site) as transfer:
+        with site.a.stays_protected(), mostly_light(site, site.a):
+            transfer.wait(CHUNKS)
+        time.sleep(random.uniform(0, RANDOM_DELAY))  # no seed could reproduce the instant
+        site.a.machine.pull_plug()
+        site.served_by(site.b)
+        transfer.wait(CHUNKS)
+        size = transfer.finish()
+    site.guest("nproc", f"^{site.build.cpus}$")
+    site.notes.append(f"{size / 2**20:.1f} MiB each way")
+
+
+@step(after=virtio_convert)
 def virtio_switchover(site: Site) -> None:
     """The disk grows, and a switchover retains the memory. That replica then takes over."""
     procedures.grow_disk(site, "sda")
     procedures.switch_over_with_retained_memory(site)
+    check_light_epochs(site, site.b)
     fail_over(site, site.b, site.a)
 
 
@@ -92,12 +160,15 @@ def virtio_switchover(site: Site) -> None:
 def virtio_restart_secondary(site: Site) -> None:
     """A restart of the secondary retains the replica's pages. That replica then takes over."""
     procedures.restart_secondary(site)
+    check_light_epochs(site, site.a)
+    fail_over(site, site.a, site.b)
 
 
 @step(after=virtio_convert)
 def virtio_drill(site: Site) -> None:
     """A drill passes, and a failover aborts the next."""
-    procedures.drill(site)
+    with mostly_light(site, site.a):
+        procedures.drill(site)
     procedures.fail_over_during_drill(site)
 
 
@@ -105,8 +176,8 @@ def virtio_drill(site: Site) -> None:
 def virtio_throttle(site: Site) -> None:
     """A busy guest with two vCPUs is throttled, stays protected, and fails over."""
     in_parallel(lambda host: host.run("xl sched-credit2 --schedparam --ratelimit_us 0"), site.a, site.b)
-    site.guest("echo 1 >/sys/devices/system/cpu/cpu1/online; cat /sys/devices/system/cpu/online", "0-1")
-    procedures.fail_over_while_throttled(site)
+    start_second_vcpu(site)
+    procedures.fail_over_while_throttled(site, mostly_light(site, site.a))
 
 
 @step(after=virtio_convert)
@@ -132,6 +203,7 @@ def device_model_hung(site: Site) -> None:
         site.a.run(f"kill -STOP {DEVICE_MODEL}")
         site.served_by(site.b)
     site.protected_on(site.b)
+    check_light_epochs(site, site.b)
 
 
 @step(after=virtio_convert)
@@ -153,13 +225,14 @@ def device_model_renewed(site: Site) -> None:
     site.served_by(site.b)
     a.run("rm /dev/shm/ballast")
     site.protected_on(site.b)
+    check_light_epochs(site, site.b)
 
 
 @step(after=virtio_convert)
 def dm_restrict(site: Site) -> None:
-    """A virtio guest with `dm_restrict` is protected, and fails over."""
+    """A virtio guest with `dm_restrict` gets light epochs, and fails over."""
     in_parallel(lambda host: host.run("useradd --system --uid 131072 xen-qemuuser-range-base"), site.a, site.b)
-    reconfigure(site, f"{VIRTIO}dm_restrict = 1\n")
+    restart(site, f"{VIRTIO}dm_restrict = 1\n")
     fail_over(site, site.a, site.b)
 
 

@@ -8,6 +8,7 @@ import re
 import socket
 import struct
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -103,6 +104,14 @@ def test_failed_and_missing_results_are_not_shown_as_passed(tmp_path: Path) -> N
     assert (summary, origin) == ("**0 of 2 steps have passed.**", "These results are from commit 1234abcd.")
     assert first.endswith("| **failed** | 2 |")
     assert "**not run**" in second
+
+
+def test_repeated_step_shows_the_failures_of_the_same_code() -> None:
+    passed = results.Result(passed=True, commit="1234abcd", package="", seconds=120, notes=[])
+    third = passed.after(passed.after(replace(passed, passed=False)))
+    assert "| passed; 2 of 3 runs have passed |" in results.table({"install": third}, STEPS[:1])
+    assert "; 2 of 4 runs" in results.table({"install": replace(passed, passed=False).after(third)}, STEPS[:1])
+    assert replace(passed, package="newer").after(third).runs == 1
 
 
 @pytest.mark.parametrize(

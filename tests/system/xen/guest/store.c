@@ -1,6 +1,6 @@
 /*
  * Disk workload of a lab guest. Writes random blocks concurrently, reads others, and checks them against the write
- * counts in memory. It reports once per second on the console:
+ * counts in memory. It reports once per period on the console:
  *
  *   stored 17 written 5003 read 1200 OK
  *
@@ -8,7 +8,7 @@
  * may be old or new; every other block must match its count. An error is reported in a CORRUPT line, and in every later
  * report.
  *
- * The disk is flushed once per second. At startup the program scans the used area: each block must be zero or written
+ * The disk is flushed once per period. At startup the program scans the used area: each block must be zero or written
  * by this program. Each block also records the write counts of two other blocks at the time it was written:
  *
  *   - the completed writes of one block. If the disk has fewer, it is not a point-in-time image. That is allowed after
@@ -17,7 +17,7 @@
  *
  *   store found 803 of 1024 blocks, 0 too old, OK
  *
- *   store DEVICE REQUESTS_A_SECOND
+ *   store DEVICE REQUESTS_A_SECOND [PERIOD_IN_SECONDS]
  */
 #define _GNU_SOURCE
 #include <fcntl.h>
@@ -118,7 +118,7 @@ static void submit(aio_context_t context, int fd, struct request *request, size_
 }
 
 int main(int argc, char **argv) {
-    int rate = argc == 3 ? atoi(argv[2]) : 0;
+    int rate = argc >= 3 ? atoi(argv[2]) : 0, period = argc > 3 ? atoi(argv[3]) : 1;
     int fd = rate > 0 ? open(argv[1], O_RDWR | O_DIRECT | O_CLOEXEC) : -1;
     off_t size = fd < 0 ? 0 : lseek(fd, 0, SEEK_END);
     size_t blocks = (size_t)size / BYTES < BLOCKS ? (size_t)size / BYTES : BLOCKS, found = 0, old = 0;
@@ -173,7 +173,7 @@ int main(int argc, char **argv) {
             usleep((useconds_t)(1000000 / rate));
             submit(context, fd, request, blocks, &random);
         }
-        if (time(NULL) != reported) {
+        if (llabs(time(NULL) - reported) >= period) {
             reported = time(NULL);
             if (lseek(fd, 0, SEEK_END) != size)
                 printf("store resized to %lld\n", (long long)(size = lseek(fd, 0, SEEK_END)));
