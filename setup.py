@@ -1,18 +1,30 @@
-"""Settings that pyproject.toml cannot express: the cffi modules and the abi3 tag of the wheel."""
+"""Settings that pyproject.toml cannot express: the cffi modules, the interposer, and the abi3 tag of the wheel."""
 
-from setuptools import setup
+from setuptools import Extension, setup
 from setuptools.command.build_ext import build_ext
+
+XEN, NATIVE = "checkpointd/hypervisor/xen/csrc", "checkpointd/native/csrc"
+# Not a Python module, but a library for QEMU. The Debian package moves it to /usr/lib/checkpointd.
+INTERPOSER = Extension(
+    "checkpointd.qemu-interposer",
+    sources=[f"{XEN}/interposer/interposer.c"],
+    depends=[f"{XEN}/interposer.h", f"{NATIVE}/strict.h"],
+    include_dirs=[XEN, NATIVE],
+    extra_compile_args=["-O2", "-std=gnu11", "-Wall", "-Wextra", "-D_GNU_SOURCE"],
+    extra_link_args=["-pthread", "-ldl"],
+)
 
 
 class BuildExtensions(build_ext):
     """From Python 3.15 on, a module's default name includes the platform, and earlier versions would not find it."""
 
     def get_ext_filename(self, fullname: str) -> str:
-        return fullname.replace(".", "/") + ".abi3.so"
+        return fullname.replace(".", "/") + (".so" if INTERPOSER.name.endswith(fullname) else ".abi3.so")
 
 
 setup(
     cmdclass={"build_ext": BuildExtensions},
+    ext_modules=[INTERPOSER],
     cffi_modules=[
         "checkpointd/native/csrc/build_native.py:ffi",
         "checkpointd/hypervisor/embedded/csrc/build_embedded.py:ffi",

@@ -152,6 +152,7 @@ class EngineReporter:
             self._stats.add_to(status, suspends_itself=self._domain.suspends_itself()),
             device_model_warning=self._domain.device_model_warning(),
             device_model_needs_renewal=self._domain.device_model_needs_renewal(),
+            light_epochs=self._domain.light_epochs(),
             unsafe=(*unsafe_settings(self._options.unsafe), *self._domain.unsafe),
             standby_ready=ack is not None and ack.ready,
             fitness=self._fitness.read(),

@@ -254,6 +254,8 @@ def _guest_notes(guest: GuestSummary) -> Iterator[str]:
         yield from map(str, filter(None, (primary.options.problem, primary.options.restart_problem)))
         if primary.suspend_advice:
             yield str(primary.suspend_advice)
+        if primary.light_epochs and primary.light_epochs.advice:
+            yield str(primary.light_epochs.advice.for_guest(guest.name))
         if primary.yield_obstacle:
             yield str(primary.yield_obstacle)
         if primary.standby_slow:

@@ -27,6 +27,7 @@ from checkpointd.daemon.status import (
     Bottleneck,
     ColoStatus,
     LatencyLimit,
+    LightEpochStatus,
     PrimaryStatus,
     ReplicaDiskStatus,
     ReplicaStatus,
@@ -367,6 +368,7 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         yield _family_of(GaugeMetricFamily, "link_up", text, "address", links)
         yield from self._collect_sync(status.sync if status else None)
         yield from self._collect_scheduling(status)
+        yield from self._collect_light_epochs(status.light_epochs if status else None)
         yield from self._collect_throttle(status.throttle if status else None)
         yield from self._collect_colo(status.colo if status else None)
 
@@ -385,6 +387,17 @@ class PrimaryMetrics(GuestMetrics[PrimaryStatus]):
         used, allowed = (status.overhead, status.overhead_limit) if status else (None, None)
         yield _gauge_of("overhead_ratio", "The guest's pauses and its primary's CPU time, in CPUs.", used or 0)
         yield _gauge_of("overhead_limit_ratio", "The guest's part of --max-overhead; 0 with --interval.", allowed or 0)
+
+    def _collect_light_epochs(self, status: LightEpochStatus | None) -> Iterator[Metric]:
+        epochs = status or LightEpochStatus()
+        text = "Checkpoints of a virtio guest that have not stopped its QEMU."
+        yield CounterMetricFamily("checkpointd_light_epochs", text, epochs.light)
+        text = "Checkpoints of a virtio guest that have stopped its QEMU; absent for other guests."
+        yield _family_of(CounterMetricFamily, "full_epochs", text, "cause", epochs.full)
+        text = "Full epochs that were compared with the prediction of a light one."
+        yield CounterMetricFamily("checkpointd_light_epoch_audits", text, epochs.audits)
+        text = "Failed audits of light epochs. The first one ends them for this QEMU."
+        yield CounterMetricFamily("checkpointd_light_epoch_mismatches", text, epochs.mismatches)
 
     def _collect_throttle(self, throttle: ThrottleStatus | None) -> Iterator[Metric]:
         # Every label value is always present, so that an average over time includes the time without a throttle.

@@ -282,6 +282,18 @@ class ThrottleStatus:
 
 @serializable
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LightEpochStatus:
+    """The checkpoints of a virtio guest since its primary has started."""
+
+    light: int = 0  # those that have not stopped its QEMU
+    full: Mapping[str, int] = field(default_factory=dict)  # the others, by their cause
+    audits: int = 0  # full ones that were compared with the prediction of a light one
+    mismatches: int = 0  # failed audits; the first one ends light epochs for this QEMU
+    advice: Problem | None = None  # `full-epochs`, if most of the last ones were full; the health is unaffected
+
+
+@serializable
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OptionsStatus:
     """The options of a primary, by their names."""
 
@@ -333,8 +345,9 @@ class PrimaryStatus(GuestStatus):
     pause_p99_ns: int | None = None  # 99th percentile of that time
     suspend_p50_ns: int | None = None  # median time that the guest takes to suspend itself; null if its host stops it
     suspend_advice: Problem | None = None  # `suspend-dominates`, if that is the main cost; the health is unaffected
-    device_model_warning: Problem | None = None  # `device-model-memory`, if the guest's QEMU endangers dom0
-    device_model_needs_renewal: bool = False  # that warning is approaching, so a cluster switches the guest over
+    device_model_warning: Problem | None = None  # `device-model-memory` or `light-epoch-mismatch`
+    device_model_needs_renewal: bool = False  # `device-model-memory` is approaching, so a cluster moves the guest
+    light_epochs: LightEpochStatus | None = None  # null unless it is a virtio guest
     last_failure: Failure | None = None  # the last failure of a sync or of its checkpoint, until the guest is protected
     dirty_pages: int | None = None  # pages changed in the last epoch
     copied_pages: int = 0  # progress of the full sync of memory

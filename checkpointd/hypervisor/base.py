@@ -37,6 +37,7 @@ from checkpointd.util.problem import Problem
 
 if TYPE_CHECKING:
     from checkpointd.daemon.config import SecondaryOptions
+    from checkpointd.daemon.status import LightEpochStatus
     from checkpointd.devices.block.io_stall import Stall
     from checkpointd.devices.block.open_volume import OpenVolume
     from checkpointd.devices.block.overlay import DiskOverlay
@@ -297,13 +298,19 @@ class Domain(Protocol):
         ...
 
     def device_model_needs_renewal(self) -> bool:
-        """Return whether device_model_warning() is approaching, and a switchover would avert it. Thread-safe; never
-        blocks.
+        """Return whether the device model will soon exhaust this host's memory, which a switchover would avert.
+        Thread-safe; never blocks.
         """
         ...
 
     def device_model_warning(self) -> Problem | None:
-        """Return how the guest's device model endangers this host. Thread-safe; never blocks."""
+        """Return how the guest's device model endangers this host, or has failed an audit. Thread-safe; never
+        blocks.
+        """
+        ...
+
+    def light_epochs(self) -> LightEpochStatus | None:
+        """Return the statistics of a virtio guest's checkpoints; None for another guest. Thread-safe; never blocks."""
         ...
 
     def vcpu_times_ns(self) -> list[int]:

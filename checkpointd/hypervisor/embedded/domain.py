@@ -364,6 +364,9 @@ class EmbeddedDomain:
     def device_model_warning(self) -> Problem | None:
         return None
 
+    def light_epochs(self) -> None:
+        return None
+
     def vcpu_times_ns(self) -> list[int]:
         try:
             return [time.clock_gettime_ns(~self._info.host.pid << 3 | 2)]  # Linux's result of clock_getcpuclockid(3)

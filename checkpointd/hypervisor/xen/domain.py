@@ -13,13 +13,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from checkpointd.daemon.status import LightEpochStatus
 from checkpointd.devices.block.capture.mirror import MirroredDisks
 from checkpointd.devices.net.base import NullOutput, OutputBuffer
 from checkpointd.hypervisor.base import DomainInfo, EndReason, SavedConfig, SuspendState, UnsafeOptions
 from checkpointd.hypervisor.xen import inspection
 from checkpointd.hypervisor.xen.core import migration_detect
 from checkpointd.hypervisor.xen.core.lib import EMULATORS, Xenstore, check, end_reason, ffi, lib
-from checkpointd.hypervisor.xen.devices import device_model
+from checkpointd.hypervisor.xen.devices import device_model, virtio_config
 from checkpointd.hypervisor.xen.devices.attached import (
     Device,
     device_changes,
@@ -27,6 +28,7 @@ from checkpointd.hypervisor.xen.devices.attached import (
     require_supported,
     unbufferable,
 )
+from checkpointd.hypervisor.xen.devices.light_epochs import LightEpochs
 from checkpointd.hypervisor.xen.devices.vifs import GuestNetwork, obstacles_for
 from checkpointd.hypervisor.xen.recovery import engine_state
 from checkpointd.hypervisor.xen.recovery.supervisor_handle import SupervisorHandle
@@ -110,6 +112,7 @@ class XenDomain:
         self._ended_lock = threading.Lock()  # the monitor thread also calls ended()
         self._problem: Problem | None = None
         self._device_model_evidence = OK
+        self._light: LightEpochs | None = None  # None: it is no virtio guest
         self._monitor_error: HypervisorError | None = None  # the error that terminated the monitor thread
         self._log_on = False
         self._closed = False
@@ -132,7 +135,9 @@ class XenDomain:
         self._stop = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)  # stops the monitor thread
         self._monitor = threading.Thread(target=self._run_monitor, name=f"domain-{info.domid}", daemon=True)
         try:
-            self._is_hvm = json.loads(str(info.config.get("xl", "{}"))).get("c_info", {}).get("type") == "hvm"
+            config = json.loads(str(info.config.get("xl", "{}")))
+            self._is_hvm = config.get("c_info", {}).get("type") == "hvm"
+            self._light = LightEpochs() if virtio_config.is_virtio(config) else None
             # The pid of its QEMU; 0: none. A PVH guest has one for some backends, and can be protected without it.
             pid = device_model.pid_of(self._store, info.domid)
             self._device_model = 0 if pid and is_exiting(pid) else pid
@@ -167,6 +172,9 @@ class XenDomain:
                 "The domain is still being created, or has just grown. Try again."
             )
         self._refuse_unsavable()
+        if self._light is not None:
+            rc = lib.xen_light_enable(self._domain, self._device_model, self._light.stats)
+            check(rc, f"Cannot attach to domain {domid}")
         self._write_state()
         self._asked = engine_state.SuspendMarker(self._run_dir, domid, self._late)
         self._asked_ns = ffi.from_buffer(self._asked.memory)
@@ -321,7 +329,11 @@ class XenDomain:
         return bool(self._is_hvm and self._device_model) and device_model.needs_renewal(self._device_model)
 
     def device_model_warning(self) -> Problem | None:
-        return device_model.check_memory(self._device_model) if self._is_hvm and self._device_model else None
+        memory = device_model.check_memory(self._device_model) if self._is_hvm and self._device_model else None
+        return memory or (self._light.mismatch() if self._light else None)
+
+    def light_epochs(self) -> LightEpochStatus | None:
+        return self._light.status() if self._light else None
 
     def vcpu_times_ns(self) -> list[int]:
         info = ffi.new("struct xen_dominfo *")
@@ -453,12 +465,14 @@ class XenDomain:
             if fd >= 0:
                 poll.register(fd, select.POLLIN)
         try:
-            again, checked = False, time.monotonic()
+            again, checked, mismatch = False, time.monotonic(), None
             idle_ms = OUTPUT_CHECK * 1000 if self._network is not None else None
             while self._stop not in (ready := dict(poll.poll(PAUSED_POLL * 1000 if again else idle_ms))):
                 fired = {token for _, token in self._store.fired()}
                 if self.ended() is not None:
                     return
+                if self._light and not mismatch and (mismatch := self._light.mismatch()):
+                    log.warning("%s", mismatch)
                 due = idle_ms is not None and time.monotonic() - checked >= OUTPUT_CHECK
                 if again or due or links in ready or "devices" in fired:
                     while wait := throttle.acquire(time.monotonic()):

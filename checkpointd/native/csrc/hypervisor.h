@@ -21,7 +21,7 @@
 
 #include "bitmap.h"
 
-#define CK_HYPERVISOR_ABI 4u
+#define CK_HYPERVISOR_ABI 5u
 
 #define CK_PAGE_SHIFT 12
 #define CK_PAGE_SIZE  4096u
@@ -57,6 +57,10 @@ struct ck_hypervisor {
      * Idempotent: a guest that this engine has suspended stays so, and one resume() ends that. */
     int (*suspend)(void *domain, int64_t timeout_ns);
 
+    /* Like suspend(), for one checkpoint that resume() ends at once. The device model may then stay running, and
+     * devices() may return -EAGAIN. NULL: the backend has only suspend(). */
+    int (*suspend_briefly)(void *domain, int64_t timeout_ns);
+
     /* Resume a suspended guest. Idempotent. Returns 1 if it had suspended after suspend() timed out, else 0. */
     int (*resume)(void *domain);
 
@@ -84,7 +88,8 @@ struct ck_hypervisor {
     int64_t (*context)(void *domain, uint8_t *buffer, uint64_t capacity);
 
     /* Write the device model's state as a padded libxl EMULATOR_CONTEXT record. The guest is suspended. Returns the
-     * bytes written, 0 for a guest without a device model, or -ENOSPC if they do not fit. */
+     * bytes written, 0 for a guest without a device model, or -ENOSPC if they do not fit. -EAGAIN: the guest's state
+     * may have changed since suspend_briefly(). Call suspend(), and repeat the checkpoint. */
     int64_t (*devices)(void *domain, uint8_t *buffer, uint64_t capacity);
 };
 

@@ -251,21 +251,42 @@ static bool begin(const struct ck_capture_request *q, struct ck_capture_result *
     return true;
 }
 
+/* The device model may have changed the guest during checkpoint(). Stop it, and start over. */
+static void repeat_checkpoint(const struct ck_capture_request *q, struct ck_capture_result *out)
+{
+    const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
+    int rc;
+
+    roll_back(q, out);
+    out->status = 0;
+    out->step = CK_STEP_NONE;
+    out->extents = 0;
+    ck_mappings_drop_stale(q->mappings);
+    rc = hypervisor->suspend(hypervisor->domain, q->suspend_timeout_ns);
+    if (rc)
+        ck_fail(out, CK_STEP_SUSPEND, rc);
+    else
+        checkpoint(q, out, ck_now_ns());
+}
+
 void ck_pause(const struct ck_capture_request *q, struct ck_capture_result *out)
 {
     const struct ck_hypervisor *hypervisor = q->mappings->hypervisor;
+    bool is_brief = hypervisor->suspend_briefly && !q->keep_suspended;
     int64_t mark = ck_now_ns(), stopped, resuming;
     int rc;
 
     if (!begin(q, out))
         return;
-    rc = hypervisor->suspend(hypervisor->domain, q->suspend_timeout_ns);
+    rc = (is_brief ? hypervisor->suspend_briefly : hypervisor->suspend)(hypervisor->domain, q->suspend_timeout_ns);
     out->suspend_ns = lap(&mark);
     stopped = mark;
     if (rc)
         ck_fail(out, CK_STEP_SUSPEND, rc); /* the guest may have suspended anyway: it is resumed below */
     else
         checkpoint(q, out, mark);
+    if (is_brief && out->step == CK_STEP_DEVICES && out->status == -EAGAIN)
+        repeat_checkpoint(q, out);
 
     resuming = ck_now_ns();
     if (!q->keep_suspended || out->status) {

@@ -89,6 +89,7 @@ struct ck_capture_result {
 };
 
 /* One epoch: suspend, harvest FINAL, stage everything, context, audit, devices, close the outputs, resume.
+ * If devices() returns -EAGAIN, the steps up to it are repeated once.
  * The guest is resumed on every path that called suspend(), except after a success with `keep_suspended`. */
 void ck_pause(const struct ck_capture_request *request, struct ck_capture_result *outcome);
 

@@ -99,6 +99,7 @@ def check_contents(wheel: Path) -> None:
         "checkpointd/_native.abi3.so",
         "checkpointd/_embedded.abi3.so",
         "checkpointd/_xen.abi3.so",
+        "checkpointd/qemu-interposer.so",
     }
     assert {
         name for name in names if not name.endswith((".py", ".pyi", ".so", "py.typed", "runbook.md", "setup-etcd.sh"))

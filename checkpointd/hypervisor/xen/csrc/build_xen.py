@@ -13,10 +13,8 @@ SHARED = [COMMON / name for name in ("hypervisor.h", "bitmap.h", "clock.h", "str
 tools = runpy.run_path(str(COMMON / "source_hash.py"))
 declared = runpy.run_path(str(COMMON / "declared.py"))
 
-headers = "".join(
-    (HERE / name).read_text(encoding="ascii")
-    for name in ("libs.h", "domain.h", "emulator.h", "p2m.h", "migration_detect.h", "rollback.h", "flat_memory.h")
-)
+HEADERS = "libs.h", "domain.h", "emulator.h", "light.h", "p2m.h", "migration_detect.h", "rollback.h", "flat_memory.h"
+headers = "".join((HERE / name).read_text(encoding="ascii") for name in HEADERS)
 
 ffi = FFI()
 ffi.cdef(declared["table_and_modes"]() + declared["struct"]("xen_dominfo", HERE / "libs.h"))
@@ -50,7 +48,8 @@ ffi.cdef(
     };
     """
 )
-ffi.cdef(declared["constants"](headers) + declared["functions"](headers))
+ffi.cdef(declared["constants"](headers) + declared["types"]((HERE / "light.h").read_text(encoding="ascii")))
+ffi.cdef(declared["functions"](headers))
 ffi.set_source(
     "checkpointd._xen",
     f"""
@@ -59,6 +58,7 @@ ffi.set_source(
     #include "domain.h"
     #include "emulator.h"
     #include "flat_memory.h"
+    #include "light.h"
     #include "p2m.h"
     #include "migration_detect.h"
     #include "rollback.h"

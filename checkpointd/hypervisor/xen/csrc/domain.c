@@ -1,6 +1,7 @@
 #include "strict.h"
 #include "domain.h"
 #include "emulator.h"
+#include "light.h"
 
 #include <errno.h>
 #include <stdlib.h>
@@ -9,6 +10,7 @@ static const struct ck_hypervisor functions = {
     .abi = CK_HYPERVISOR_ABI,
     .size = sizeof(struct ck_hypervisor),
     .suspend = xen_suspend,
+    .suspend_briefly = xen_suspend_briefly,
     .resume = xen_resume_own,
     .harvest = xen_harvest,
     .p2m_changes = xen_p2m_changes,
@@ -77,6 +79,7 @@ void xen_domain_free(struct xen_domain *d)
     if (!d)
         return;
     xen_suspend_end(d);
+    xen_light_free(d->light);
     xen_emulator_close(d);
     xen_registers_free(d->libs, &d->registers);
     if (d->log.memory)

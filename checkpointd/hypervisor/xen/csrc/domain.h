@@ -13,6 +13,7 @@
 #include "migration_detect.h"
 
 struct xen_emulator;     /* emulator.c */
+struct xen_light;        /* light.c */
 struct xen_p2m;          /* p2m.c */
 struct xen_invalidation; /* invalidation.c */
 
@@ -61,7 +62,9 @@ struct xen_domain {
     struct xen_param { uint64_t index, value; } params[XEN_PARAMS]; /* parameters that are not 0 */
 
     struct xen_emulator *emulator; /* NULL: the guest has no device model */
+    struct xen_light *light;       /* NULL: it is no virtio guest */
     struct xen_p2m *p2m;
+    uint64_t p2m_generation; /* how often p2m_changes() has reported a change */
     bool grown;             /* the guest's p2m has grown beyond nr_pfns; the new pfns are not tracked */
     struct xen_invalidation *invalidation;
 };
@@ -97,6 +100,7 @@ void xen_domain_status(const struct xen_domain *domain, struct xen_status *statu
 
 /* Table functions other than those of the p2m; see hypervisor.h. */
 int xen_suspend(void *domain, int64_t timeout_ns);       /* suspend.c */
+int xen_suspend_briefly(void *domain, int64_t timeout_ns);
 int xen_resume_own(void *domain);
 int xen_harvest(void *domain, struct ck_bitmap *bitmap, int flags); /* dirty_log.c */
 int64_t xen_context(void *domain, uint8_t *buffer, uint64_t capacity);       /* context.c */

@@ -11,6 +11,7 @@
 
 #include "clock.h"
 #include "domain.h"
+#include "light.h"
 
 /* libxl gives each device model two QMP sockets. It uses the first itself, briefly for each command and for at most
  * 10 s. The second is for xentop, which works without it, so the engine can keep it open. */
@@ -20,6 +21,7 @@
 #define COMMAND_TIMEOUT (10 * INT64_C(1000000000)) /* ns; libxl's timeout for each command */
 #define LOG_ON "{\"enable\":true}"
 #define LOG_INTERVAL INT64_C(100000000) /* ns; see renew_log(). libxl disables the log after its helper has exited */
+#define PROBE_TIMEOUT INT64_C(1000000000) /* ns; see responds(). A healthy QEMU needs about a millisecond */
 #define TRIES 3 /* a dead engine's command may still arrive in between, but hardly two */
 
 /* libxl's record of a device model's state (docs/specs/libxl-migration-stream of Xen). */
@@ -35,9 +37,11 @@ struct xen_emulator {
     int state, sink; /* the state file: this process reads `state`, and the device model writes `sink` */
     int64_t log_ns;  /* when its log was last enabled */
     long log_pid;    /* the kernel's last PID at that time */
+    int64_t probe_ns; /* after a light epoch: since when a reply has been outstanding */
     int64_t stopping; /* ID of the stop command */
     int stop_rc;     /* while `stopped`: the result of xen_emulator_stop() */
     int64_t saving;  /* ID of the save command; 0 once it has succeeded */
+    bool parked;     /* for a light epoch */
     bool stopped;    /* the device model is stopped, or may be */
     bool lost;       /* it has not replied to "cont", or the connection broke and it has closed the state file */
 };
@@ -158,6 +162,25 @@ static int send_stop(struct xen_emulator *e, long last_pid)
     return e->saving < 0 ? (int)e->saving : -EINPROGRESS;
 }
 
+/* A QEMU that hangs in its sleep appears to be idle. So the reply to the last renew_log() must arrive in time. */
+static bool responds(struct xen_emulator *e)
+{
+    int rc = e->qmp.id ? xen_qmp_wait(&e->qmp, (int64_t)e->qmp.id, 0, NULL) : 0;
+
+    return rc == 0 || (rc == -ETIMEDOUT && ck_now_ns() - e->probe_ns < PROBE_TIMEOUT);
+}
+
+bool xen_emulator_park(struct xen_domain *d)
+{
+    struct xen_emulator *e = d->emulator;
+
+    if (!e || !d->light || e->stopped)
+        return false;
+    if (!e->parked)
+        e->parked = xen_light_park(d->light, responds(e));
+    return e->parked;
+}
+
 int xen_emulator_stop(struct xen_domain *d, int64_t deadline)
 {
     struct xen_emulator *e = d->emulator;
@@ -165,6 +188,9 @@ int xen_emulator_stop(struct xen_domain *d, int64_t deadline)
     if (!e)
         return 0;
     if (!e->stopped) {
+        if (d->light)
+            xen_light_begin_full(d->light);
+        e->parked = false;
         e->stopped = true; /* even if sending fails */
         e->stop_rc = send_stop(e, d->save_scan.last);
     }
@@ -177,30 +203,43 @@ int xen_emulator_stop(struct xen_domain *d, int64_t deadline)
     return e->stop_rc;
 }
 
+/* Wait for the state of the stopped device model. Returns its length, or a negative errno. */
+static int64_t wait_for_state(struct xen_emulator *e, int64_t deadline)
+{
+    int rc = e->stop_rc;
+
+    if (rc == 0 && e->saving)
+        rc = xen_qmp_wait(&e->qmp, e->saving, deadline, NULL);
+    if (rc)
+        return rc;
+    e->saving = 0;
+    return lseek(e->sink, 0, SEEK_CUR); /* the rest of an earlier, longer state may follow */
+}
+
 int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
 {
     struct xen_domain *d = domain;
     struct xen_emulator *e = d->emulator;
     struct record header = { .type = EMULATOR_CONTEXT, .emulator = QEMU };
+    const uint8_t *predicted = NULL;
     uint64_t length, padded;
     uint32_t signature;
-    int rc;
+    int64_t rc;
 
     if (!d->suspended)
         return -EINVAL;
     if (!e)
         return 0;
-    if (e->stop_rc)
-        return e->stop_rc;
-    rc = e->saving ? xen_qmp_wait(&e->qmp, e->saving, command_deadline(), NULL) : 0;
-    if (rc)
+    rc = e->parked ? xen_light_state(d->light, &predicted) : wait_for_state(e, command_deadline());
+    if (rc < 0)
         return rc;
-    e->saving = 0;
-    length = (uint64_t)lseek(e->sink, 0, SEEK_CUR); /* the rest of an earlier, longer state may follow */
+    length = (uint64_t)rc;
     padded = (sizeof header + length + 7) / 8 * 8;
     if (padded > capacity)
         return -ENOSPC;
-    if (length < sizeof signature || pread(e->state, buffer + sizeof header, length, 0) != (ssize_t)length)
+    if (predicted)
+        memcpy(buffer + sizeof header, predicted, length);
+    else if (length < sizeof signature || pread(e->state, buffer + sizeof header, length, 0) != (ssize_t)length)
         return -EIO;
     memcpy(&signature, buffer + sizeof header, sizeof signature);
     if (signature != SIGNATURE)
@@ -211,14 +250,30 @@ int64_t xen_devices(void *domain, uint8_t *buffer, uint64_t capacity)
     return (int64_t)padded;
 }
 
+static void unpark(struct xen_domain *d)
+{
+    struct xen_emulator *e = d->emulator;
+
+    e->parked = false;
+    xen_light_unpark(d->light);
+    if (!e->qmp.id)
+        e->probe_ns = ck_now_ns();
+    renew_log(e, d->save_scan.last); /* if this fails, no reply follows, and responds() detects that */
+}
+
 int xen_emulator_run(struct xen_domain *d)
 {
     struct xen_emulator *e = d->emulator;
+    int64_t deadline = command_deadline(), length;
     int rc;
 
+    if (e && e->parked)
+        unpark(d);
     if (!e || !e->stopped)
         return 0;
-    rc = e->lost ? -ECONNRESET : xen_qmp_execute(&e->qmp, "cont", NULL, -1, command_deadline(), NULL);
+    if (d->light && (length = wait_for_state(e, deadline)) >= 0)
+        xen_light_end_full(d->light, e->state, (uint64_t)length);
+    rc = e->lost ? -ECONNRESET : xen_qmp_execute(&e->qmp, "cont", NULL, -1, deadline, NULL);
     if (rc && rc != -ETIMEDOUT) { /* QEMU is dead, or only the connection is broken: try the other socket */
         if (!e->lost)
             xen_qmp_close(&e->qmp);

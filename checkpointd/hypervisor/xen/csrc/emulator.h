@@ -5,6 +5,8 @@
  * matters. A vCPU that waits for the device model delays the guest's suspend. While the device model is stopped, a
  * running guest reads all ones from its I/O ports, and its writes are lost.
  *
+ * A light epoch (light.h) parks the device model instead, and uses no command.
+ *
  * The device model is a separate process, so it saves its state while the engine copies memory. It writes to a memfd,
  * whose descriptor is passed once.
  *
@@ -39,6 +41,9 @@ int xen_emulator_query(struct xen_domain *domain, const char *command, char *ans
  * xen_emulator_stop() returns -EINPROGRESS. Repeat the call until it has another result, before any other step. */
 int xen_emulator_stop(struct xen_domain *domain, int64_t deadline);
 int xen_emulator_run(struct xen_domain *domain);
+
+/* Try to take a light epoch, instead of xen_emulator_stop(). False: that must follow. */
+bool xen_emulator_park(struct xen_domain *domain);
 
 /* Has the device model died or hung, or its connection broken? Then no checkpoint is possible until the next attach. */
 bool xen_emulator_is_lost(const struct xen_domain *domain);

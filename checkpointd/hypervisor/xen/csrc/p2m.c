@@ -283,6 +283,7 @@ int64_t xen_p2m_changes(void *context, struct ck_bitmap *bitmap)
     if (!changed || p2m->ignore_changes)
         return 0;
     domain->must_clean = true;
+    domain->p2m_generation++;
     return invalidate_all(p2m, bitmap);
 }
 

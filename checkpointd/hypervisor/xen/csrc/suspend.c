@@ -299,10 +299,9 @@ static int force_suspend(struct xen_domain *d)
     return -errno;
 }
 
-int xen_suspend(void *domain, int64_t timeout_ns)
+/* Suspend the guest, but not its device model. */
+static int suspend_guest(struct xen_domain *d, int64_t timeout_ns, int64_t deadline)
 {
-    struct xen_domain *d = domain;
-    int64_t deadline = ck_now_ns() + timeout_ns;
     int rc = guest_state(d);
 
     if (rc < 0)
@@ -313,7 +312,7 @@ int xen_suspend(void *domain, int64_t timeout_ns)
         return -ECONNRESET; /* the status reports the cause, and the guest is not suspended needlessly */
     d->checkpoint_starts = true;
     if (rc == SUSPENDED && d->suspended)
-        return stop_emulator(d, deadline);
+        return 0;
     if (rc == RUNNING) {
         /* Check at every checkpoint, because the drivers load while the guest boots. */
         int itself = d->emulator ? xen_can_self_suspend(d->libs, d->domid) : 1;
@@ -335,7 +334,23 @@ int xen_suspend(void *domain, int64_t timeout_ns)
     d->suspended = true;
     if (!d->forced)
         xen_async_call(&d->reader);
-    return stop_emulator(d, deadline);
+    return 0;
+}
+
+int xen_suspend(void *domain, int64_t timeout_ns)
+{
+    int64_t deadline = ck_now_ns() + timeout_ns;
+    int rc = suspend_guest(domain, timeout_ns, deadline);
+
+    return rc ? rc : stop_emulator(domain, deadline);
+}
+
+int xen_suspend_briefly(void *domain, int64_t timeout_ns)
+{
+    int64_t deadline = ck_now_ns() + timeout_ns;
+    int rc = suspend_guest(domain, timeout_ns, deadline);
+
+    return rc || xen_emulator_park(domain) ? rc : stop_emulator(domain, deadline);
 }
 
 /* Has another program requested a suspend while this engine had the guest suspended? Then the guest stays suspended for

@@ -163,6 +163,8 @@ class XenDomainOps:
     def resume(self, domid: int) -> None:
         limit = PAUSED_EMULATOR_TIMEOUT if self._is_paused(domid) else math.inf
         timeout_ns = int(min(self._emulator_timeout, limit) * 1e9)
+        with suppress(HypervisorError):  # without xenstored, a parked QEMU continues by itself
+            self._xen.lib.xen_light_release(device_model.pid_of(self._store, domid))
         rc = self._xen.lib.xen_emulator_release(self._libs, domid, self._xen.EMULATORS, self._monitor, timeout_ns)
         if rc == -errno.ESHUTDOWN:
             return
