@@ -21,6 +21,7 @@ GUEST_DIR = "/root"
 HOTPLUG = ROOT / "deploy/xen/block-checkpointd"
 OVS_SCRIPT = ROOT / "deploy/xen/vif-openvswitch-checkpointd"
 DEVICE_MODEL = ROOT / "deploy/xen/qemu-checkpointd"
+INTERPOSER_DIR = "/usr/local/lib/checkpointd"  # where DEVICE_MODEL finds that of an installation by pip
 HOOK = ROOT / "deploy/xen/checkpointd.hook"
 
 
@@ -65,6 +66,7 @@ def _install(machine: Machine, package: Path, guest: Path, log: Callable[[str], 
     with package.open("rb") as files:
         machine.ssh(
             f"cd {VENV} && rm -rf {payload.PACKAGES}/checkpointd* && tar x"
+            f" && install -D -t {INTERPOSER_DIR} {payload.PACKAGES}/checkpointd/qemu-interposer.so"
             f" && ln -sf {VENV}/bin/checkpointd /usr/local/bin/ && printf %s '{content}' > {STAMP}",
             stdin=files,
         )
