@@ -12,6 +12,7 @@
 #define NAME_AT 6u     /* in a section's header: after its type, its ID, and the length of its name */
 #define AFTER_NAME 8u  /* bytes of its instance and its version */
 #define MIN_NAME 2u
+#define SUBSECTION "virtio/" /* the names of vmstate_virtio's subsections begin with this */
 
 enum section_kind {
     UNKNOWN,
@@ -62,6 +63,8 @@ static bool is_header(const uint8_t *state, uint32_t at, uint32_t length)
     for (uint32_t i = 0; i < size; i++)
         if (name[i] < ' ' || name[i] > '~')
             return false;
+    if (size > strlen(SUBSECTION) && memcmp(name, SUBSECTION, strlen(SUBSECTION)) == 0)
+        return false; /* the last queue's index is 0x0400, and its vector and this subsection follow */
     return memcmp(name + size + 4, "\0\0\0", 3) == 0; /* so is the version */
 }
 

@@ -70,7 +70,7 @@ static bool is_page(const char *link)
  * truncated one. So the file is first pinned without being opened, and must be sealed. */
 static void *map_page(const char *link)
 {
-    int pinned = open(link, O_PATH | O_CLOEXEC), fd = -1;
+    int pinned = open(link, O_PATH | O_CLOEXEC), fd = -1, seals;
     void *page = MAP_FAILED;
     struct stat file;
     char own[32];
@@ -83,8 +83,8 @@ static void *map_page(const char *link)
     close(pinned);
     if (fd < 0)
         return NULL;
-    if (fcntl(fd, F_GET_SEALS) == (F_SEAL_SHRINK | F_SEAL_SEAL) && fstat(fd, &file) == 0
-        && file.st_size == XEN_INTERPOSER_SIZE)
+    seals = fcntl(fd, F_GET_SEALS); /* with vm.memfd_noexec, the kernel adds one of its own */
+    if (seals > 0 && seals & F_SEAL_SHRINK && fstat(fd, &file) == 0 && file.st_size == XEN_INTERPOSER_SIZE)
         page = mmap(NULL, XEN_INTERPOSER_SIZE, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_POPULATE, fd, 0);
     close(fd);
     return page == MAP_FAILED ? NULL : page;
@@ -268,6 +268,7 @@ static void end_light_epochs(struct xen_light *l)
 {
     l->page->mismatch = 1;
     l->obstacle = XEN_FULL_MISMATCH;
+    unmap_rings(l, 0);
     l->stats->mismatches++;
     __atomic_store_n(&l->stats->ended, true, __ATOMIC_RELEASE); /* last: its reader also reads `device` */
 }
