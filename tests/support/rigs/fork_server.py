@@ -311,7 +311,7 @@ def _exit(code: int) -> NoReturn:
 def main(client: str, constants: str, *setup: str) -> NoReturn:
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # a signal to the process group is for the client
     for module in pkgutil.walk_packages(importlib.import_module("checkpointd").__path__, "checkpointd."):
-        if ".csrc" not in module.name:
+        if ".csrc" not in module.name and module.name != "checkpointd.qemu-interposer":  # it is a library for QEMU
             importlib.import_module(module.name)
     importlib.import_module("etcd3gw.client")  # the product imports it only in a cluster
     for name, value in json.loads(constants).items():
