@@ -22,6 +22,7 @@ class Step:
     body: Body
     after: Step | None
     defect: str = ""  # a known defect of checkpointd, because of which it fails
+    cpus: int = 1  # that each host needs
 
     @property
     def name(self) -> str:
@@ -33,14 +34,14 @@ class Step:
         return " ".join((inspect.getdoc(self.body) or "").partition("\n\n")[0].split())
 
 
-def step(*, after: Step | None, defect: str = "") -> Callable[[Body], Step]:
-    return lambda body: Step(body, after, defect)
+def step(*, after: Step | None, defect: str = "", cpus: int = 1) -> Callable[[Body], Step]:
+    return lambda body: Step(body, after, defect, max(cpus, after.cpus if after else 1))
 
 
-def all_steps() -> list[Step]:
-    """Return the steps in the order of their definition."""
+def all_steps(cpus: int) -> list[Step]:
+    """Return the steps for hosts with so many processors, in the order of their definition."""
     values = [value for name in MODULES for value in vars(import_module(f"tests.system.tour.{name}")).values()]
-    return list(dict.fromkeys(value for value in values if isinstance(value, Step)))
+    return list(dict.fromkeys(value for value in values if isinstance(value, Step) and value.cpus <= cpus))
 
 
 def select(steps: Sequence[Step], patterns: Sequence[str]) -> list[Step]:

@@ -59,7 +59,7 @@ def logs_of(step: str, build: Build) -> Path:
 def record(place: Place, cpus: int, new: dict[str, results.Result]) -> str:
     """Store these results, and return the updated table."""
     with place.locked("results"):
-        file, steps = results.file_of(cpus), plan.all_steps()
+        file, steps = results.file_of(cpus), plan.all_steps(cpus)
         known = results.load(file)
         results.store(known | {name: result.after(known.get(name)) for name, result in new.items()}, steps, file)
         report.write_section(report.LAB, tour_name(cpus), table := results.section(cpus, steps))
@@ -69,7 +69,7 @@ def record(place: Place, cpus: int, new: dict[str, results.Result]) -> str:
 def run_step(name: str, build: Build, commit: str) -> None:
     """The body of a step's process. An interrupted step has no result."""
     os.setsid()  # Ctrl-C would fail its commands
-    steps, logs, began = plan.all_steps(), logs_of(name, build), time.monotonic()
+    steps, logs, began = plan.all_steps(build.cpus), logs_of(name, build), time.monotonic()
     (step,) = plan.select(steps, [name])
     place = place_of(name, build)
     with place.locked(f"step-{name}-{build.cpus}"):
@@ -132,7 +132,8 @@ def print_outcome(step: Step, build: Build, *, passed: bool) -> str:
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    arguments, place, steps, began = parser().parse_args(argv), Place.open(), plan.all_steps(), time.monotonic()
+    arguments, place, began = parser().parse_args(argv), Place.open(), time.monotonic()
+    steps = plan.all_steps(arguments.cpus)
     chosen = plan.select(steps, arguments.steps)
     if arguments.list:
         sys.stdout.write(record(place, arguments.cpus, {}))

@@ -18,7 +18,7 @@ from tests.support.tour.plan import step
 from tests.support.tour.site import LIMIT, Host, Site, in_parallel, until
 from tests.support.tour.transfer import Transfer
 from tests.system.tour import procedures
-from tests.system.tour.installation import PVH
+from tests.system.tour.installation import FILE, PVH, cluster
 from tests.system.tour.procedures import fail_over, reconfigure
 from tests.system.tour.pvh import protect
 
@@ -75,26 +75,35 @@ def check_light_epochs(site: Site, owner: Host) -> None:
     site.client.pause = pause
 
 
+def check_audited_light_epochs(site: Site) -> None:
+    """Like check_light_epochs() on host a, and wait for an audit."""
+    check_light_epochs(site, site.a)
+    until(lambda: site.client.wait(2, LIMIT) and count_epochs(site.a)[AUDITS], "an audit of the light epochs")
+
+
 def restart(site: Site, config: str) -> None:
     """Restart the guest with this configuration. It must get light epochs, and pass their audit."""
     reconfigure(site, config)
     if site.build.cpus > 1:
         start_second_vcpu(site)
-    check_light_epochs(site, site.a)
-    until(lambda: site.client.wait(2, LIMIT) and count_epochs(site.a)[AUDITS], "an audit of the light epochs")
+    check_audited_light_epochs(site)
 
 
 def start_second_vcpu(site: Site) -> None:
     site.guest("echo 1 >/sys/devices/system/cpu/cpu1/online; cat /sys/devices/system/cpu/online", "0-1")
 
 
+def prepare(site: Site) -> None:
+    site.guest(f"cat >/etc/systemd/network/10-enX0.link <<END\n{from_guide('PermanentMACAddress')}\nEND")
+    for commands in from_guide("grub-install").split("\n\n"):
+        site.guest(commands)
+
+
 @step(after=protect)
 def virtio_prepare(site: Site) -> None:
     """The guide's commands, as printed, install GRUB and the drivers in the protected guest."""
     with site.a.stays_protected():
-        site.guest(f"cat >/etc/systemd/network/10-enX0.link <<END\n{from_guide('PermanentMACAddress')}END")
-        for commands in from_guide("grub-install").split("\n\n"):
-            site.guest(commands)
+        prepare(site)
 
 
 @step(after=virtio_prepare)
@@ -129,22 +138,6 @@ def virtio_failover(site: Site) -> None:
     *_, interruptions, _clock_steps, reversals = observe(site.b)
     assert interruptions == reversals == 0
     site.notes += re.findall(r"again after [\d.]+ s", site.b.checkpointd("history web"))
-
-
-@step(after=virtio_convert)
-def virtio_transfer(site: Site) -> None:
-    """The guest fails over at a random instant, while it commits, and data flows through ssh to its disk and back."""
-    site.client.pause = 0
-    with Transfer(site) as transfer:
-        with site.a.stays_protected(), mostly_light(site, site.a):
-            transfer.wait(CHUNKS)
-        time.sleep(random.uniform(0, RANDOM_DELAY))  # no seed could reproduce the instant
-        site.a.machine.pull_plug()
-        site.served_by(site.b)
-        transfer.wait(CHUNKS)
-        size = transfer.finish()
-    site.guest("nproc", f"^{site.build.cpus}$")
-    site.notes.append(f"{size / 2**20:.1f} MiB each way")
 
 
 @step(after=virtio_convert)
@@ -241,3 +234,40 @@ def undo_conversion(site: Site) -> None:
     """With GRUB and the drivers, the guest still boots as PVH, with pygrub."""
     reconfigure(site, without(PVH, "kernel", "ramdisk", "extra") + 'bootloader = "pygrub"\n')
     assert "xen_nopv" not in site.guest("cat /proc/cmdline")
+
+
+# -- hosts with two processors ---------------------------------------------------------------------------------------
+
+
+@step(after=cluster, cpus=2)
+def unprotected_convert(site: Site) -> None:
+    """The guest is converted before it is protected, and starts its second vCPU."""
+    prepare(site)
+    site.a.run("xl shutdown -w web")
+    site.a.write(FILE, VIRTIO)
+    site.a.run(f"xl create {FILE}")
+    site.served_by(site.a, booted=True)
+    start_second_vcpu(site)
+
+
+@step(after=unprotected_convert)
+def virtio_protect(site: Site) -> None:
+    """`protect` copies the running virtio guest. Its light epochs pass an audit."""
+    site.a.checkpointd("protect web", "web is protected by b")
+    check_audited_light_epochs(site)
+
+
+@step(after=virtio_protect)
+def virtio_transfer(site: Site) -> None:
+    """The guest fails over at a random instant, while it commits, and data flows through ssh to its disk and back."""
+    site.client.pause = 0
+    with Transfer(site) as transfer:
+        with site.a.stays_protected(), mostly_light(site, site.a):
+            transfer.wait(CHUNKS)
+        time.sleep(random.uniform(0, RANDOM_DELAY))  # no seed could reproduce the instant
+        site.a.machine.pull_plug()
+        site.served_by(site.b)
+        transfer.wait(CHUNKS)
+        size = transfer.finish()
+    site.guest("nproc", f"^{site.build.cpus}$")
+    site.notes.append(f"{size / 2**20:.1f} MiB each way")

@@ -22,7 +22,7 @@ from tests.support.tour import plan, results
 from tests.support.tour.client import Client
 from tests.support.tour.site import HOST_CONFIGS, tour_name
 
-STEPS = plan.all_steps()
+STEPS = plan.all_steps(cpus=1)
 # The commands that no step passes to Host.checkpointd(), with the reason.
 WITHOUT_STEP = {
     **dict.fromkeys(("agent", "primary", "secondary"), "its systemd unit runs it"),
@@ -92,7 +92,7 @@ def test_each_feature_of_the_readme_has_a_step() -> None:
 
 @pytest.mark.parametrize("cpus", HOST_CONFIGS)
 def test_table_of_the_report_is_generated_from_the_results(cpus: int) -> None:
-    table = results.section(cpus, STEPS)
+    table = results.section(cpus, plan.all_steps(cpus))
     assert report.read_section(report.LAB, tour_name(cpus)) == table, f"Run `deploy/lab tour --cpus {cpus} --list`."
 
 
