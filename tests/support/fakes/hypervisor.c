@@ -29,7 +29,8 @@ struct fake {
     uint32_t next_frame;
     uint64_t *log, *held, *changed; /* dirty; mapped writable by the hypervisor; p2m changes */
     uint8_t *type;       /* forced type of a pfn, 0: by the p2m */
-    bool suspended;
+    bool suspended, device_model_runs;
+    int64_t written_late; /* a pfn, -1: none; see suspend_briefly() */
     struct output { struct ck_output table; struct fake *guest; uint64_t closed; char letter; } outputs[OUTPUTS];
     uint64_t context_length, devices_length, map_limit, mapped;
     uint64_t passages[CALLS];
@@ -69,6 +70,7 @@ static int suspend(void *domain, int64_t timeout_ns)
     int rc = fault(f, SUSPEND, 0);
 
     note(f, 'S');
+    f->device_model_runs = false;
     if (rc || timeout_ns <= 0)
         return rc ? rc : -ETIMEDOUT;
     if (f->notify >= 0) {
@@ -79,6 +81,18 @@ static int suspend(void *domain, int64_t timeout_ns)
     }
     f->suspended = true;
     return fault(f, SUSPEND, 1);
+}
+
+/* The device model keeps running: it writes to `written_late` after that page was copied. */
+static int suspend_briefly(void *domain, int64_t timeout_ns)
+{
+    struct fake *f = domain;
+    int rc;
+
+    note(f, 'b');
+    rc = suspend(f, timeout_ns);
+    f->device_model_runs = true;
+    return rc;
 }
 
 static int resume(void *domain)
@@ -241,6 +255,11 @@ static int64_t devices(void *domain, uint8_t *buffer, uint64_t capacity)
     note(f, 'd');
     if (rc)
         return rc;
+    if (f->device_model_runs && f->written_late >= 0) {
+        f->frames[(size_t)f->p2m[f->written_late] * CK_PAGE_SIZE]++;
+        set(f->log, (uint64_t)f->written_late);
+        return -EAGAIN;
+    }
     if (f->devices_length > capacity)
         return -ENOSPC;
     memset(buffer, 0xde, f->devices_length);
@@ -269,7 +288,7 @@ struct fake *fake_new(uint64_t nr_pfns)
     size_t size = 2 * nr_pfns * CK_PAGE_SIZE;
 
     f->table = (struct ck_hypervisor){
-        CK_HYPERVISOR_ABI, sizeof f->table, f, suspend, resume, harvest, p2m_changes,
+        CK_HYPERVISOR_ABI, sizeof f->table, f, suspend, NULL, resume, harvest, p2m_changes,
         types, map, unmap, context, devices,
     };
     for (int i = 0; i < OUTPUTS; i++)
@@ -333,6 +352,11 @@ void fake_meet(struct fake *f, int notify, int wait)
 {
     f->notify = notify;
     f->wait = wait;
+}
+void fake_allow_brief(struct fake *f, int64_t written_late)
+{
+    f->table.suspend_briefly = suspend_briefly;
+    f->written_late = written_late;
 }
 void fake_lie(struct fake *f) { f->lies = true; }
 void fake_context_length(struct fake *f, uint64_t length) { f->context_length = length; }

@@ -259,3 +259,20 @@ def test_page_cache_rejects_invalid_sizes_and_use_after_close(guest: Guest) -> N
     cache.close()
     with pytest.raises(ValueError, match="closed"):
         cache.clear()
+
+
+@pytest.mark.parametrize("keep_log", [False, True])
+@pytest.mark.parametrize("late", range(4))
+def test_repeated_checkpoint_sends_no_delta_against_its_first_attempt(guest: Guest, late: int, keep_log: bool) -> None:
+    """The first attempt has applied its deltas to the cache, but the replica never gets them."""
+    pair = Replicated(guest)
+    pair.fill(range(4))
+    assert pair.pause(keep_log=keep_log).status == 0
+    pair.change(0, [5])
+    pair.change(1, range(MAX_WORDS + 1))
+    pair.fill([2])
+    guest.lib.fake_allow_brief(guest.handle, late)
+    assert pair.pause(keep_log=keep_log).status == 0
+    guest.lib.fake_allow_brief(guest.handle, -1)
+    pair.change(0, [6])
+    assert pair.pause(keep_log=keep_log).deltas == 1

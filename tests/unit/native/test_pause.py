@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import random
+import re
 import threading
 from collections.abc import Callable
 
@@ -282,3 +283,46 @@ def test_keep_suspended_resumes_guest_after_failure(guest: Guest) -> None:
     assert guest.pause(keep_suspended=True).status == -errno.EIO
     assert not guest.lib.fake_suspended(guest.handle)
     assert set(guest.pending) == {5}
+
+
+def test_pause_suspends_briefly_unless_the_guest_stays_suspended(guest: Guest) -> None:
+    guest.lib.fake_allow_brief(guest.handle, -1)
+    assert guest.pause(keep_suspended=True).status == 0
+    assert "b" not in guest.journal()
+    assert guest.pause().status == 0
+    assert re.sub("[^bSdoR]", "", guest.journal()) == "bSdoR"
+
+
+@pytest.mark.parametrize("late", [1, 700], ids=["a copied page", "a clean page"])
+def test_checkpoint_is_repeated_in_the_same_pause_if_the_device_model_has_run(guest: Guest, late: int) -> None:
+    for pfn in (1, 2):
+        guest.write(pfn, text(pfn))
+    guest.lib.fake_allow_brief(guest.handle, late)
+    result = guest.pause()
+    assert (result.status, result.step, result.closed) == (0, "", (1,))
+    assert re.sub("[^bSFdoR]", "", guest.journal()) == "bSFdSFdoR"
+    assert staged(guest.arena) == {pfn: guest.read(pfn) for pfn in (1, 2, late)}
+    assert (result.pages, set(guest.carried), set(guest.pending)) == (len({1, 2, late}), {1, 2, late}, set())
+
+
+@pytest.mark.parametrize("call", ["suspend", "harvest", "types", "context", "devices"])
+@pytest.mark.parametrize("error", [errno.EIO, errno.EAGAIN], ids=errno.errorcode.get)
+def test_failed_repetition_keeps_every_dirty_bit_and_resumes_the_guest(guest: Guest, call: str, error: int) -> None:
+    guest.write(1, text(1))
+    guest.lib.fake_allow_brief(guest.handle, 700)
+    guest.arena.limit_audit(0)
+    guest.fail(call, 2, error)
+    result = guest.pause()
+    assert (result.status, result.step, result.closed) == (-error, call, ())
+    assert re.sub("[^SR]", "", guest.journal()) == "SSR"
+    assert is_empty(guest.arena)
+    assert not guest.carried
+    assert 1 in guest.pending
+    assert 700 in guest.pending or guest.lib.fake_is_dirty(guest.handle, 700)
+
+
+def test_eagain_of_another_step_is_not_repeated(guest: Guest) -> None:
+    guest.lib.fake_allow_brief(guest.handle, -1)
+    guest.fail("harvest", error=errno.EAGAIN)
+    assert guest.pause().status == -errno.EAGAIN
+    assert guest.journal().count("S") == 1
