@@ -1,8 +1,10 @@
 /* Calls the C parsers that Python reaches only through another process or through Xen. See targets.py. */
 #include "nbd_server.c"
+#include "device_state.h"
 #include "hypercall.h"
 #include "qmp.h"
 
+#include <assert.h>
 #include <stdarg.h>
 #include <stdio.h>
 
@@ -75,4 +77,44 @@ int fuzz_hypercall(const uint8_t *data, uint32_t size)
     uint64_t pfn = xen_grant_frame_put(&view, 0);
     xen_guest_view_unmap(&view);
     return pfn != XEN_NO_GRANT_FRAME;
+}
+
+/* An allocation of the exact size, so that ASan detects an access beyond it. */
+static uint8_t *copy_of(const uint8_t *data, uint32_t size)
+{
+    return memcpy(malloc(size), data, size);
+}
+
+static void check_name(const char name[XEN_SECTION_NAME])
+{
+    assert(memchr(name, '\0', XEN_SECTION_NAME));
+    for (; *name; name++)
+        assert(*name >= ' ' && *name <= '~');
+}
+
+/* Parse `base`, set each queue's index to `index`, and audit that with `saved`. Returns whether `base` was accepted. */
+int fuzz_device_state(const uint8_t *base, uint32_t length, const uint8_t *saved, uint32_t saved_length, uint16_t index)
+{
+    uint8_t *ours = copy_of(base, length), *same = copy_of(base, length), *theirs = copy_of(saved, saved_length);
+    struct xen_device_layout *layout = malloc(sizeof *layout);
+    bool is_parsed = xen_state_parse(ours, length, layout) == XEN_STATE_PARSED;
+    char differing[XEN_SECTION_NAME];
+
+    check_name(layout->refused);
+    if (is_parsed) {
+        assert(layout->nr_queues <= XEN_QUEUES && layout->nr_devices <= XEN_VIRTIO_DEVICES);
+        assert(xen_state_matches(ours, length, layout, same, length, differing));
+        for (const struct xen_queue *queue = layout->queues; queue < layout->queues + layout->nr_queues; queue++) {
+            assert((queue->available | queue->used) % 2 == 0); /* the engine maps one page for each index */
+            xen_state_set_index(ours, queue, index);
+        }
+        xen_state_matches(ours, length, layout, same, length, differing);
+        xen_state_matches(ours, length, layout, theirs, saved_length, differing);
+        check_name(differing);
+    }
+    free(layout);
+    free(theirs);
+    free(same);
+    free(ours);
+    return is_parsed;
 }

@@ -14,7 +14,7 @@ import struct
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import cache
@@ -49,7 +49,8 @@ from checkpointd.wire.frames import FrameError, Kind
 from checkpointd.wire.versions import SUPPORTED
 from tests.fuzz import fuzz_packets, fuzz_stream
 from tests.support import ROOT
-from tests.support.examples import protocol_frames, state_examples
+from tests.support.examples import device_states, protocol_frames, state_examples
+from tests.support.oracles.device_state import FILE_HEADER, sections
 
 # The CPU time that one input may take, with instrumentation, which makes Python tens of times slower.
 SECONDS_PER_INPUT = 0.2
@@ -95,7 +96,8 @@ def target(seeds: Iterable[bytes], *errors: type[Exception]) -> Callable[[Callab
 def entry_points() -> ctypes.CDLL:
     """Compile entry_points.c with $FUZZ_CC, and load it."""
     common, xen = ROOT / "checkpointd/native/csrc", ROOT / "checkpointd/hypervisor/xen/csrc"
-    sources = (ROOT / "tests/fuzz/entry_points.c", common / "write_log.c", xen / "qmp.c", xen / "hypercall.c")
+    backend = (xen / f"{name}.c" for name in ("qmp", "hypercall", "device_state"))
+    sources = (ROOT / "tests/fuzz/entry_points.c", common / "write_log.c", *backend)
     compiler = shlex.split(os.environ.get("FUZZ_CC", "cc"))
     with tempfile.TemporaryDirectory() as temporary:
         library = f"{os.environ.get('FUZZ_DIR', temporary)}/entry_points.so"  # ASan reads the symbols from the file
@@ -166,6 +168,21 @@ def qmp(data: bytes) -> bool:
 def qmp_resize(data: bytes) -> bool:
     virtio._resize(Stub(recv=io.BytesIO(data).read, sendall=len), {"a": 512})
     return True
+
+
+def small_states() -> Iterator[bytes]:
+    """Yield states with one section of each kind. The controller's is cut short after its used queues."""
+    for state in device_states.recorded().values():
+        found = dict(sections(state))
+        for name in ("virtio-net", "virtio-scsi"):
+            yield FILE_HEADER + found["timer"] + found["port92"] + found[name][:1100]
+
+
+@target(b"\4\0" + state + SEPARATOR + state for state in small_states())
+def qemu_state(data: bytes) -> bool:
+    """A queue index, the base state, and the state with which it is audited."""
+    base, _, saved = data[2:].partition(SEPARATOR)
+    return bool(entry_points().fuzz_device_state(base, len(base), saved, len(saved), int.from_bytes(data[:2])))
 
 
 # A page table that maps itself, the hypercall's argument, rsi, rdi, and the attributes of a 64-bit code segment.

@@ -10,8 +10,10 @@ from tests.support.fakes.library import TABLE, XEN, declared
 from tests.support.fakes.libxen import NODE, backend_sources, compile_fake_xen
 from tests.support.fakes.plain_bitmap import PlainBitmap
 
-PARTS = ("domain", "suspend", "refusal", "resume", "async_call", "dirty_log", "context", "emulator", "qmp", "libs")
-PARTS += ("light", "device_state")
+PARTS = (
+    *("domain", "suspend", "refusal", "resume", "async_call", "dirty_log", "context", "emulator", "qmp"),
+    *("libs", "light", "device_state"),
+)
 PEEK, CLEAN, FINAL = 0, 1, 2  # CK_HARVEST_*
 
 

@@ -39,13 +39,15 @@ TESTS = (
     "hypervisor/embedded",
     "hypervisor/xen/colo/test_rollback.py",
     *(f"hypervisor/xen/test_{name}.py" for name in ("backend", "domain", "emulator", "inspection", "p2m", "pause")),
+    *(f"hypervisor/xen/test_{name}.py" for name in ("device_state", "light_epochs")),
+    "hypervisor/xen/devices/test_light_epoch_status.py",
     "devices/net/test_colo.py",
     "devices/net/test_netbuf.py",
     "secondary/disk/test_files.py",
     "secondary/replica/test_replica.py",
 )
 # Expensive tests in those files that run other programs than the modules, or that repeat other tests.
-OMITTED = ("compile_without_warnings", "pass_sanitizers", "stress_log", "test_readiness")
+OMITTED = ("compile_without_warnings", "pass_sanitizers", "stress_log", "test_readiness", "every_ten_seconds")
 
 # ASan must be the first library, and Python is not linked with it. `exec -a` makes this script `sys.executable`.
 # STARTUP removes the variable again, because ASan also reports errors in programs such as ip and QEMU.

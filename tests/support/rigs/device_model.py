@@ -32,30 +32,24 @@ def ide_disk(volume: str) -> tuple[str, ...]:
     return ("-drive", f"file={volume},if=ide,index=0,media=disk,format=raw,cache=writeback")
 
 
+def sockets_in(directory: Path) -> tuple[Path, Path]:
+    """Return the QMP sockets of libxl and of the engine."""
+    return directory / f"qmp-libxl-{DOMID}", directory / f"qmp-libxenstat-{DOMID}"
+
+
 def missing() -> str:
     """Return the reason to skip tests that need a device model, or "" if it is installed."""
     return "" if PROGRAM.exists() else "needs qemu-system-xen: run deploy/setup --all"
 
 
-class DeviceModel:
-    """A running device model, with the two QMP sockets that libxl creates in `directory`."""
+class QemuProcess:
+    """A QEMU with the two QMP sockets that libxl creates in `directory`."""
 
-    def __init__(self, directory: Path, devices: Sequence[str] = DEVICES) -> None:
-        self.directory = directory
-        self._socket = directory / f"qmp-libxl-{DOMID}"
-        ours = directory / f"qmp-libxenstat-{DOMID}"
-        self._ports = directory / "ports"
-        self.process = subprocess.Popen(
-            [
-                *(str(PROGRAM), "-accel", "qtest", "-machine", "pc", "-S", "-nodefaults", "-display", "none", *devices),
-                *(word for path in (self._socket, ours) for word in ("-qmp", f"unix:{path},server=on,wait=off")),
-                *("-qtest", f"unix:{self._ports},server=on,wait=off", "-qtest-log", "none"),
-            ],
-            stdin=subprocess.DEVNULL,
-        )
+    def __init__(self, directory: Path, process: subprocess.Popen[bytes]) -> None:
+        self.directory, self.process = directory, process
+        self._socket, ours = sockets_in(directory)
         until(lambda: (self._socket.exists() and ours.exists()) or self.process.poll(), "the device model's sockets")
         assert self.process.poll() is None, "QEMU did not start; see its output above"
-        self.ask("cont")
 
     def ask(self, command: str, **arguments: Any) -> Any:
         """Run a QMP command over a new connection, as libxl does. Returns the result."""
@@ -69,6 +63,34 @@ class DeviceModel:
                 while not {"return", "error"} & (answer := json.loads(lines.readline())).keys():
                     pass  # an event
         return answer["return"]
+
+    @property
+    def runs(self) -> bool:
+        return bool(self.ask("query-status")["running"])
+
+    def hang(self) -> None:
+        stop_process(self.process.pid)
+
+    def cont(self) -> None:
+        self.process.send_signal(signal.SIGCONT)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class DeviceModel(QemuProcess):
+    """A running device model, whose ports the test accesses through QEMU's qtest protocol."""
+
+    def __init__(self, directory: Path, devices: Sequence[str] = DEVICES) -> None:
+        self._ports = directory / "ports"
+        command = [
+            *(str(PROGRAM), "-accel", "qtest", "-machine", "pc", "-S", "-nodefaults", "-display", "none", *devices),
+            *(word for path in sockets_in(directory) for word in ("-qmp", f"unix:{path},server=on,wait=off")),
+            *("-qtest", f"unix:{self._ports},server=on,wait=off", "-qtest-log", "none"),
+        ]
+        super().__init__(directory, subprocess.Popen(command, stdin=subprocess.DEVNULL))
+        self.ask("cont")
 
     def write_first_sector(self, content: bytes) -> None:
         """Write to the IDE disk by port I/O, like a guest without PV drivers. Returns when the disk reports
@@ -89,17 +111,3 @@ class DeviceModel:
                 port("outw", DATA, word)
             until(lambda: not port("inb", COMMAND) & BUSY, "the end of the write")
             assert not port("inb", COMMAND) & ERROR
-
-    @property
-    def runs(self) -> bool:
-        return bool(self.ask("query-status")["running"])
-
-    def hang(self) -> None:
-        stop_process(self.process.pid)
-
-    def cont(self) -> None:
-        self.process.send_signal(signal.SIGCONT)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()

@@ -30,6 +30,7 @@ from checkpointd.daemon.status import (
     ColoStatus,
     GuestStatus,
     LatencyLimit,
+    LightEpochStatus,
     PrimaryDiskStatus,
     PrimaryStatus,
     ReplicaStatus,
@@ -414,6 +415,16 @@ def test_suspend_advice_keeps_the_health_and_a_large_device_model_degrades_it(in
     assert (advised.health, warned.health, warned.protected) == (Health.HEALTHY, Health.DEGRADED, True)
     assert "guest-types.md" in " ".join(page(advised))
     assert f"web on alpha: {FULL}" in page(warned)
+
+
+@pytest.mark.parametrize("in_cluster", [True, False])
+def test_advice_about_full_epochs_names_the_guest_and_keeps_the_health(in_cluster: bool) -> None:
+    advice = Problem("full-epochs", "Most are full.", "Run `checkpointd switchover GUEST`.")
+    epochs = LightEpochStatus(full={"serial-port": 99}, advice=advice)
+    role = codec.loads(PrimaryStatus, codec.dumps(primary(domain="web", light_epochs=epochs)))
+    status = summary(statuses=(role,)) if in_cluster else status_of(local_daemons(role), None)
+    assert status.health is Health.HEALTHY
+    assert "Most are full. Run `checkpointd switchover web`" in " ".join(" ".join(page(status)).split())
 
 
 @pytest.mark.parametrize("hosts", ["alpha", "beta", "alpha and beta"])

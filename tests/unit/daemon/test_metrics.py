@@ -14,6 +14,7 @@ from checkpointd.daemon.metrics import FAILOVER_REASONS, PrimaryMetrics, Replica
 from checkpointd.daemon.states import GUEST_STATES
 from checkpointd.daemon.status import (
     Bottleneck,
+    LightEpochStatus,
     PrimaryStatus,
     ReplicaStatus,
     SyncStatus,
@@ -191,6 +192,20 @@ def test_throttle_is_exported_under_its_cause_and_bottleneck(primary: PrimaryMet
         'checkpointd_throttle_ratio{cause="disks"}': 0.6,
         'checkpointd_throttle_bytes_per_second{bottleneck="secondary"}': 7,
         "checkpointd_throttle_at_limit": 1,
+    }
+
+
+def test_light_epochs_are_exported_with_the_causes_of_full_ones(primary: PrimaryMetrics) -> None:
+    epochs = LightEpochStatus(light=9, full={"periodic": 4, "busy": 0}, audits=3, mismatches=1)
+    publish(primary, PrimaryStatus(uuid=UUID, state=PrimaryState.PROTECTED, since=1, light_epochs=epochs))
+    assert {
+        name: value for name, value in values(primary.registry).items() if re.search("(light|full)_epoch", name)
+    } == {
+        "checkpointd_light_epochs_total": 9,
+        'checkpointd_full_epochs_total{cause="periodic"}': 4,
+        'checkpointd_full_epochs_total{cause="busy"}': 0,
+        "checkpointd_light_epoch_audits_total": 3,
+        "checkpointd_light_epoch_mismatches_total": 1,
     }
 
 

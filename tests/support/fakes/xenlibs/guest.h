@@ -47,6 +47,7 @@ struct guest {
     bool log_on;
     bool marks; /* an added page is marked dirty (Xen 4.19.5, 4.20.3 and later) */
     uint64_t log[MAX_PFNS / 64], logs_ended;
+    uint8_t *device_log; /* a byte per pfn, which a device model sets when it has written the page; NULL: none */
     int fail_log;        /* errno of the next harvest */
     int fail_mark;       /* errno of marking a page */
     long long short_log; /* the next harvest returns this instead of the number of pages */
@@ -107,6 +108,8 @@ int64_t fake_value(uint64_t pfn);
 void fake_write(uint64_t pfn, int64_t value);
 /* The page itself; NULL: unpopulated. */
 uint8_t *fake_page(uint64_t pfn);
+/* The memfd with the frames. Until a page is removed, its frame has the number of its pfn. */
+int fake_frames(void);
 /* Remove a page without an invalidation request. */
 void fake_take(uint64_t pfn);
 /* Add a page that contains `value`. False: the pfn is populated, or no frame is free. */

@@ -54,6 +54,9 @@ long long xc_logdirty_control(struct xen_ctrl *c, uint32_t domid, unsigned op, s
     guest.log_mode = mode;
     if (error || !guest.log_on)
         return set_errno(error ? error : EINVAL);
+    for (uint64_t pfn = 0; guest.device_log && pfn < guest.nr_pfns; pfn++)
+        if (__atomic_exchange_n(&guest.device_log[pfn], 0, __ATOMIC_SEQ_CST))
+            mark(pfn);
     memcpy(buffer->memory, guest.log, (pages + 63) / 64 * 8);
     if (op == XEN_LOG_CLEAN)
         fake_clean();

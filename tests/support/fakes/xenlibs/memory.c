@@ -66,6 +66,11 @@ uint8_t *fake_page(uint64_t pfn)
     return fake_has_page(pfn) ? frames + (uint64_t)p2m[pfn] * PAGE : NULL;
 }
 
+int fake_frames(void)
+{
+    return memory;
+}
+
 int64_t fake_value(uint64_t pfn)
 {
     int64_t value = -1;
@@ -187,6 +192,12 @@ void *xenforeignmemory_map2(struct xen_memory *m, uint32_t domid, void *address,
         guest.mapped++;
         return &guest.ring;
     }
+    for (size_t p = 0; !errors && p < n; p++) { /* without `errors`, one hole fails the whole call */
+        if (!fake_has_page(pfns[p])) {
+            errno = EINVAL;
+            return NULL;
+        }
+    }
     while (maps[i].base)
         if (++i == MAPS)
             abort();
@@ -195,7 +206,8 @@ void *xenforeignmemory_map2(struct xen_memory *m, uint32_t domid, void *address,
     for (size_t p = 0; p < n; p++) {
         int64_t frame = p2m[pfns[p]];
 
-        errors[p] = frame < 0 ? -EINVAL : 0;
+        if (errors)
+            errors[p] = frame < 0 ? -EINVAL : 0;
         maps[i].frame[p] = frame;
         if (frame < 0)
             continue;

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import stat
 import subprocess
@@ -11,6 +12,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.rigs import device_model
+from tests.support.rigs.virtio_qemu import INTERPOSER, install_interposer, install_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(device_model.missing()), reason=device_model.missing())]
 
@@ -77,3 +79,16 @@ def test_other_arguments_are_unchanged(name: str) -> None:
 def test_incomplete_configuration_starts_no_guest(arguments: tuple[str, ...], remedy: str) -> None:
     result = run(*arguments)
     assert (result.returncode, result.stdout, remedy in result.stderr) == (1, "", True)
+
+
+@pytest.mark.parametrize("directories", [[], ["usr/lib"], ["usr/local/lib"], ["usr/lib", "usr/local/lib"]], ids=str)
+@pytest.mark.parametrize("preloaded", [[], ["libm.so.6"]], ids=str)
+def test_first_installed_interposer_is_preloaded_and_a_missing_one_is_reported(
+    tmp_path: Path, directories: list[str], preloaded: list[str]
+) -> None:
+    script = install_script(tmp_path, 'printf %s "$LD_PRELOAD"')
+    installed = [str(install_interposer(tmp_path, INTERPOSER, directory)) for directory in directories]
+    variables = {**os.environ, "LD_PRELOAD": ":".join(preloaded)}
+    result = subprocess.run([script, *MACHINE], env=variables, capture_output=True, text=True, check=True)
+    assert result.stdout == ":".join([*installed[:1], *preloaded])
+    assert result.stderr == "" if installed else "can lose writes" in result.stderr
