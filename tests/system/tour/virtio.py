@@ -243,7 +243,7 @@ def undo_conversion(site: Site) -> None:
 def unprotected_convert(site: Site) -> None:
     """The guest is converted before it is protected, and starts its second vCPU."""
     prepare(site)
-    site.a.run("xl shutdown -w web")
+    site.a.run("xl shutdown -w web; while xl domid web; do sleep 0.5; done")  # its destruction follows
     site.a.write(FILE, VIRTIO)
     site.a.run(f"xl create {FILE}")
     site.served_by(site.a, booted=True)
