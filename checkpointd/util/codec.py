@@ -274,6 +274,8 @@ def _is_record(cls: object) -> bool:
 
 
 def _encode_any(value: Any) -> Any:
+    if type(value) in (str, int, bool):  # most values; the test for a Mapping is slow
+        return value
     if isinstance(value, Mapping):
         return {str(_encode_any(key)): _encode_any(item) for key, item in value.items()}
     if type(value) in (tuple, list, frozenset):

@@ -35,6 +35,15 @@ def text_or_empty(path: Path) -> str:
         return ""
 
 
+def read_attribute(path: str) -> bytes:
+    """Return up to 4 KiB of a file of /proc or sysfs, several times faster than pathlib. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 4096)
+    finally:
+        os.close(fd)
+
+
 @contextmanager
 def open_fd(path: Path | str, flags: int) -> Iterator[int]:
     """Provide a descriptor from os.open(), and close it afterwards. A new file is private. Raises OSError."""

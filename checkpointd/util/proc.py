@@ -13,6 +13,7 @@ from pathlib import Path
 
 from checkpointd.util import syscalls
 from checkpointd.util.domain_info import HostIdentity as HostIdentity
+from checkpointd.util.fs import read_attribute
 
 # Inodes of the PID and time namespaces outside all containers: Linux, PROC_PID_INIT_INO and PROC_TIME_INIT_INO.
 INIT_PIDS = 0xEFFFFFFC
@@ -159,7 +160,7 @@ def _stat(pid: int | str) -> list[bytes]:
     Raises ProcessLookupError if there is no such process.
     """
     try:
-        stat = _read(f"/proc/{pid}/stat")
+        stat = read_attribute(f"/proc/{pid}/stat")
     except (FileNotFoundError, ProcessLookupError):  # the latter: the process ended during the read
         raise ProcessLookupError(f"no process {pid}") from None
     # The command's name (field 2) is in parentheses and may hold anything, so count from its end.

@@ -213,7 +213,14 @@ def _evicted(new: ExtentSample, limit: int) -> int:
 
 
 def _untouched(disk: str, samples: Iterable[ExtentSample], writes: WriteSet) -> list[ExtentSample]:
-    return [sample for sample in samples if not writes.touches(disk, sample.offset, sample.offset + sample.length)]
+    """Each sync calls this twice with all samples, so it reads the extents once instead of calling touches()."""
+    bounds = writes.bounds().get(disk, ())
+    return [
+        sample
+        for sample in samples
+        if (after := bisect_right(bounds, sample.offset)) % 2 == 0
+        and (after == len(bounds) or bounds[after] >= sample.offset + sample.length)
+    ]
 
 
 def _not_blank(samples: Iterable[ExtentSample]) -> list[ExtentSample]:

@@ -342,7 +342,7 @@ def _row(name: str, flags: int) -> Table | None:
     if not rows:
         return None
     _, sectors, _, _, target = _ROW.unpack_from(answer, start)
-    params = bytes(answer[start + _ROW.size :]).split(b"\0", 1)[0]
+    params = answer[start + _ROW.size : answer.index(0, start + _ROW.size)]
     return Table(sectors, target.rstrip(b"\0").decode(), params.decode())
 
 
@@ -352,7 +352,8 @@ def _call(
     """Issue one command for a device, and return the kernel's reply. `what` describes it in error messages."""
     size = max(_HEAD.size + len(data), _BUFFER)
     head = _HEAD.pack(*_VERSION, size, _HEAD.size, rows, 0, flags, cookie, 0, 0, name.encode(), b"")
-    request = bytearray(head + data).ljust(size, b"\0")
+    request = bytearray(size)
+    request[: len(head) + len(data)] = head + data
     fd = os.open(CONTROL, os.O_RDWR | os.O_CLOEXEC)
     try:
         _ioctl(fd, command, request)

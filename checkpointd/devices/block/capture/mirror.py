@@ -33,7 +33,7 @@ from checkpointd.devices.block.tracking.tracker import Tracker
 from checkpointd.native.write_log import REGION_BYTES, WriteLog
 from checkpointd.util.domain_info import DomainInfo
 from checkpointd.util.errors import HypervisorError
-from checkpointd.util.fs import open_fd
+from checkpointd.util.fs import open_fd, read_attribute
 from checkpointd.util.problem import Problem
 from checkpointd.util.wake import Wake
 
@@ -317,7 +317,7 @@ class _Disk:
         self._size = size
         self._volume = dm.volume_of(table)  # the era device, if the disk has one
         self._storage = dm_era.volume_below(self._device, table)  # the operator's volume
-        self._sysfs = Path("/sys/dev/block/{}:{}".format(*self._volume))  # below the mirror: without the NBD device
+        self._sysfs = "/sys/dev/block/{}:{}".format(*self._volume)  # below the mirror: without the NBD device
         self._refused_reads: int | None = None  # of the write log before the reload in progress; None: there is none
         self._progress = DeviceProgress(f"the volume of disk {name}")
         self.machine = MirrorMachine(_state_of(table))
@@ -345,7 +345,7 @@ class _Disk:
     def stall(self) -> Stall | None:
         """See Disks.stall()."""
         try:
-            stat, inflight = ((self._sysfs / name).read_text(encoding="ascii") for name in ("stat", "inflight"))
+            stat, inflight = (read_attribute(f"{self._sysfs}/{name}").decode("ascii") for name in ("stat", "inflight"))
             return self._progress.observe(stat, inflight, time.monotonic())
         except OSError:  # the guest has ended, and its device is gone
             return None
