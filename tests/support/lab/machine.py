@@ -43,7 +43,7 @@ SLOWDOWN = float(os.environ.get("CHECKPOINTD_LAB_SLOWDOWN", "1"))
 TRANSLATED = 256  # MiB for translated code; QEMU's default of 1 GiB is no faster
 # For each `info` command of QEMU's monitor, the lines that are reported of a hung host.
 EMULATOR_STATE = {"status": "", "registers": "^(RIP|CR0)=", "lapic": "^(Timer|ISR|IRR)", "pic": "IRR"}
-XEN_IDT = re.compile(r"IDT= +ffff8[23]")  # in Xen's address range (xen/arch/x86/include/asm/config.h)
+GUEST_IDT = re.compile(r"IDT= +(?!ffff8[23])\w")  # outside Xen's address range (xen/arch/x86/include/asm/config.h)
 
 XEN_LINE = "console=com1 com1=115200,8n1 loglvl=all guest_loglvl=all bootscrub=0"
 # Without cx16, the slab allocator's fast path relies on `cli`, which does not mask a PV kernel's interrupts. Any debug
@@ -265,11 +265,11 @@ class Machine:
             path.unlink(missing_ok=True)
 
     def pause(self) -> None:
-        """Stop the host's processor and clocks, in Xen or dom0. QEMU cannot restore a processor that is in a guest."""
+        """Stop the host's processors and clocks, in Xen or dom0. QEMU cannot restore one that is in a guest."""
         self._close_ssh()
         self.monitor("stop")
         deadline = time.monotonic() + MONITOR_LIMIT
-        while not XEN_IDT.search(self.monitor("info registers")) and time.monotonic() < deadline:
+        while GUEST_IDT.search(self.monitor("info registers -a")) and time.monotonic() < deadline:
             self.monitor("cont")
             self.monitor("stop")
 

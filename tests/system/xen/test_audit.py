@@ -40,9 +40,9 @@ while time.monotonic() < end:
 
 
 def audit_under_load(
-    rig: Rig, guest: Guest, record_property: Callable[[str, object], None]
+    rig: Rig, guest: Guest, passes: int, record_property: Callable[[str, object], None]
 ) -> tuple[RunningGuest, Daemon]:
-    """Protect the guest until each page was audited twice. Return it, and the secondary."""
+    """Protect the guest until each page was audited `passes` times. Return it, and the secondary."""
     rig.make_volumes(guest)
     running = rig.create(guest)
     secondary = rig.secondary()
@@ -54,10 +54,10 @@ def audit_under_load(
         assert rig.running(rig.a, guest, running.console).domid == running.domid, "the guest has rebooted"
         wait_disk_io(running.console, started, 2 * SECONDS * SLOWDOWN)
         assert running.console.ticks[-1][1].echo > echoed
-        if (audited := int(scrape(rig.b)["audit_pages_total"] - first)) >= 2 * PAGES:
+        if (audited := int(scrape(rig.b)["audit_pages_total"] - first)) >= passes * PAGES:
             break
     record_property("log_kept", check_hot_pages(rig, running))
-    assert audited >= 2 * PAGES
+    assert audited >= passes * PAGES
     assert rig.domain(rig.b, "secondary")["state"] == "standby"
     record_property("audited_pages", audited)
     return running, secondary
@@ -92,7 +92,7 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
     """With two processors, dom0's backends write to guest pages while the engine copies and digests them. Before the
     digests were deferred to the next harvest, the packets alone caused a full resync within 15 s.
     """
-    audit_under_load(rig, BUSY, record_property)
+    audit_under_load(rig, BUSY, 2, record_property)
 
 
 @pytest.mark.loses_host
@@ -101,7 +101,7 @@ def test_virtio_guest_passes_the_audit_and_fails_over_from_a_light_epoch(
     rig: Rig, record_property: Callable[[str, object], None]
 ) -> None:
     """A light epoch does not stop QEMU, which has a processor on which to write to the guest's memory."""
-    running, secondary = audit_under_load(rig, VIRTIO, record_property)
+    running, secondary = audit_under_load(rig, VIRTIO, 1, record_property)
     light, full = count_epochs(rig, running)
     record_property("light_epochs", f"{light} of {light + full}")
     assert light > full
