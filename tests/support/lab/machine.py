@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO
 
 from tests.support.lab import emulator, fence, image, requirements, switch
-from tests.support.lab.detached import WAIT_LIMIT, Process, Record
+from tests.support.lab.detached import Process, Record
 from tests.support.lab.paths import HOSTS, LINK_NET, ROOT, LabError, Place, Suite
 from tests.support.lab.requirements import run
 
@@ -377,7 +377,7 @@ class Machine:
     @staticmethod
     def _quietly(*command: str) -> None:
         null = subprocess.DEVNULL
-        subprocess.run(command, stdin=null, stdout=null, stderr=null, timeout=WAIT_LIMIT, check=False)
+        subprocess.run(command, stdin=null, stdout=null, stderr=null, timeout=COMMAND_LIMIT, check=False)
 
     def _require_on(self) -> Record:
         if not (record := self.record):

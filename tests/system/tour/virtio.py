@@ -260,6 +260,8 @@ def virtio_protect(site: Site) -> None:
 @step(after=virtio_protect)
 def virtio_transfer(site: Site) -> None:
     """The guest fails over at a random instant, while it commits, and data flows through ssh to its disk and back."""
+    # On these hosts, Linux may poll the serial port while it is open. Each poll would cause a full epoch.
+    site.guest("systemctl stop serial-getty@ttyS0")
     site.client.pause = 0
     with Transfer(site) as transfer:
         with site.a.stays_protected(), mostly_light(site, site.a):
