@@ -253,22 +253,34 @@ def unprotected_convert(site: Site) -> None:
 @step(after=unprotected_convert)
 def virtio_protect(site: Site) -> None:
     """`protect` copies the running virtio guest. Its light epochs pass an audit."""
+    # On these hosts, Linux may poll the serial port while it is open. Each poll would cause a full epoch.
+    site.guest("systemctl stop serial-getty@ttyS0")
     site.a.checkpointd("protect web", "web is protected by b")
     check_audited_light_epochs(site)
+
+
+def fail_over_at_random(site: Site) -> None:
+    time.sleep(random.uniform(0, RANDOM_DELAY))  # no seed could reproduce the instant
+    site.a.machine.pull_plug()
+    site.served_by(site.b)
+
+
+@step(after=virtio_protect)
+def virtio_commits(site: Site) -> None:
+    """The guest fails over at a random instant, while its client commits without a pause."""
+    site.client.pause = 0
+    check_light_epochs(site, site.a)
+    fail_over_at_random(site)
 
 
 @step(after=virtio_protect)
 def virtio_transfer(site: Site) -> None:
     """The guest fails over at a random instant, while it commits, and data flows through ssh to its disk and back."""
-    # On these hosts, Linux may poll the serial port while it is open. Each poll would cause a full epoch.
-    site.guest("systemctl stop serial-getty@ttyS0")
     site.client.pause = 0
     with Transfer(site) as transfer:
         with site.a.stays_protected(), mostly_light(site, site.a):
             transfer.wait(CHUNKS)
-        time.sleep(random.uniform(0, RANDOM_DELAY))  # no seed could reproduce the instant
-        site.a.machine.pull_plug()
-        site.served_by(site.b)
+        fail_over_at_random(site)
         transfer.wait(CHUNKS)
         size = transfer.finish()
     site.guest("nproc", f"^{site.build.cpus}$")
