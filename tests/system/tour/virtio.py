@@ -253,8 +253,6 @@ def unprotected_convert(site: Site) -> None:
 @step(after=unprotected_convert)
 def virtio_protect(site: Site) -> None:
     """`protect` copies the running virtio guest. Its light epochs pass an audit."""
-    # On these hosts, Linux may poll the serial port while it is open. Each poll would cause a full epoch.
-    site.guest("systemctl stop serial-getty@ttyS0")
     site.a.checkpointd("protect web", "web is protected by b")
     check_audited_light_epochs(site)
 

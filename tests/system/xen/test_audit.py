@@ -1,4 +1,4 @@
-"""The audit raises no false alarm while a backend in dom0 writes to the guest's memory."""
+"""The audit raises no false alarm while a backend in dom0 writes to the guest's memory, also with light epochs."""
 
 from __future__ import annotations
 
@@ -39,14 +39,20 @@ while time.monotonic() < end:
 """
 
 
-def audit_under_load(
-    rig: Rig, guest: Guest, passes: int, record_property: Callable[[str, object], None]
-) -> tuple[RunningGuest, Daemon]:
-    """Protect the guest until each page was audited `passes` times. Return it, and the secondary."""
+def protect(rig: Rig, guest: Guest) -> tuple[RunningGuest, Daemon]:
+    """Return the protected guest, and the secondary."""
     rig.make_volumes(guest)
     running = rig.create(guest)
     secondary = rig.secondary()
     rig.protected(running, rig.primary(running, "--audit-pages", str(AUDITED)))
+    return running, secondary
+
+
+def audit_under_load(
+    rig: Rig, guest: Guest, passes: int, record_property: Callable[[str, object], None]
+) -> RunningGuest:
+    """Protect the guest until each page was audited `passes` times."""
+    running, _ = protect(rig, guest)
     first = scrape(rig.b)["audit_pages_total"]
     for _ in range(FLOODS):
         started, echoed = time.monotonic(), running.console.ticks[-1][1].echo
@@ -60,7 +66,7 @@ def audit_under_load(
     assert audited >= passes * PAGES
     assert rig.domain(rig.b, "secondary")["state"] == "standby"
     record_property("audited_pages", audited)
-    return running, secondary
+    return running
 
 
 def count_epochs(rig: Rig, running: RunningGuest) -> tuple[int, int]:
@@ -95,16 +101,21 @@ def test_audit_under_disk_and_network_load_finds_no_mismatch(
     audit_under_load(rig, BUSY, 2, record_property)
 
 
-@pytest.mark.loses_host
 @pytest.mark.host_configs(a=HostConfig(cpus=2))
-def test_virtio_guest_passes_the_audit_and_fails_over_from_a_light_epoch(
+def test_audit_of_a_virtio_guest_with_light_epochs_finds_no_mismatch(
     rig: Rig, record_property: Callable[[str, object], None]
 ) -> None:
     """A light epoch does not stop QEMU, which has a processor on which to write to the guest's memory."""
-    running, secondary = audit_under_load(rig, VIRTIO, 1, record_property)
-    light, full = count_epochs(rig, running)
+    light, full = count_epochs(rig, audit_under_load(rig, VIRTIO, 1, record_property))
     record_property("light_epochs", f"{light} of {light + full}")
-    assert light > full
+    assert light
+
+
+@pytest.mark.loses_host
+@pytest.mark.host_configs(a=HostConfig(cpus=2))
+def test_virtio_guest_fails_over_from_a_light_epoch(rig: Rig) -> None:
+    running, secondary = protect(rig, VIRTIO)
+    wait_disk_io(running.console, 0.0, FAILOVER_LIMIT)  # long enough for an audit of the light epochs
     acked = rig.domain(rig.b, "secondary")["acked_epoch"]
     cut_link_after_light_epoch(rig, running)
     lose_host(rig, running, secondary, acked)
