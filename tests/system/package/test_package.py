@@ -171,6 +171,11 @@ def test_package_has_agent_unit_runbook_and_manual_pages(package: Path) -> None:
     ] == []
 
 
+def test_package_has_the_interposer_only_where_its_script_finds_it(package: Path) -> None:
+    files = [line.split()[-1] for line in run("dpkg-deb", "--contents", package).splitlines()]
+    assert [name for name in files if "qemu-interposer" in name] == ["./usr/lib/checkpointd/qemu-interposer.so"]
+
+
 def test_package_has_guest_settings_only_as_examples(package: Path) -> None:
     files = run("dpkg-deb", "--contents", package)
     for path in (ROOT / "deploy/guest").rglob("*checkpointd*"):

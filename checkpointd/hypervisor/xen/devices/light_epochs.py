@@ -44,7 +44,8 @@ _CAUSES: Final = {
     lib.XEN_FULL_SERIAL_PORT: _Cause(
         "serial-port",
         "it keeps using its serial port",
-        "Stop what prints to the guest's console. `xl console GUEST` shows it.",
+        "Stop what prints to the guest's console. If nothing does, its kernel polls the port: remove `serial` from its "
+        "configuration, and restart it.",
     ),
     lib.XEN_FULL_CD_DRIVE: _Cause(
         "cd-drive", "it keeps using its CD drive", "Remove the drive, or stop the program that polls it."

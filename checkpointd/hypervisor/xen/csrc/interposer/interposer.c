@@ -237,7 +237,7 @@ int ppoll(struct pollfd *fds, nfds_t count, const struct timespec *timeout, cons
 
 /*
  * A write is flushed before QEMU completes it, for two reasons:
- *  - The guest is told that its disks have no write cache. But QEMU 10.0 omits the flush of some writes, because
+ *  - The guest's disks report that they have no write cache. But QEMU 10.0 omits the flush of some writes, because
  *    raw_co_prw() calls bdrv_co_flush() before the write is counted in write_gen.
  *  - A completed write must be in its epoch, so it must have left dom0's page cache. A light epoch flushes nothing, and
  *    the guest can enable the write cache.
